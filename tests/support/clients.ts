@@ -4,6 +4,7 @@
  * and loaded by who opens one: a second process needs no more than its own.
  */
 import type { Redis } from "ioredis";
+import { setMaxListeners } from "node:events";
 import process from "node:process";
 
 import type {
@@ -170,20 +171,27 @@ export const allClients: readonly ClientKind[] = [
   {
     name: "upstash",
     resends: "unseen",
-    hidesEnd: true,
     async open(url, { offline, connect = true } = {}) {
       const { Redis } = await import("@upstash/redis");
       const server = await startUpstash(url);
+      // Its only way to be closed. Left open, it would go on with clean-ups for a
+      // whole lease: during later tests, at a port that one of them may have by then.
+      const closing = new AbortController();
+      setMaxListeners(Infinity, closing.signal);
       const client = new Redis({
         url: server.url,
         token: server.token,
         enableTelemetry: false,
+        signal: closing.signal,
         retry: {
           retries: offline === "fail" ? 0 : 200,
           backoff: () => RETRY_MS,
         },
       });
-      const it = opened(client, () => server.stop());
+      const it = opened(client, () => {
+        closing.abort();
+        return server.stop();
+      });
       if (connect) await orClosed(server.connect(), it);
       return it;
     },
