@@ -62,7 +62,10 @@ test("the documented user can lock, wait and list in a Cluster", async () => {
     await lock.release();
     await (await waiting).release();
   }
-  assertEquals((await cluster.command("ACL", "LOG")).flat(), []);
+  // Clients do without it, and Redis 7.0 would refuse a rule that names it.
+  const refused = (await cluster.command("ACL", "LOG")).flat()
+    .filter((entry) => !(entry as unknown[]).includes("client|setinfo"));
+  assertEquals(refused, []);
   ioredis.disconnect();
   nodeRedis.destroy();
   glide.close();

@@ -127,7 +127,7 @@ function missingRight(
   port: Port,
 ): string {
   const text = String(cause);
-  if (/no permissions to access|can't access at least one/.test(text)) {
+  if (/no permissions to access|can't access at least one/i.test(text)) {
     const { keyPrefix = "" } = port;
     const [own, others] = [key, derivedKey(port, key, "*")]
       .map((name) => `"${keyPrefix}${name}"`);
