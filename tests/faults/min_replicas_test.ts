@@ -10,6 +10,7 @@ import { clients } from "../support/clients.ts";
 import { claimOf, direct } from "../support/direct.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -44,10 +45,9 @@ for (const { name, open } of clients) {
   });
 }
 
-test("a server that forgets its replicas in scripts is asked by a plain write first", async () => {
-  const sent: string[] = [];
-  // Redis 7 without what tells its scripts that it is no older one.
-  const port: Partial<Port> = {
+/** Redis 7 without what tells its scripts that it is no older one. */
+function oldServer(sent: string[]): Partial<Port> {
+  return {
     setIfAbsent(key, value, unit, amount) {
       sent.push(`SET ${key}`);
       return server.command("SET", key, value, unit, amount, "NX");
@@ -58,6 +58,51 @@ test("a server that forgets its replicas in scripts is asked by a plain write fi
       return server.command("EVAL", old, keys.length, ...keys, ...args);
     },
   };
+}
+
+test("an old server that wants no replicas gets each command at once, and no other", async () => {
+  const sent: string[] = [];
+  const backend = direct(server, oldServer(sent));
+  const claim = claimOf("at-once");
+  await backend.tryAcquire(claim);
+  const releasing = backend.release(claim);
+  // The client may be closed next, or be asked for the same lock.
+  assertEquals(sent, ["EVAL", "EVAL"]);
+  assertEquals((await backend.tryAcquire(claimOf("at-once"))).granted, true);
+  assertEquals(await releasing, "done");
+  assertEquals(sent, ["EVAL", "EVAL", "SET at-once"]);
+});
+
+test("an old server runs scripts by their hash, also after it forgot them", async () => {
+  const sent: string[] = [];
+  const backend = direct(server, {
+    ...oldServer(sent),
+    evalSha(sha, keys, args) {
+      sent.push("EVALSHA");
+      return server.command("EVALSHA", sha, keys.length, ...keys, ...args);
+    },
+  });
+  const claim = claimOf("by-hash");
+  await backend.tryAcquire(claim);
+  const renew = async () => {
+    sent.length = 0;
+    await backend.extend([claim]);
+    return sent.join();
+  };
+  await until("the hash is known", async () => await renew() === "EVALSHA");
+  await server.command("SCRIPT", "FLUSH");
+  assertEquals([await renew(), await renew()], ["EVALSHA,EVAL", "EVALSHA"]);
+  await want(1);
+  try {
+    assertEquals(await renew(), "EVALSHA,SET {by-hash}:check");
+  } finally {
+    await want(0);
+  }
+});
+
+test("an old server that wants replicas is asked by a plain write first", async () => {
+  const sent: string[] = [];
+  const port = oldServer(sent);
   const backend = direct(server, port);
   // Its plain attempts are scripts, too.
   const unproven = direct(server, { ...port, unproven: {} });
@@ -80,6 +125,11 @@ test("a server that forgets its replicas in scripts is asked by a plain write fi
       () => backend.tryAcquireFenced(claimOf("k")).catch((error) => error),
     ];
     // Set after the first lock of this client.
+    await want(1);
+    for (const does of doings.slice(0, 2)) {
+      assertEquals((await does()).reply, "NOREPLICAS");
+      assertEquals(sent.splice(0), ["EVAL", "SET {k}:check"]);
+    }
     for (const replicas of [0, 1]) {
       await want(replicas);
       for (const does of doings) {

@@ -40,7 +40,7 @@ export function findingSlots(port: Port, client: Cluster): Partial<Port> {
     setIfAbsent: (key, ...args) =>
       found(key, () => port.setIfAbsent(key, ...args)),
     eval: (lua, keys, args) => found(keys[0], () => port.eval(lua, keys, args)),
-    evalSha: (sha, keys, args) =>
-      found(keys[0], () => port.evalSha!(sha, keys, args)),
+    evalSha: (sha, keys, ...rest) =>
+      found(keys[0], () => port.evalSha!(sha, keys, ...rest)),
   };
 }
