@@ -1,5 +1,5 @@
 /** Servers of which one can take over from another, and how clients find it. */
-import { startNode } from "../tests/support/redis_cluster.ts";
+import { meet, slotRange, startNode } from "../tests/support/redis_cluster.ts";
 import { GROUP, startGroup } from "../tests/support/redis_sentinel.ts";
 import type { RedisServer } from "../tests/support/redis_server.ts";
 import { until } from "../tests/support/until.ts";
@@ -89,10 +89,8 @@ async function makeCluster(
   primary: RedisServer,
   replica: RedisServer,
 ): Promise<void> {
-  await primary.command("CLUSTER", "ADDSLOTSRANGE", 0, 16_383);
-  const bus = await primary.command("CONFIG", "GET", "cluster-port");
-  const meet = ["CLUSTER", "MEET", primary.host, primary.port];
-  await replica.command(...meet, String(bus).split(",")[1]);
+  await primary.command("CLUSTER", "ADDSLOTS", ...slotRange());
+  await meet(replica, primary);
   const id = String(await primary.command("CLUSTER", "MYID"));
   // It has to have heard of the other one.
   await until(

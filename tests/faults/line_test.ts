@@ -712,6 +712,8 @@ story("one who listens may do so no more, and later again", async (scene) => {
   const next = wait(on, key);
   await inLine(key, 1, own);
   await own.command("ACL", "SETUSER", "deaf", "resetchannels");
+  // Newer servers than Redis 6.2.5 have done that by themselves.
+  await own.command("CLIENT", "KILL", "TYPE", "pubsub");
   await until(
     "it is told",
     () => events.some(({ type }) => type === "push-failed"),

@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import { withLock } from "@dreamer/utils/lock";
-import { startCluster } from "../support/redis_cluster.ts";
+import { slotRange, startCluster } from "../support/redis_cluster.ts";
 import { isFull, test } from "../support/test.ts";
 
 for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
@@ -14,7 +14,7 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
     client.on("error", () => {});
     // For a moment in each failover, the others don't know who has its slots.
     away.freeze();
-    await asked.command("CLUSTER", "DELSLOTSRANGE", 0, 5_461);
+    await asked.command("CLUSTER", "DELSLOTS", ...slotRange(0, 5_462));
     await client.connect();
     away.thaw();
     try {

@@ -169,7 +169,7 @@ test("a request is not granted that the next primary still has", () =>
     // It hears what is meant for both, as a connection does that nobody reads any more.
     const deaf = createConnection(next.port, next.host);
     const inboxes = lines.map(({ first }) =>
-      /@([0-9a-f]+)/.exec(first.owner)![1]
+      /@([0-9a-f]+\*?)/.exec(first.owner)![1]
     );
     const channels = inboxes.map((inbox) => `lock:inbox:${inbox}`);
     deaf.write(`SUBSCRIBE ${channels.join(" ")}\r\n`);
@@ -189,11 +189,13 @@ test("a release that a replica refused is no loss at the next primary", () =>
     const locks = await acquireSome(all);
     await promote();
     await primary.command("REPLICAOF", next.host, next.port);
+    const before = endpoint.requests.length;
     const releasing = Promise.allSettled(locks.map((lock) => lock.release()));
-    await until("all are refused", async () => {
-      const errors = String(await primary.command("INFO", "errorstats"));
-      return Number(/READONLY:count=(\d+)/.exec(errors)?.[1]) >= locks.length;
-    });
+    // One attempt takes up to three requests, if the server does not know the script.
+    const isRepeated = ({ owner }: { owner: string }) =>
+      endpoint.requests.slice(before).filter((words) => words.includes(owner))
+        .length > 3;
+    await until("all are refused", () => locks.every(isRepeated));
     endpoint.moveTo(next.port);
     endpoint.cut();
     for (const [i, result] of (await releasing).entries()) {

@@ -13,6 +13,7 @@ import {
 import { clients, sameAsTheLast } from "../support/clients.ts";
 import { documentedUser } from "../support/documented_user.ts";
 import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
+import { majorVersion } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 
 let cluster: RedisCluster;
@@ -63,8 +64,9 @@ test("the documented user can lock, wait and list in a Cluster", async () => {
     await (await waiting).release();
   }
   // Clients do without it, and Redis 7.0 would refuse a rule that names it.
+  const setInfo = majorVersion() < 7 ? "client" : "client|setinfo";
   const refused = (await cluster.command("ACL", "LOG")).flat()
-    .filter((entry) => !(entry as unknown[]).includes("client|setinfo"));
+    .filter((entry) => !(entry as unknown[]).includes(setInfo));
   assertEquals(refused, []);
   ioredis.disconnect();
   nodeRedis.destroy();

@@ -134,21 +134,31 @@ export async function startNode(): Promise<RedisServer> {
   });
 }
 
+/** The slots from `from` to before `to`. Commands take ranges only since Redis 7. */
+export function slotRange(from = 0, to = SLOTS): number[] {
+  return Array.from({ length: to - from }, (_, nth) => from + nth);
+}
+
+/** Tells `node` of `other`. */
+export async function meet(
+  node: RedisServer,
+  other: RedisServer,
+): Promise<void> {
+  const setting = String(await other.command("CONFIG", "GET", "cluster-port"));
+  // Before Redis 7 there is no such setting.
+  const bus = setting.split(",")[1] ?? other.port + 10_000;
+  await node.command("CLUSTER", "MEET", other.host, other.port, bus);
+}
+
 async function join(masters: readonly RedisServer[]): Promise<void> {
   const [first] = masters;
-  const setting = String(await first.command("CONFIG", "GET", "cluster-port"));
-  // Before Redis 7 there is no such setting.
-  const firstBus = setting.split(",")[1] ?? first.port + 10_000;
   for (const [i, master] of masters.entries()) {
     const from = Math.ceil(i * SLOTS / 3);
     const to = Math.ceil((i + 1) * SLOTS / 3);
-    const slots = Array.from({ length: to - from }, (_, nth) => from + nth);
-    await master.command("CLUSTER", "ADDSLOTS", ...slots);
+    await master.command("CLUSTER", "ADDSLOTS", ...slotRange(from, to));
     // Epochs of their own, or they would have to agree on them first.
     await master.command("CLUSTER", "SET-CONFIG-EPOCH", i + 1);
-    if (master !== first) {
-      await master.command("CLUSTER", "MEET", first.host, first.port, firstBus);
-    }
+    if (master !== first) await meet(master, first);
   }
   await until("every slot is served", async () => {
     for (const master of masters) {
