@@ -109,9 +109,10 @@ function connectSome(
 ): Promise<Unreached[]> {
   return new Promise((resolve) => {
     const unreached: Unreached[] = [];
-    let reached = 0;
+    const reached = new Set<Redis>();
     const look = () => {
-      if (reached >= needed || reached + unreached.length === clients.length) {
+      const { size } = reached;
+      if (size >= needed || size + unreached.length === clients.length) {
         clearTimeout(limit);
         resolve([...unreached]);
       }
@@ -120,7 +121,7 @@ function connectSome(
       const error = new Error("no answer");
       resolve(
         clients.flatMap((client, index) =>
-          client.status === "ready" ? [] : [{ index, error }]
+          reached.has(client) ? [] : [{ index, error }]
         ),
       );
     }, CONNECT_MS + 500);
@@ -135,7 +136,7 @@ function connectSome(
         else await client.ping().catch(unlessForbidden);
       };
       client.connect().then(greet).then(
-        () => reached++,
+        () => reached.add(client),
         (error: unknown) => {
           // An error reply of the server is in the rejection.
           const said = wordOf(error) === undefined ? last ?? error : error;

@@ -10,6 +10,7 @@ import {
   type RedisServer,
   startRedis,
 } from "../../tests/support/redis_server.ts";
+import { startProxy } from "../../tests/support/proxy.ts";
 import { startCluster } from "../../tests/support/redis_cluster.ts";
 import { after, before } from "../../tests/support/test.ts";
 import { certificateFor } from "./support/certificate.ts";
@@ -90,6 +91,18 @@ testFew([
     );
     await refusal(run(`redis://127.0.0.1:${port}`));
   }],
+
+  [
+    "a server that falls silent after the handshake is given up on",
+    async () => {
+      await using wire = await startProxy(open.port);
+      wire.keepBack("PONG");
+      assertEquals(
+        await refusal(run(wire.url)),
+        `cannot reach the server at 127.0.0.1:${wire.port}: no answer`,
+      );
+    },
+  ],
 
   ["a server that says nothing is given up on", async () => {
     await using frozen = await startRedis();
