@@ -1,14 +1,17 @@
 /** Asks whether replicas have a lock. */
 
-import { type Backend, type Claim, clockOf } from "../backend/backend.ts";
+import { clockOf } from "../backend/backend.ts";
 import { unlessAborted } from "../common/aborts.ts";
 import { pause, within } from "../common/clock.ts";
 import {
   asTransient,
-  isTransient,
+  isLasting,
   LockBackendError,
   LockReplicationError,
 } from "../common/errors.ts";
+import type { LockDriver } from "./lock_driver.ts";
+import { askReplicas } from "./replica_questions.ts";
+import { usageOf } from "./usage.ts";
 
 /** The pause between two questions to the replicas, at first and at most. */
 const CONFIRM_FIRST_MS = 10;
@@ -19,80 +22,57 @@ const ANSWER_MS = 20;
 const ANSWER_LAST_MS = 320;
 /** For how long they are asked at least, also without `waitMs`. */
 const CONFIRM_MS = 1_000;
-/** How much later than that an answer may come before the next question is asked. */
-const LATE_MS = 1_000;
 
 /**
- * When the last question to replicas that are behind is over. Each keeps the connection busy.
- * All at once, they would keep other locks from being renewed.
- */
-const behind = new WeakMap<Backend, Promise<unknown>>();
-
-/** Calls `ask`, after the questions before it if replicas are behind. */
-function inTurn<T>(backend: Backend, ask: () => Promise<T>): Promise<T> {
-  const before = behind.get(backend);
-  if (before === undefined) return ask();
-  const asking = before.then(ask);
-  const limitMs = ANSWER_LAST_MS + LATE_MS;
-  const over = before.then(() =>
-    within(clockOf(backend), limitMs, () => asking)
-  );
-  behind.set(backend, over.catch(() => {}));
-  return asking;
-}
-
-/**
- * Resolves once `replicas` have confirmed the locks of `claims`, within what is left of
- * `waitMs`.
+ * Resolves once `replicas` have confirmed `locks`, within what is left of `waitMs`.
  *
  * @throws {LockReplicationError} As a rejection: fewer have by then, or within a third
  * of the lease.
- * @throws {LockBackendError} As a rejection: the server failed.
+ * @throws {LockBackendError} As a rejection: the server failed, or a lock is gone.
+ * @throws {LockLostError} As a rejection: it took longer than `maxHoldMs`.
  * @throws The signal's reason, as a rejection.
  */
 export async function confirm(
-  backend: Backend,
-  claims: readonly Claim[],
+  locks: readonly LockDriver[],
   replicas: number,
   patienceMs: number,
   signal: AbortSignal | undefined,
 ): Promise<void> {
+  const [{ backend, claim: { key, ttlMs } }] = locks;
+  const claims = locks.map(({ claim }) => claim);
   const clock = clockOf(backend);
-  const [{ key, ttlMs }] = claims;
   const limitMs = Math.min(Math.max(CONFIRM_MS, patienceMs), ttlMs / 3);
   const until = clock.now() + limitMs;
+  const isWanted = () => clock.now() < until && !signal?.aborted;
+  const failure = (why: string, cause?: unknown) =>
+    new LockBackendError(key, `Cannot acquire "${key}": ${why}`, cause);
   let confirmed: number | undefined;
   let cause: unknown;
   let pauseMs = CONFIRM_FIRST_MS;
   for (let answerMs = ANSWER_MS; clock.now() < until; answerMs *= 2) {
     const leftMs = until - clock.now();
-    const ask = async () => {
-      const restMs = until - clock.now();
-      // It was not its turn in time.
-      if (restMs <= 0 || signal?.aborted) return 0;
-      const answerLimitMs = Math.min(answerMs, ANSWER_LAST_MS, restMs);
-      return await backend.confirm!(claims, replicas, answerLimitMs);
-    };
-    const asked = within(clock, leftMs, () => inTurn(backend, ask));
+    const ms = Math.min(answerMs, ANSWER_LAST_MS, leftMs);
+    const question = { claims, replicas, ms, isWanted };
+    const asked = within(clock, leftMs, () => askReplicas(backend, question));
     const answer = await (signal ? unlessAborted(signal, asked) : asked)
       .catch((error: unknown) => error);
     if (signal?.aborted) throw signal.reason;
+    usageOf(backend).assertOpen(key);
+    if (backend.isClosed?.()) throw failure("the client is closed");
+    // It may have expired since the server answered, if this process was blocked.
+    const loss = locks.find(({ loss }) => loss !== undefined)?.loss;
+    if (loss?.reason === "max-hold") throw loss;
+    if (loss !== undefined || typeof answer === "string") {
+      throw asTransient(
+        failure("it was gone before its replicas had it", loss),
+      );
+    }
     if (typeof answer === "number") {
-      if (answer >= replicas) {
-        behind.delete(backend);
-        return;
-      }
-      if (!behind.has(backend)) behind.set(backend, Promise.resolve());
+      if (answer >= replicas) return;
       confirmed = Math.max(confirmed ?? 0, answer);
       cause = undefined;
-    } else if (typeof answer === "string") {
-      const what = "it was gone before its replicas had it";
-      const text = `Cannot acquire "${key}": ${what}`;
-      throw asTransient(new LockBackendError(key, text));
     } else {
-      const isFinal = answer instanceof LockBackendError &&
-        answer.reply !== undefined && !isTransient(answer);
-      if (isFinal) throw answer;
+      if (isLasting(answer)) throw answer;
       // After an answer, the end of the time is no failure of the server.
       if (answer instanceof LockBackendError || confirmed === undefined) {
         cause = answer;

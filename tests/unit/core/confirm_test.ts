@@ -1,36 +1,129 @@
 /** How replicas are asked whether they have a lock. */
-import { assertEquals, assertRejects } from "@std/assert";
+import { assert, assertEquals, assertInstanceOf } from "@std/assert";
 
-import { LockReplicationError } from "@dreamer/utils/lock";
-import type { Backend } from "../../../src/core/backend/backend.ts";
-import { confirm } from "../../../src/core/hold/confirm.ts";
+import {
+  acquireLock,
+  type Backend,
+  forceRelease,
+  LockBackendError,
+  type LockOptions,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
+/** A server that takes 30 ms for each question to its replicas, one after the other. */
+function start(more: Partial<Backend> = {}) {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), more);
+  const server = { replicas: 1, questions: 0, open: 0, mostOpen: 0 };
+  on.confirm = async (claims) => {
+    server.questions++;
+    server.mostOpen = Math.max(server.mostOpen, ++server.open);
+    const verdicts = await on.extend(claims, true);
+    await new Promise<void>((go) => clock.setTimer(go, 30 * server.open));
+    server.open--;
+    return verdicts.every((it) => it === "done") ? server.replicas : "absent";
+  };
+  /** Whether the function had its lock, or the message of the error. */
+  const call = (key: string, options: LockOptions = {}) =>
+    withLock(on, key, (lock) => lock.isAcquired(), { replicas: 1, ...options })
+      .catch((error) => error.message);
+  const many = (count: number) =>
+    Promise.all(Array.from({ length: count }, (_, i) => call(`k${i}`)));
+  return { clock, on, server, call, many };
+}
+
+test("calls that come at once share their questions to the replicas", async () => {
+  const { clock, server, many } = start();
+  const all = many(300);
+  await clock.advance(2_000);
+  assertEquals(await all, Array(300).fill(true));
+  assertEquals([server.questions, server.mostOpen], [3, 1]);
+});
+
 test("replicas that are behind are asked one question at a time", async () => {
-  let asking = 0;
-  let most = 0;
-  // Each question keeps the connection busy, also for renewals of other locks.
-  const backend = {
-    async confirm() {
-      most = Math.max(most, ++asking);
-      await new Promise((done) => setTimeout(done, 5));
-      asking--;
-      return 0;
-    },
-  } as unknown as Backend;
-  const ask = () =>
-    assertRejects(
-      () =>
-        confirm(
-          backend,
-          [{ key: "k", owner: "o", ttlMs: 300 }],
-          1,
-          0,
-          undefined,
-        ),
-      LockReplicationError,
-    );
-  await ask();
-  await Promise.all(Array.from({ length: 10 }, ask));
-  assertEquals(most, 1);
+  const { clock, server, many } = start();
+  server.replicas = 0;
+  const all = many(60);
+  await clock.advance(2_000);
+  for (const outcome of await all) assert(/0 of 1 replicas/.test(outcome));
+  assertEquals(server.mostOpen, 1);
+});
+
+test("a Cluster is asked a few questions at a time, and one while it is behind", async () => {
+  const { clock, server, many } = start({ areTogether: () => false });
+  server.replicas = 0;
+  for (const most of [8, 1]) {
+    server.mostOpen = 0;
+    const all = many(60);
+    await clock.advance(2_000);
+    await all;
+    assertEquals(server.mostOpen, most);
+  }
+});
+
+test("a lock that is gone fails no other call that shares its question", async () => {
+  const { clock, on, many } = start();
+  const all = many(4);
+  await settle();
+  await forceRelease(on, "k2");
+  await clock.advance(2_000);
+  const gone = 'Cannot acquire "k2": it was gone before its replicas had it';
+  assertEquals(await all, [true, true, gone, true]);
+});
+
+test("a key that is refused fails no other call that shares its question", async () => {
+  const { clock, on, many } = start();
+  const confirm = on.confirm!;
+  on.confirm = (claims, ...rest) =>
+    claims.some(({ key }) => key === "k2")
+      ? Promise.reject(new LockBackendError("k2", "no", undefined, "NOPERM"))
+      : confirm(claims, ...rest);
+  const all = many(4);
+  await clock.advance(2_000);
+  assertEquals(await all, [true, true, "no", true]);
+});
+
+test("a question without an answer holds up the next ones for a while only", async () => {
+  const { clock, on, call } = start();
+  const { confirm } = on;
+  on.confirm = () => (on.confirm = confirm, new Promise(() => {}));
+  const all = Promise.all([call("a"), call("b", { waitMs: 5_000 })]);
+  await clock.advance(2_000);
+  assertEquals((await all)[1], true);
+});
+
+test("a lock that expires while replicas are asked is acquired again, or not at all", async () => {
+  for (const waitMs of [0, 9_000]) {
+    const { clock, on } = start();
+    const acquiring = acquireLock(on, "k", { replicas: 1, ttl: 1, waitMs })
+      .then((lock) => lock.isAcquired(), (error) => error);
+    await settle();
+    clock.stall(1_200);
+    await clock.advance(200);
+    if (waitMs > 0) assertEquals(await acquiring, true);
+    else assertInstanceOf(await acquiring, LockBackendError);
+  }
+});
+
+test("releaseAll() ends a call while replicas are asked", async () => {
+  const { clock, on, call } = start();
+  const calling = call("k");
+  await settle();
+  await Promise.all([releaseAll(on), clock.advance(2_000)]);
+  assertEquals(await calling, 'Cannot acquire "k": releaseAll() was called');
+});
+
+test("a client that is closed ends a call while replicas are asked", async () => {
+  const { clock, on, server, call } = start();
+  server.replicas = 0;
+  const calling = call("k", { waitMs: 5_000 });
+  await settle();
+  on.isClosed = () => true;
+  await clock.advance(6_000);
+  assertEquals(await calling, 'Cannot acquire "k": the client is closed');
+  assertEquals(server.questions, 1);
 });

@@ -1,0 +1,143 @@
+/**
+ * Sends the questions of one client to its replicas. Each keeps the connection busy until
+ * they answer, so many at once would keep other locks from being renewed. Those that come
+ * while one is under way are sent as one after it.
+ */
+
+import {
+  type Backend,
+  type Claim,
+  clockOf,
+  type Verdict,
+} from "../backend/backend.ts";
+import { within } from "../common/clock.ts";
+import {
+  isLasting,
+  type LockBackendError,
+  toFailure,
+} from "../common/errors.ts";
+import { extendAll } from "./renewal.ts";
+
+/** How many locks go into one command, as a script blocks the server. */
+const MOST_AT_ONCE = 250;
+/** How many questions may be under way in a Cluster, whose keys can't share one. */
+const MOST_IN_CLUSTER = 8;
+/** How much later than its limit an answer may come before the next question is sent. */
+const LATE_MS = 1_000;
+
+/** Whether `replicas` have the locks of `claims`. They have `ms` to say so. */
+export interface Question {
+  readonly claims: readonly Claim[];
+  readonly replicas: number;
+  readonly ms: number;
+  /** Whether somebody still waits for the answer. */
+  isWanted(): boolean;
+}
+
+/** How many replicas have them, the verdict on a lock that is gone, or the failure. */
+export type Answer = number | Exclude<Verdict, "done"> | LockBackendError;
+
+/** A question that is not sent yet. */
+interface Pending extends Question {
+  /** Whether it needs a command of its own. */
+  readonly isAlone: boolean;
+  readonly resolve: (answer: Answer) => void;
+}
+
+const all = new WeakMap<Backend, ReplicaQuestions>();
+
+/** Asks the replicas of `backend`, as soon as it is the turn of `question`. */
+export function askReplicas(
+  backend: Backend,
+  question: Question,
+): Promise<Answer> {
+  let questions = all.get(backend);
+  if (questions === undefined) {
+    all.set(backend, questions = new ReplicaQuestions(backend));
+  }
+  return questions.ask(question);
+}
+
+/** The questions of one backend. */
+class ReplicaQuestions {
+  readonly #backend: Backend;
+  readonly #isCluster: boolean;
+  /** In the order of their arrival. */
+  readonly #pending = new Set<Pending>();
+  #underWay = 0;
+  /** Whether too few replicas have confirmed the last one. */
+  #areBehind = false;
+
+  constructor(backend: Backend) {
+    this.#backend = backend;
+    this.#isCluster = backend.areTogether !== undefined;
+  }
+
+  ask(question: Question): Promise<Answer> {
+    return new Promise((resolve) => {
+      this.#pending.add({ ...question, isAlone: this.#isCluster, resolve });
+      this.#sendNext();
+    });
+  }
+
+  #sendNext(): void {
+    const most = this.#isCluster && !this.#areBehind ? MOST_IN_CLUSTER : 1;
+    while (this.#underWay < most) {
+      const batch = this.#takeBatch();
+      if (batch.length === 0) return;
+      const ms = Math.max(...batch.map(({ ms }) => ms));
+      const next = () => {
+        this.#underWay--;
+        this.#sendNext();
+      };
+      this.#underWay++;
+      within(clockOf(this.#backend), ms + LATE_MS, () => this.#send(batch, ms))
+        .then(next, next);
+    }
+  }
+
+  /** Takes out the first question, and those that can share a command with it. */
+  #takeBatch(): Pending[] {
+    const batch: Pending[] = [];
+    let locks = 0;
+    for (const question of this.#pending) {
+      const { claims, replicas, isAlone } = question;
+      if (locks > 0 && (isAlone || replicas !== batch[0].replicas)) continue;
+      this.#pending.delete(question);
+      if (!question.isWanted()) {
+        question.resolve(0);
+        continue;
+      }
+      batch.push(question);
+      locks += claims.length;
+      if (isAlone || locks >= MOST_AT_ONCE) break;
+    }
+    return batch;
+  }
+
+  async #send(batch: readonly Pending[], ms: number): Promise<void> {
+    const claims = batch.flatMap(({ claims }) => claims);
+    const [{ replicas }] = batch;
+    let answer: Answer;
+    try {
+      answer = await this.#backend.confirm!(claims, replicas, ms);
+    } catch (cause) {
+      answer = toFailure("replicate", claims[0].key, cause);
+    }
+    if (typeof answer === "number") this.#areBehind = answer < replicas;
+    const isShared = batch.length > 1;
+    if (isShared && typeof answer === "string") {
+      // One is gone. Renewing them tells which; the callers of the others ask again.
+      const verdicts = [...await extendAll(this.#backend, claims, true)];
+      for (const { claims, resolve } of batch) {
+        resolve(
+          verdicts.splice(0, claims.length).find((it) => it !== "done") ?? 0,
+        );
+      }
+    } else if (isShared && isLasting(answer)) {
+      // It may be about one of their keys, or about having them in one command.
+      for (const one of batch) this.#pending.add({ ...one, isAlone: true });
+      this.#sendNext();
+    } else for (const { resolve } of batch) resolve(answer);
+  }
+}
