@@ -1,6 +1,5 @@
 /** The last requests of this process that are over. */
 
-import type { Claim } from "../backend/claim.ts";
 import type { QueueEntry } from "./queue_entry.ts";
 
 /**
@@ -9,13 +8,19 @@ import type { QueueEntry } from "./queue_entry.ts";
  */
 const MOST = 1_000;
 
+/** A request that is over, and the key that it was for. */
+interface Ended {
+  readonly key: string;
+  readonly entry: QueueEntry;
+}
+
 /**
  * Remembers requests that are over. After a failover or a restart the server may have
  * forgotten their end, and grant one of them the lock. Nobody would release it then.
  */
 export class EndedRequests {
   /** A ring, as a busy map would hold on to much more. */
-  #all: { readonly key: string; readonly entry: QueueEntry }[] = [];
+  #all: Ended[] = [];
   #count = 0;
 
   /** Remembers a request that was released, withdrawn or replaced. */
@@ -24,17 +29,11 @@ export class EndedRequests {
     if (!entry.isPlain) this.#all[this.#count++ % MOST] = { key, entry };
   }
 
-  /**
-   * The lock to release, if the server has granted it at `serverTime` to a request that
-   * was over.
-   */
-  find(owner: string, serverTime: number): Claim | undefined {
+  /** The request of `owner`, if it is over and its grant at `serverTime` is news. */
+  find(owner: string, serverTime: number): Ended | undefined {
     const found = this.#all.find(({ entry }) => entry.owner === owner);
     // In a Cluster each notification comes several times, also after a short hold.
-    if (found === undefined || found.entry.notifiedAt === serverTime) {
-      return undefined;
-    }
-    return { key: found.key, owner, ttlMs: found.entry.ttlMs };
+    return found?.entry.notifiedAt === serverTime ? undefined : found;
   }
 
   /** Forgets all: nobody is notified any more. */

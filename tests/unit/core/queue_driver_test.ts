@@ -616,3 +616,27 @@ test("a subscription that was lost while a lock was held ends after its release"
   await clock.advance(2_000);
   assert(!isOpen, "it is still subscribed");
 });
+
+test("a notification that comes during the release does not overtake it", async () => {
+  const { clock, on, queue, wait } = start();
+  let notify = () => {};
+  intercept(queue, (deliver) => (notify = deliver, true));
+  const holder = await acquireLock(on, "k", { ttl: TTL });
+  const waiting = wait();
+  await settle();
+  await holder.release();
+  await clock.advance(LOST_MS);
+  const lock = await held(waiting);
+  // Another waiter keeps the process subscribed.
+  await acquireLock(on, "other", { ttl: TTL });
+  const other = acquireLock(on, "other", { waitMs: 100, throwOnFail: false });
+  // As by another connection of a pool.
+  replace(queue, "release", (release) => async (...args) => {
+    await settle();
+    return await release(...args);
+  });
+  const releasing = lock.release();
+  notify();
+  assertEquals(await releasing, true);
+  await Promise.all([other, clock.advance(200)]);
+});
