@@ -132,6 +132,10 @@ for (const { name, open } of clientsOnce) {
       );
       await isLost;
     }
+    await using here = await open(wire.url);
+    const isLost = wire.dropRepliesAfter("first-once");
+    assertEquals(await once(here.client, "first-once", () => "done"), "done");
+    await isLost;
     await timersEnd();
   });
 

@@ -1,0 +1,90 @@
+/** An answer that was true when the server gave it may be out of date when it is used. */
+import { assertEquals, assertInstanceOf, assertRejects } from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  inspectLock,
+  LockBackendError,
+  LockLostError,
+  once,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+function start(): { clock: FakeClock; on: Backend } {
+  const clock = new FakeClock();
+  return { clock, on: memory({ clock }) };
+}
+
+test("no function begins whose lock has expired while another blocked the process", async () => {
+  const { clock, on } = start();
+  let hasBegun = false;
+  await Promise.all([
+    withLock(on, "a", () => clock.stall(2_000)),
+    assertRejects(
+      () => withLock(on, "b", () => hasBegun = true, { ttl: 1 }),
+      LockLostError,
+    ),
+  ]);
+  assertEquals(hasBegun, false);
+});
+
+test("once() runs nothing if its lock expires while it looks for a result", async () => {
+  const { clock, on } = start();
+  on.results!.read = () => (clock.stall(2_000), Promise.resolve(undefined));
+  let hasBegun = false;
+  await assertRejects(
+    () => once(on, "k", () => hasBegun = true, { ttl: 1 }),
+    LockLostError,
+  );
+  assertEquals(hasBegun, false);
+});
+
+for (const keys of ["a", ["a", "b"]]) {
+  test(`a grant of ${keys} that comes too late is given back before the caller is told`, async () => {
+    const { clock, on } = start();
+    const server = memory({ clock });
+    // The request is sent after the process was blocked.
+    on.tryAcquire = (claim) => (clock.stall(2_000), server.tryAcquire(claim));
+    on.tryAcquireAll = (
+      ...args
+    ) => (clock.stall(2_000), server.tryAcquireAll!(...args));
+    let discarded = Promise.resolve();
+    on.discard = (claim) => {
+      discarded = discarded.then(settle).then(() => server.discard(claim));
+    };
+    on.discarded = () => discarded;
+    await assertRejects(
+      () => acquireLock(on, keys, { ttl: 1 }),
+      LockBackendError,
+      "longer than the lease",
+    );
+    assertEquals((await inspectLock(server, "a")).held, false);
+  });
+}
+
+test("several keys are not called taken if the server has been away since it said so", async () => {
+  const { clock, on } = start();
+  await acquireLock(on, "b");
+  const waiting = acquireLock(on, ["a", "b"], { waitMs: 8_000 })
+    .catch((error) => error);
+  await clock.advance(500);
+  on.queue!.enqueue = () => Promise.reject(new Error("The server is down"));
+  await clock.advance(14_000);
+  assertInstanceOf(await waiting, LockBackendError);
+});
+
+test("several keys are not acquired again and again because of maxHoldMs", async () => {
+  const { clock, on } = start();
+  const holder = await acquireLock(on, "b");
+  const waiting = acquireLock(on, ["a", "b"], { waitMs: 500, maxHoldMs: 5 })
+    .catch((error) => error);
+  await settle();
+  const extend = on.extend.bind(on);
+  on.extend = (...args) => (clock.stall(10), extend(...args));
+  await holder.release();
+  assertEquals([(await waiting).reason, clock.now() < 100], ["max-hold", true]);
+});
