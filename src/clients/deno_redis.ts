@@ -5,6 +5,7 @@
 
 import { slotOf, tagFor } from "./slots.ts";
 import { command, type CommandFunction, scan } from "./command.ts";
+import { keyAt, type Master, mastersOf } from "./masters.ts";
 import type { Port } from "./port.ts";
 
 /** The members of an `@db/redis` client that are used. */
@@ -112,13 +113,6 @@ function single(
   };
 }
 
-/** A range of slots, and one slot that represents all of the same master. */
-interface Range {
-  readonly from: number;
-  readonly to: number;
-  readonly standIn: number;
-}
-
 /**
  * The client uses the first argument of each command as the key that selects the master.
  * For EVAL that is the script. So the script begins with a comment that contains a hash
@@ -126,8 +120,7 @@ interface Range {
  * receive.
  */
 function cluster(send: CommandFunction): Port {
-  let known: Promise<readonly Range[]> | undefined;
-  const ranges = () => known ??= rangesOf(send);
+  let known: Promise<readonly Master[]> | undefined;
   const evalAt = (
     slot: number,
     lua: string,
@@ -140,10 +133,10 @@ function cluster(send: CommandFunction): Port {
   };
   const evalFor: Port["eval"] = async (lua, keys, args) => {
     const slot = slotOf(keys[0]);
-    const range = (await ranges()).find(({ from, to }) =>
-      from <= slot && slot <= to
+    const master = (await (known ??= mastersOf(send))).find(({ ranges }) =>
+      ranges.some(([from, to]) => from <= slot && slot <= to)
     );
-    return await evalAt(range?.standIn ?? slot, lua, keys, args);
+    return await evalAt(master?.ranges[0][0] ?? slot, lua, keys, args);
   };
   return {
     isCluster: true,
@@ -160,26 +153,14 @@ function cluster(send: CommandFunction): Port {
       }
     },
     async *scan(pattern) {
-      const masters = new Set((await ranges()).map(({ standIn }) => standIn));
-      for (const slot of masters) {
+      for (const master of await mastersOf(send)) {
+        // Without the right to that key, it asks the master that it knows.
+        await send(["PTTL", keyAt(master)]).catch(() => {});
+        const [[slot]] = master.ranges;
         // As a script, because its first argument selects the master.
         const lua = 'return redis.call("SCAN", unpack(ARGV))';
         yield* scan(([, ...words]) => evalAt(slot, lua, [], words), pattern);
       }
     },
   };
-}
-
-async function rangesOf(send: CommandFunction): Promise<readonly Range[]> {
-  const slots = await send(["CLUSTER", "SLOTS"]) as [
-    from: number,
-    to: number,
-    master: [host: string, port: number],
-  ][];
-  const standIns = new Map<string, number>();
-  return slots.map(([from, to, [host, port]]) => {
-    const master = `${host}:${port}`;
-    if (!standIns.has(master)) standIns.set(master, from);
-    return { from, to, standIn: standIns.get(master)! };
-  });
 }

@@ -1,0 +1,46 @@
+/**
+ * The masters of a Cluster, as the Cluster itself tells of them. A client knows only those
+ * that it was redirected to, and nothing redirects a SCAN.
+ */
+
+import { tagFor } from "./slots.ts";
+import { inText } from "./text.ts";
+
+/** A master that has slots. */
+export interface Master {
+  readonly id: string;
+  readonly host: string;
+  readonly port: number;
+  /** The first and the last slot of each of its ranges. */
+  readonly ranges: [from: number, to: number][];
+}
+
+type Slots = [
+  from: number,
+  to: number,
+  [host: string, port: number, id: string],
+][];
+
+/** Asks for the masters, by a function that sends a command to any node. */
+export async function mastersOf(
+  send: (args: string[]) => Promise<unknown>,
+): Promise<Master[]> {
+  const slots = inText(await send(["CLUSTER", "SLOTS"])) as Slots;
+  const masters = new Map<string, Master>();
+  for (const [from, to, [host, port, id]] of slots) {
+    const address = `${host}:${port}`;
+    if (!masters.has(address)) {
+      masters.set(address, { id, host, port, ranges: [] });
+    }
+    masters.get(address)!.ranges.push([from, to]);
+  }
+  return [...masters.values()];
+}
+
+/**
+ * A key that redirects a client to `master`, if it does not know that one. Nobody writes to
+ * it. It is among those that the documented user may read.
+ */
+export function keyAt({ ranges: [[slot]] }: Master): string {
+  return `{${tagFor(slot)}}:lock:list`;
+}

@@ -1,0 +1,93 @@
+/** Clients of a Cluster whose idea of it is out of date, or wrong. */
+import { assertEquals } from "@std/assert";
+import { Cluster } from "ioredis";
+
+import { acquireLock, listLocks, type LockTarget } from "@dreamer/utils/lock";
+import { slotOf } from "../../src/clients/slots.ts";
+import { allClusterClients } from "../support/cluster_clients.ts";
+import {
+  meet,
+  type RedisCluster,
+  startCluster,
+  startNode,
+} from "../support/redis_cluster.ts";
+import { after, before, test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+let cluster: RedisCluster;
+before(async () => void (cluster = await startCluster()));
+after(() => cluster.stop());
+
+/** One for each master. */
+const keysOf = (name: string) =>
+  ["a", "b", "c"].map((tag) => `${name}:{${tag}}`);
+
+async function listed(on: LockTarget, pattern: string): Promise<string[]> {
+  const keys = [];
+  for await (const { key } of listLocks(on, pattern)) keys.push(key);
+  return keys.sort();
+}
+
+test("ioredis lists the locks of all masters also before it has connected", async () => {
+  const keys = keysOf("early");
+  for (const key of keys) {
+    await cluster.commandFor(key, "SET", key, "somebody", "EX", 600);
+  }
+  for (const lazyConnect of [false, true]) {
+    const options = { lazyConnect, slotsRefreshTimeout: 30_000 };
+    const client = new Cluster([cluster.urls[0]], options);
+    try {
+      assertEquals(await listed(client, "early:*"), keys);
+    } finally {
+      client.disconnect();
+    }
+  }
+});
+
+test("node-redis 4 sends each script to the master of its key", async () => {
+  const { createCluster } = await import("redis4");
+  const client = createCluster({ rootNodes: [{ url: cluster.urls[0] }] });
+  await client.connect();
+  try {
+    await cluster.command("CONFIG", "RESETSTAT");
+    for (const key of keysOf("routed")) {
+      await (await acquireLock(client, key, { fencing: true })).release();
+      await acquireLock(client, key, { replicas: 1, ttl: 0.3 }).catch(() => {});
+    }
+    const errors = String(await cluster.command("INFO", "errorstats"));
+    assertEquals(errors.match(/MOVED\S*/g), null);
+  } finally {
+    await client.disconnect();
+  }
+});
+
+test("locks are listed on a master that has joined since the client connected", async () => {
+  const clients = await Promise.all(
+    allClusterClients.map(({ open }) => open(cluster.urls)),
+  );
+  try {
+    for (const { client } of clients) {
+      assertEquals(await listed(client, "late:*"), []);
+    }
+    await using node = await startNode();
+    // With the greatest epoch, it keeps the slot that it claims.
+    await node.command("CLUSTER", "SET-CONFIG-EPOCH", 99);
+    await node.command("CLUSTER", "ADDSLOTS", slotOf("late:1"));
+    for (const master of cluster.masters) await meet(node, master);
+    await until("all know of it", async () => {
+      const told = await cluster.command("CLUSTER", "SLOTS");
+      return told.every((slots) => String(slots).includes(`,${node.port},`)) &&
+        await node.command("SET", "late:1", "somebody", "EX", 600).catch(() =>
+          false
+        );
+    });
+    assertEquals(
+      await Promise.all(
+        clients.map(({ client }) => listed(client, "late:*").catch(String)),
+      ),
+      clients.map(() => ["late:1"]),
+    );
+  } finally {
+    for (const { close } of clients) await close();
+  }
+});
