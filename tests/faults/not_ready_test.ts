@@ -24,6 +24,7 @@ const WORDS = [
   "CLUSTERDOWN",
   "TRYAGAIN",
   "MISCONF",
+  "REDIRECT",
 ];
 
 /** What a primary becomes that was told so, of one that is not there. */

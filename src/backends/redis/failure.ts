@@ -95,12 +95,9 @@ export function failure(
     : noReply +
       (typeof hint === "string" && hint !== "Error" ? ` (${hint})` : "") +
       disconnection(port);
-  return new LockBackendError(
-    key,
-    `Cannot ${action} "${key}": ${what}`,
-    cause,
-    reply,
-  );
+  const message = `Cannot ${action} "${key}": ${what}`;
+  const error = new LockBackendError(key, message, cause, reply);
+  return name === "UnexpectedReply" ? asLasting(error) : error;
 }
 
 /** The code of an error, or of what caused it: `fetch()` hides it in there. */

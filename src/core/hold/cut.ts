@@ -2,7 +2,7 @@
 
 import { type Backend, clockOf } from "../backend/backend.ts";
 import { isConnected } from "../backend/timeout.ts";
-import { hasNoReply } from "../common/errors.ts";
+import { hasNoReply, isLasting } from "../common/errors.ts";
 import { usageOf } from "./usage.ts";
 
 /**
@@ -14,7 +14,7 @@ export function watchForCut(backend: Backend): (error: unknown) => boolean {
   const begunAt = clockOf(backend).now();
   const wasConnected = isConnected(backend);
   return (error) =>
-    hasNoReply(error) && !backend.isClosed?.() &&
+    hasNoReply(error) && !isLasting(error) && !backend.isClosed?.() &&
     (wasConnected && !isConnected(backend) ||
       usageOf(backend).wasJustThere(begunAt));
 }

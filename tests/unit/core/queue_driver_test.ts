@@ -640,3 +640,22 @@ test("a notification that comes during the release does not overtake it", async 
   assertEquals(await releasing, true);
   await Promise.all([other, clock.advance(200)]);
 });
+
+for (const idleMs of [0, 10_500]) {
+  test(`a new call outlasts a cut just after a ${idleMs ? "renewal" : "grant"}`, async () => {
+    const { clock, on, queue, wait } = start();
+    const other = await acquireLock(on, "other", { ttl: 30, autoExtend: true });
+    await clock.advance(idleMs);
+    const cut = () => () => Promise.reject(new LockBackendError("k", "cut"));
+    const undo = [
+      replace(on, "tryAcquire", cut),
+      replace(queue, "enqueue", cut),
+    ];
+    const waiting = wait();
+    await settle();
+    for (const restore of undo) restore();
+    await clock.advance(200);
+    await (await held(waiting)).release();
+    await other.release();
+  });
+}
