@@ -28,11 +28,10 @@ export async function mastersOf(
   const slots = inText(await send(["CLUSTER", "SLOTS"])) as Slots;
   const masters = new Map<string, Master>();
   for (const [from, to, [host, port, id]] of slots) {
-    const address = `${host}:${port}`;
-    if (!masters.has(address)) {
-      masters.set(address, { id, host, port, ranges: [] });
+    if (!masters.has(id)) {
+      masters.set(id, { id, host, port, ranges: [] });
     }
-    masters.get(address)!.ranges.push([from, to]);
+    masters.get(id)!.ranges.push([from, to]);
   }
   return [...masters.values()];
 }

@@ -8,9 +8,11 @@ import { allClusterClients } from "../support/cluster_clients.ts";
 import {
   meet,
   type RedisCluster,
+  slotRange,
   startCluster,
   startNode,
 } from "../support/redis_cluster.ts";
+import { majorVersion, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
@@ -59,6 +61,25 @@ test("node-redis 4 sends each script to the master of its key", async () => {
   } finally {
     await client.disconnect();
   }
+});
+
+test("GLIDE lists the locks of a node that does not tell its address", async () => {
+  // Alone, it has nobody to learn it from.
+  const args = ["--cluster-enabled", "yes"];
+  await using node = await startRedis({
+    args,
+    hasBusPort: majorVersion() >= 7,
+  });
+  await node.command("CLUSTER", "ADDSLOTS", ...slotRange());
+  await until(
+    "it serves",
+    () => node.command("SET", "k", "somebody", "EX", 600).catch(() => false),
+  );
+  const { open } = allClusterClients.find(({ name }) =>
+    name === "glide cluster"
+  )!;
+  await using it = await open([node.url]);
+  assertEquals(await listed(it.client, "*"), ["k"]);
 });
 
 test("locks are listed on a master that has joined since the client connected", async () => {

@@ -1,12 +1,25 @@
 /** Keeps a Cluster client of node-redis working while masters change. */
 
+import { systemClock } from "../../core/common/clock.ts";
 import { keyAt, mastersOf } from "../masters.ts";
 import type { Port } from "../port.ts";
+import { slotOf } from "../slots.ts";
+
+/** How often to look for the successor of a master that is away. */
+const LOOK_MS = 500;
+
+/** A master, with its client once that was needed. */
+interface Master {
+  readonly id: string;
+  readonly address: string;
+  readonly client?: { readonly isReady?: boolean };
+}
 
 /** The members of a Cluster client that are used. */
 export interface Cluster {
   readonly isOpen: boolean;
-  readonly masters: readonly { readonly id: string }[];
+  readonly masters: readonly Master[];
+  readonly slots: readonly ({ readonly master: Master } | undefined)[];
   /** Since version 5. */
   destroy?(): void;
   nodeClient(node: unknown): Node | Promise<Node>;
@@ -28,17 +41,25 @@ export function byCluster(port: Port, client: Cluster): Partial<Port> {
   const { slotPrefix = "" } = port;
   const scripts = client.destroy === undefined ? routedScripts(client) : port;
   let resent = 0;
+  let lookAt = -Infinity;
+  // All nodes but one redirect this, and then the client asks who has which slots.
+  const askNext = (key: string) =>
+    client.sendCommand(undefined, false, ["PTTL", slotPrefix + key]);
+  // Before version 6, it would wait for ever for a master that has crashed.
+  const lookForSuccessor = (key: string) => {
+    const master = client.slots[slotOf(slotPrefix + key)]?.master;
+    if (!isAway(master) || systemClock.now() < lookAt) return;
+    lookAt = systemClock.now() + LOOK_MS;
+    client.masters.forEach(() => askNext(key).catch(() => {}));
+  };
   const insist = async <T>(key: string, send: () => Promise<T>): Promise<T> => {
+    if (client.masters.some(isAway)) lookForSuccessor(key);
     try {
       return await send();
     } catch (error) {
       if (isSlotLost(error)) {
-        // All nodes but one redirect this.
         for (let left = client.masters.length; left > 0; left--) {
-          await client.sendCommand(undefined, false, [
-            "PTTL",
-            slotPrefix + key,
-          ]);
+          await askNext(key);
         }
       } else if (isDropped(error) && client.isOpen) resent++;
       else throw error;
@@ -52,6 +73,7 @@ export function byCluster(port: Port, client: Cluster): Partial<Port> {
       insist(keys[0], () => scripts.eval(lua, keys, args)),
     evalSha: (sha, keys, ...rest) =>
       insist(keys[0], () => scripts.evalSha!(sha, keys, ...rest)),
+    masterOf: (slot) => client.slots[slot]?.master.address,
     resent: () => resent,
     async *scan(pattern) {
       const node = await client.nodeClient(client.masters[0]);
@@ -59,16 +81,17 @@ export function byCluster(port: Port, client: Cluster): Partial<Port> {
         const master of await mastersOf((words) => node.sendCommand(words))
       ) {
         if (client.masters.some(({ id }) => id === master.id)) continue;
-        const key = keyAt(master);
-        const full = slotPrefix + key;
-        await insist(
-          key,
-          () => client.sendCommand(full, false, ["PTTL", full]),
-        );
+        const key = slotPrefix + keyAt(master);
+        // Without the right to that key, it asks the masters that it knows.
+        await client.sendCommand(key, false, ["PTTL", key]).catch(() => {});
       }
       yield* port.scan!(pattern);
     },
   };
+}
+
+function isAway(master: Master | undefined): boolean {
+  return master?.client?.isReady === false;
 }
 
 /**

@@ -20,8 +20,8 @@ import { extendAll } from "./renewal.ts";
 
 /** How many locks go into one command, as a script blocks the server. */
 const MOST_AT_ONCE = 250;
-/** How many questions may be under way in a Cluster, whose keys can't share one. */
-const MOST_IN_CLUSTER = 8;
+/** How many questions a burst begins with in a Cluster, whose keys can't share one. */
+const FIRST_IN_CLUSTER = 8;
 /** How much later than its limit an answer may come before the next question is sent. */
 const LATE_MS = 1_000;
 
@@ -44,36 +44,43 @@ interface Pending extends Question {
   readonly resolve: (answer: Answer) => void;
 }
 
-const all = new WeakMap<Backend, ReplicaQuestions>();
+const all = new WeakMap<Backend, Map<unknown, ReplicaQuestions>>();
 
 /** Asks the replicas of `backend`, as soon as it is the turn of `question`. */
 export function askReplicas(
   backend: Backend,
   question: Question,
 ): Promise<Answer> {
-  let questions = all.get(backend);
-  if (questions === undefined) {
-    all.set(backend, questions = new ReplicaQuestions(backend));
-  }
+  const masters = all.get(backend) ?? new Map<unknown, ReplicaQuestions>();
+  const master = backend.masterOf?.(question.claims[0].key);
+  const questions = masters.get(master) ?? new ReplicaQuestions(backend);
+  all.set(backend, masters.set(master, questions));
   return questions.ask(question);
 }
 
-/** The questions of one backend. */
+/** The questions to the replicas of one server. */
 class ReplicaQuestions {
   readonly #backend: Backend;
   readonly #isCluster: boolean;
   /** In the order of their arrival. */
   readonly #pending = new Set<Pending>();
   #underWay = 0;
-  /** Whether too few replicas have confirmed the last one. */
-  #areBehind = false;
+  /**
+   * How many may be under way in a Cluster: one more with each that is confirmed, and only
+   * one after one that is not.
+   */
+  #most = FIRST_IN_CLUSTER;
 
   constructor(backend: Backend) {
     this.#backend = backend;
-    this.#isCluster = backend.areTogether !== undefined;
+    this.#isCluster = backend.masterOf !== undefined;
   }
 
   ask(question: Question): Promise<Answer> {
+    // The replicas may have gone since the last burst.
+    if (this.#underWay === 0) {
+      this.#most = Math.min(this.#most, FIRST_IN_CLUSTER);
+    }
     return new Promise((resolve) => {
       this.#pending.add({ ...question, isAlone: this.#isCluster, resolve });
       this.#sendNext();
@@ -81,8 +88,7 @@ class ReplicaQuestions {
   }
 
   #sendNext(): void {
-    const most = this.#isCluster && !this.#areBehind ? MOST_IN_CLUSTER : 1;
-    while (this.#underWay < most) {
+    while (this.#underWay < (this.#isCluster ? this.#most : 1)) {
       const batch = this.#takeBatch();
       if (batch.length === 0) return;
       const ms = Math.max(...batch.map(({ ms }) => ms));
@@ -124,7 +130,9 @@ class ReplicaQuestions {
     } catch (cause) {
       answer = toFailure("replicate", claims[0].key, cause);
     }
-    if (typeof answer === "number") this.#areBehind = answer < replicas;
+    if (typeof answer === "number") {
+      this.#most = answer < replicas ? 1 : this.#most + 1;
+    }
     const isShared = batch.length > 1;
     if (isShared && typeof answer === "string") {
       // One is gone. Renewing them tells which; the callers of the others ask again.

@@ -54,7 +54,7 @@ test("replicas that are behind are asked one question at a time", async () => {
 });
 
 test("a Cluster is asked a few questions at a time, and one while it is behind", async () => {
-  const { clock, server, many } = start({ areTogether: () => false });
+  const { clock, server, many } = start({ masterOf: () => "a" });
   server.replicas = 0;
   for (const most of [8, 1]) {
     server.mostOpen = 0;
@@ -63,6 +63,21 @@ test("a Cluster is asked a few questions at a time, and one while it is behind",
     await all;
     assertEquals(server.mostOpen, most);
   }
+});
+
+test("a master without replicas holds up no calls at another, however many", async () => {
+  const { clock, on, call, many } = start({ masterOf: (key) => key[0] });
+  on.confirm = async ([{ key }], _replicas, ms) => {
+    const isAlone = key.startsWith("alone");
+    await new Promise<void>((go) =>
+      clock.setTimer(go, isAlone ? ms + 100 : 30)
+    );
+    return isAlone ? 0 : 1;
+  };
+  const failing = Array.from({ length: 20 }, (_, i) => call(`alone${i}`));
+  const all = many(400);
+  await Promise.all([...failing, clock.advance(2_000)]);
+  assertEquals(await all, Array(400).fill(true));
 });
 
 test("a lock that is gone fails no other call that shares its question", async () => {
