@@ -1,0 +1,41 @@
+/**
+ * Extends locks at one member of a quorum. The quorum goes on without a slow member, so a
+ * shorter lease may still be under way there when a longer one is asked for.
+ */
+
+import type { Backend, Claim } from "../../core/backend/backend.ts";
+import { LockBackendError } from "../../core/common/errors.ts";
+import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
+
+/** The extensions of each member that may shorten a lease, until they are answered. */
+const shortening = new WeakMap<Backend, Set<Claim>>();
+
+/** As `Backend.extend()`. No lock counts as extended that an earlier command may yet shorten. */
+export async function extendAt(
+  member: Backend,
+  claims: readonly Claim[],
+  atLeast?: boolean,
+): Promise<readonly ExtensionAnswer[]> {
+  if (member.shorten !== undefined) {
+    // It keeps a late shortening from having an effect by itself.
+    const shorten = async (claim: Claim) =>
+      (await member.shorten!(claim)).verdict;
+    return await (atLeast
+      ? member.extend(claims, true)
+      : Promise.all(claims.map(shorten)));
+  }
+  const underWay = shortening.get(member) ?? new Set();
+  shortening.set(member, underWay);
+  const earlier = new Set([...underWay].map(({ key, owner }) => owner + key));
+  if (!atLeast) claims.forEach((claim) => underWay.add(claim));
+  try {
+    return (await member.extend(claims, atLeast)).map((answer, i) => {
+      const { key, owner } = claims[i];
+      if (answer !== "done" || !earlier.has(owner + key)) return answer;
+      const why = "a shorter lease was still under way";
+      return new LockBackendError(key, `Cannot extend "${key}": ${why}`);
+    });
+  } finally {
+    claims.forEach((claim) => underWay.delete(claim));
+  }
+}

@@ -1,0 +1,76 @@
+/** A command that shortens a lease does not undo an extension that was asked for after it. */
+import { assert, assertEquals } from "@std/assert";
+
+import { Lock } from "@dreamer/utils/lock/upstash";
+import { claimOf, direct } from "../support/direct.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(() => server.stop());
+
+/** A lock for a minute, and its scripts since. That with the number `lateNth` is kept back. */
+async function start(key: string, lateNth = 0) {
+  const copies: (() => Promise<unknown>)[] = [];
+  let deliver = () => {};
+  const late = new Promise<void>((go) => deliver = go);
+  const backend = direct(server, {
+    eval(lua, keys, args) {
+      const send = () =>
+        server.command("EVAL", lua, keys.length, ...keys, ...args);
+      return copies.push(send) === lateNth ? late.then(send) : send();
+    },
+  });
+  const claim = claimOf(key);
+  await server.command("SET", key, claim.owner, "PX", claim.ttlMs);
+  const assertLong = async () => {
+    const leftMs = Number(await server.command("PTTL", key));
+    assert(leftMs > 20_000, `${leftMs} ms are left`);
+  };
+  return { backend, claim, copies, deliver, assertLong };
+}
+
+// A quorum goes on while one of its servers has not answered.
+for (const nth of [1, 2]) {
+  for (const ttlMs of [50_000, 90_000]) {
+    test(`step ${nth} of a shortening comes after an extension to ${ttlMs} ms`, async () => {
+      const { backend, claim, copies, deliver, assertLong } = await start(
+        `step:${nth}:${ttlMs}`,
+        nth,
+      );
+      const shortening = backend.shorten({ ...claim, ttlMs: 10_000 });
+      await until("it is sent", () => copies.length === nth);
+      assertEquals(await backend.extend([{ ...claim, ttlMs }], true), ["done"]);
+      deliver();
+      await shortening;
+      await assertLong();
+    });
+  }
+}
+
+test("a late copy does not shorten a lease that was given its former end again", async () => {
+  const { backend, claim, copies, assertLong } = await start("back");
+  await backend.prolong(claim, -45_000);
+  const shortening = copies.splice(0);
+  await backend.prolong(claim, 45_000);
+  for (const copy of shortening) await copy();
+  await assertLong();
+});
+
+test("extensions of @upstash/lock add up, also if the first is slow", async () => {
+  let stalled = Promise.resolve();
+  const redis = async (words: string[]) => {
+    await stalled;
+    return await server.command(...words);
+  };
+  const lock = new Lock({ id: "sum", redis, lease: 3_000 });
+  await lock.acquire();
+  await lock.extend(20_000);
+  // After a third of its `lease`, the next extension would not wait for it.
+  stalled = new Promise((go) => setTimeout(go, 1_100));
+  await Promise.all([lock.extend(100_000), lock.extend(100_000)]);
+  assert(Number(await server.command("PTTL", "sum")) > 200_000);
+  await lock.release();
+});
