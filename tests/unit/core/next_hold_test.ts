@@ -1,0 +1,38 @@
+/** What was true of one hold does not reach the next. */
+import { assert, assertEquals } from "@std/assert";
+
+import {
+  acquireLock,
+  DistributedLock,
+  inspectLock,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { Lock } from "@dreamer/utils/lock/upstash";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+test("a Lock of @upstash/lock is FREE after it has passed to the next of its process", async () => {
+  const redis = memory({ clock: new FakeClock() });
+  const holder = await acquireLock(redis, "k");
+  const [a, b] = [0, 1].map(() => new Lock({ id: "k", redis }));
+  const both = Promise.all([a.acquire().then(() => a.release()), b.acquire()]);
+  await settle();
+  await holder.release();
+  await both;
+  assertEquals([await a.getStatus(), await b.getStatus()], [
+    "FREE",
+    "ACQUIRED",
+  ]);
+});
+
+test("withLock() releases a lock that was handed over, and acquired again", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  await withLock(on, "k", async (lock) => {
+    await (await DistributedLock.resume(on, lock.toJSON())).release();
+    await clock.advance(100);
+    assert(await lock.acquire());
+  });
+  assertEquals((await inspectLock(on, "k")).held, false);
+});
