@@ -5,6 +5,7 @@ import {
   acquireLock,
   type Backend,
   inspectLock,
+  lead,
   LockBackendError,
   LockLostError,
   once,
@@ -87,4 +88,44 @@ test("several keys are not acquired again and again because of maxHoldMs", async
   on.extend = (...args) => (clock.stall(10), extend(...args));
   await holder.release();
   assertEquals([(await waiting).reason, clock.now() < 100], ["max-hold", true]);
+});
+
+test("lead() goes on if its first grant comes too late", async () => {
+  const { clock, on } = start();
+  const leading = lead(on, "k", () => "led", { ttl: 1 }).catch(String);
+  clock.stall(2_000);
+  await clock.advance(3_000);
+  assertEquals(await leading, "led");
+});
+
+test("once() gives up on a server that was there before it began, and never since", async () => {
+  const { clock, on } = start();
+  await acquireLock(on, "other");
+  on.results!.read = () =>
+    Promise.reject(new LockBackendError("k", "no answer"));
+  let outcome: unknown;
+  once(on, "k", () => 1).catch((error) => outcome = error);
+  await clock.advance(6_000);
+  assertInstanceOf(outcome, LockBackendError);
+});
+
+test("a refresh that fails as another lock is taken is reported", async () => {
+  const clock = new FakeClock();
+  const told: string[] = [];
+  const on = memory({ clock, onEvent: ({ type }) => told.push(type) });
+  const options = { keep: 1, stale: 60 };
+  await once(on, "k", () => 1, options);
+  await acquireLock(on, "inner");
+  await clock.advance(2_000);
+  await once(on, "k", () => withLock(on, "inner", () => 2), options);
+  await settle();
+  assertEquals(told.at(-1), "refresh-failed");
+});
+
+test("a lock with graceMs is held while its lease is being shortened", async () => {
+  const { clock, on } = start();
+  const lock = await acquireLock(on, "k", { ttl: 10, graceMs: 3_000 });
+  await clock.advance(2_500);
+  const extending = lock.extend(2).catch(String);
+  assertEquals([lock.isAcquired(), await extending], [true, undefined]);
 });
