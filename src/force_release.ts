@@ -13,7 +13,8 @@ import { INSPECTED } from "./inspect.ts";
 export interface ForceReleaseOptions {
   /**
    * Releases only this hold: an `id` that {@linkcode inspectLock} returned. So it can't hit
-   * the next holder, nor others who share the lock. Default: all holders.
+   * the next holder, nor others who share the lock. Waiters of one process that use one
+   * grant in a row count as one hold: see `localTurns`. Default: all holders.
    */
   id?: string | undefined;
 }
