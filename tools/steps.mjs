@@ -19,6 +19,7 @@ const UNDER = {
   // They have a server of their own, whose processes want the CPU.
   "tests/contract/postgres_test.ts": ["bun"],
   "tests/contract/same_answers_test.ts": ["bun"],
+  "tests/faults/postgres_late_test.ts": ["bun"],
   "tests/faults/postgres_schedules_test.ts": ["bun"],
   "tests/integration/postgres_guard_test.ts": ["bun"],
   "tests/integration/postgres_life_test.ts": ["bun"],

@@ -4,11 +4,13 @@
  */
 
 import type { Backend, Claim } from "../../core/backend/backend.ts";
-import { LockBackendError } from "../../core/common/errors.ts";
+import { hasNoReply, LockBackendError } from "../../core/common/errors.ts";
 import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
 
 /** The extensions of each member that may shorten a lease, until they are answered. */
 const shortening = new WeakMap<Backend, Set<Claim>>();
+/** How many to remember, as some never are. */
+const MOST = 1_000;
 
 /** As `Backend.extend()`. No lock counts as extended that an earlier command may yet shorten. */
 export async function extendAt(
@@ -24,18 +26,17 @@ export async function extendAt(
       ? member.extend(claims, true)
       : Promise.all(claims.map(shorten)));
   }
-  const underWay = shortening.get(member) ?? new Set();
-  shortening.set(member, underWay);
-  const earlier = new Set([...underWay].map(({ key, owner }) => owner + key));
-  if (!atLeast) claims.forEach((claim) => underWay.add(claim));
-  try {
-    return (await member.extend(claims, atLeast)).map((answer, i) => {
-      const { key, owner } = claims[i];
-      if (answer !== "done" || !earlier.has(owner + key)) return answer;
-      const why = "a shorter lease was still under way";
-      return new LockBackendError(key, `Cannot extend "${key}": ${why}`);
-    });
-  } finally {
-    claims.forEach((claim) => underWay.delete(claim));
-  }
+  const unanswered = shortening.get(member) ?? new Set();
+  shortening.set(member, unanswered);
+  const earlier = new Set([...unanswered].map(({ key, owner }) => owner + key));
+  if (!atLeast) claims.forEach((claim) => unanswered.add(claim));
+  const [oldest] = unanswered;
+  if (unanswered.size > MOST) unanswered.delete(oldest);
+  return (await member.extend(claims, atLeast)).map((answer, i) => {
+    const { key, owner } = claims[i];
+    if (!hasNoReply(answer)) unanswered.delete(claims[i]);
+    if (answer !== "done" || !earlier.has(owner + key)) return answer;
+    const why = "a shorter lease may still be under way";
+    return new LockBackendError(key, `Cannot extend "${key}": ${why}`);
+  });
 }

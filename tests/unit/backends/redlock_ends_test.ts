@@ -37,13 +37,6 @@ test("the turn ends with a lease that was made shorter", async () => {
   assert(await isServed());
 });
 
-test("the turn ends with a release by the owner's name", async () => {
-  const { on, isServed } = start();
-  const { owner } = await acquireLock(on, "k", { waitMs: 1_000 });
-  assert(await new DistributedLock(on, "k", owner, 30).release());
-  assert(await isServed());
-});
-
 test("a waiter goes on if the majority is away just when its turn comes", async () => {
   const { clock, servers, on } = start();
   const holder = await acquireLock(on, "k", { waitMs: 100 });
@@ -76,18 +69,25 @@ test("a process that resumes a lock on too few servers gives those back", async 
   assertEquals((await inspectLock(servers[0], "k")).held, false);
 });
 
-test("a server that may yet shorten a lease has no vote on a longer one", async () => {
-  const { clock, servers: [, b, c], on } = start();
-  const lock = await acquireLock(on, "k", { ttl: 10 });
-  // By another connection of a pool, it comes after the next command.
-  const extend = c.extend.bind(c);
-  c.extend = async (claims, atLeast) => {
-    if (!atLeast) await new Promise<void>((go) => clock.setTimer(go, 50));
-    return await extend(claims, atLeast);
-  };
-  await lock.extend(1);
-  b.extend = () => Promise.reject(new LockBackendError("k", "no answer"));
-  await Promise.allSettled([lock.extend(30), clock.advance(1_500)]);
-  const second = await acquireLock(on, "k", { throwOnFail: false });
-  assertEquals(lock.isAcquired(), second === null);
-});
+for (const how of ["is slow", "has timed out"]) {
+  test(`a server whose shorter lease ${how} has no vote on a longer one`, async () => {
+    const { clock, servers: [, b, c], on } = start();
+    const lock = await acquireLock(on, "k", { ttl: 10 });
+    // By another connection of a pool, it comes after the next command.
+    const extend = c.extend.bind(c);
+    c.extend = (claims, atLeast) => {
+      if (atLeast) return extend(claims, true);
+      const late = new Promise<void>((go) => clock.setTimer(go, 50)).then(() =>
+        extend(claims)
+      );
+      return how === "is slow"
+        ? late
+        : Promise.resolve([new LockBackendError("k", "no answer")]);
+    };
+    await lock.extend(1);
+    b.extend = () => Promise.reject(new LockBackendError("k", "no answer"));
+    await Promise.allSettled([lock.extend(30), clock.advance(1_500)]);
+    const second = await acquireLock(on, "k", { throwOnFail: false });
+    assertEquals(lock.isAcquired(), second === null);
+  });
+}

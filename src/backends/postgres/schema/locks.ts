@@ -126,15 +126,19 @@ END $$;
 -- Takes a request back, also one that is yet to arrive, and releases what it was granted.
 CREATE OR REPLACE FUNCTION dreamer_lock.withdraw(a text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE q jsonb := a::jsonb; o text := q->>'owner'; r dreamer_lock.locks; x record;
+  was_held boolean;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   r := dreamer_lock.open(q->>'key', true);
+  was_held := r.holders ? o;
   PERFORM dreamer_lock.remember_withdrawal(r.id, o, (q->>'seq')::float8);
   x := dreamer_lock.leave(r, o);
   r := x.r;
   r.holders := dreamer_lock.present(r.id, dreamer_lock.without(r.id, r.holders, o), dreamer_lock.ms());
   x := dreamer_lock.grant_next(r, NULL, NULL);
-  IF x.granted = 0 THEN PERFORM dreamer_lock.hurry(), dreamer_lock.tell_of_bound(x.r); END IF;
+  IF x.granted = 0 THEN PERFORM dreamer_lock.tell_of_bound(x.r); END IF;
+  -- Nobody would release it again after a crash.
+  IF x.granted = 0 AND NOT was_held THEN PERFORM dreamer_lock.hurry(); END IF;
   PERFORM dreamer_lock.save(x.r);
   RETURN 'null';
 END $$;
@@ -191,6 +195,9 @@ BEGIN
   PERFORM dreamer_lock.check_transaction();
   -- Sent twice, it may have been done.
   IF h ? (q->>'to') THEN RETURN '"done"'; END IF;
+  IF dreamer_lock.is_withdrawn(r.id, q || jsonb_build_object('owner', q->'to')) THEN
+    RETURN '"absent"';
+  END IF;
   IF v = 'done' THEN
     r.holders := dreamer_lock.without(r.id, r.holders, o) || jsonb_build_object(q->>'to', h->o);
     PERFORM dreamer_lock.save(r);

@@ -1,0 +1,98 @@
+/** Statements that reach PostgreSQL after they were given up, and what a crash must not undo. */
+import { assertEquals, assertRejects } from "@std/assert";
+
+import { acquireLock } from "@dreamer/utils/lock";
+import { guard, postgres } from "@dreamer/utils/lock/postgres";
+import { PostgresBackend } from "../../src/backends/postgres.ts";
+import { portOf } from "../../src/clients/postgres.ts";
+import { claimOf } from "../support/direct.ts";
+import { FakeClock } from "../support/fake_clock.ts";
+import { type OpenPostgres, pgKind } from "../support/postgres_clients.ts";
+import {
+  type PostgresServer,
+  startPostgres,
+} from "../support/postgres_server.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
+
+let server: PostgresServer;
+let app: OpenPostgres;
+before(async () => {
+  server = await startPostgres();
+  app = await pgKind.open(server.url);
+  await acquireLock(postgres(app.client), "installs the schema");
+});
+after(async () => {
+  await app.close();
+  await server.stop();
+});
+
+/** A backend whose first call of the function `name` fails, and is sent by `deliver()`. */
+function losing(name: string) {
+  const port = portOf(app.client);
+  let late: (() => Promise<unknown>) | undefined;
+  const backend = new PostgresBackend({
+    ...port,
+    call(sql, argument) {
+      if (late || !sql.includes(`.${name}(`)) return port.call(sql, argument);
+      late = () => port.call(sql, argument);
+      return Promise.reject(new Error("Query read timeout"));
+    },
+  });
+  return { backend, deliver: () => backend.discarded().then(late) };
+}
+
+test("a request that arrives after the release of its lock is not granted", async () => {
+  const { backend, deliver } = losing("enqueue");
+  const request = { ...claimOf("enqueue"), fencing: false };
+  await assertRejects(() => backend.queue.enqueue([request]));
+  await backend.queue.enqueue([request]);
+  assertEquals(await backend.release(request), "done");
+  await deliver();
+  assertEquals((await backend.inquire(request)).verdict, "absent");
+});
+
+test("a lock does not get an owner that has given up resuming it", async () => {
+  const { backend, deliver } = losing("rename");
+  const [given, next] = [claimOf("rename"), claimOf("rename")];
+  await backend.tryAcquire(given);
+  await assertRejects(() => backend.rename(given, next.owner));
+  backend.discard(next);
+  await deliver();
+  assertEquals((await backend.inquire(given)).verdict, "done");
+});
+
+test("a lock is not handed off in its process while guard() is under way", async () => {
+  // Its time stands still, so that it is never too late for a hand-off.
+  const on = Object.assign(postgres(app.client), { clock: new FakeClock() });
+  const options = { waitMs: 20_000 };
+  const [first, next] = [0, 1].map(() => acquireLock(on, "guard", options));
+  const lock = await first;
+  void guard(() => new Promise(() => {}), lock);
+  await lock.release();
+  // Under the same owner, the server would let both bind a transaction.
+  assertEquals((await next).owner === lock.owner, false);
+  await (await next).release();
+  await timersEnd();
+});
+
+test("a grant and its withdrawal wait for the disk, whatever the session says", async () => {
+  const request = JSON.stringify({
+    ...claimOf("disk"),
+    fencing: false,
+    seq: 1,
+  });
+  const commitOf = (name: string, setting: string) =>
+    app.transaction(async (_, query) => {
+      await query(`SET LOCAL synchronous_commit = ${setting}`);
+      await query(`SELECT dreamer_lock.${name}('${request}')`);
+      return (await query("SHOW synchronous_commit"))[0].synchronous_commit;
+    });
+  assertEquals(
+    [
+      await commitOf("acquire", "off"),
+      await commitOf("withdraw", "on"),
+      await commitOf("withdraw", "on"),
+    ],
+    ["on", "on", "off"],
+  );
+});
