@@ -22,6 +22,8 @@ import { until } from "../support/until.ts";
 
 const COUNT = Number(process.env.SAME_SCHEDULES ?? 8);
 const FIRST_SEED = Number(process.env.SAME_SEED ?? Date.now() % 1e6);
+/** One of several holders releases after its lease, while somebody waits. */
+const LATE_SHARER_SEED = 30_371;
 const STEPS = 40;
 const PROCESSES = 2;
 
@@ -340,7 +342,8 @@ test("locks do the same on Redis, on PostgreSQL and in a process", async () => {
     ),
     placeOf("memory", clients.map(() => here)),
   ]);
-  for (let seed = FIRST_SEED; seed < FIRST_SEED + COUNT; seed++) {
+  const seeds = Array.from({ length: COUNT }, (_, i) => FIRST_SEED + i);
+  for (const seed of new Set([LATE_SHARER_SEED, ...seeds])) {
     const schedule = new Schedule(places, seed);
     await schedule.run().catch((cause) => {
       const trace = schedule.trace.slice(-12).join("\n");
