@@ -1,8 +1,10 @@
 /** A command that shortens a lease does not undo an extension that was asked for after it. */
 import { assert, assertEquals } from "@std/assert";
 
+import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { claimOf, direct } from "../support/direct.ts";
+import { FakeClock, settle } from "../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -12,11 +14,12 @@ before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
 /** A lock for a minute, and its scripts since. That with the number `lateNth` is kept back. */
-async function start(key: string, lateNth = 0) {
+async function start(key: string, lateNth = 0, more = {}) {
   const copies: (() => Promise<unknown>)[] = [];
   let deliver = () => {};
   const late = new Promise<void>((go) => deliver = go);
   const backend = direct(server, {
+    ...more,
     eval(lua, keys, args) {
       const send = () =>
         server.command("EVAL", lua, keys.length, ...keys, ...args);
@@ -73,4 +76,52 @@ test("extensions of @upstash/lock add up, also if the first is slow", async () =
   await Promise.all([lock.extend(100_000), lock.extend(100_000)]);
   assert(Number(await server.command("PTTL", "sum")) > 200_000);
   await lock.release();
+});
+
+test("an extension of @upstash/lock does not wait long for one that hangs", async () => {
+  const clock = new FakeClock();
+  const redis = memory({ clock });
+  const lock = new Lock({ id: "k", redis, lease: 3_000 });
+  await lock.acquire();
+  const { prolong } = redis;
+  redis.prolong = () => (redis.prolong = prolong, new Promise(() => {}));
+  void lock.extend(1_000);
+  const extending = lock.extend(10_000);
+  await clock.advance(4_000);
+  assertEquals(await extending, true);
+});
+
+test("a shortening does not reach the next hold of the same owner", async () => {
+  const { backend, claim, deliver, assertLong } = await start("again", 1);
+  const shortening = backend.shorten({ ...claim, ttlMs: 10_000 });
+  await settle();
+  await backend.release(claim);
+  await backend.tryAcquire(claim);
+  deliver();
+  await shortening;
+  await assertLong();
+});
+
+test("a shortening is overtaken while a client of four methods is tried out", async () => {
+  const get = (key: string) => server.command("GET", key);
+  const { backend, claim, assertLong } = await start("four", 0, { get });
+  await Promise.all([
+    backend.shorten({ ...claim, ttlMs: 10_000 }),
+    backend.extend([claim], true),
+  ]);
+  await assertLong();
+});
+
+test("a shortening is overtaken while it finds out that TIME is refused", async () => {
+  const { backend, claim, assertLong } = await start("no time");
+  await server.command("ACL", "SETUSER", "default", "-time");
+  try {
+    await Promise.all([
+      backend.shorten({ ...claim, ttlMs: 10_000 }),
+      backend.extend([claim], true),
+    ]);
+  } finally {
+    await server.command("ACL", "SETUSER", "default", "+time");
+  }
+  await assertLong();
 });

@@ -25,6 +25,7 @@ import { QUEUE_MS, RELEASE_TO_NEXT } from "./queue_scripts.ts";
 import { releaseInFull } from "./release.ts";
 import type { Rights } from "./rights.ts";
 import { run, runInFull } from "./script.ts";
+import { findShortenings } from "./shortenings.ts";
 
 /** The attempts through one client. */
 export class Attempts {
@@ -81,6 +82,7 @@ export class Attempts {
     needsTime: boolean,
     ask: (port: Port) => Promise<T>,
   ): Promise<T> {
+    for (const claim of claims) findShortenings(this.#port, claim)?.begin();
     // The rights are not checked for test doubles.
     const mayAsk = this.#port.get !== undefined ||
       this.#rights.suffice(needsTime);

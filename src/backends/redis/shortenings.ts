@@ -30,14 +30,23 @@ end
 
 /** The changes to the lease of one hold. */
 export class Shortenings {
-  /** How many have begun. One that is not the last sends no further step. */
-  changes = 0;
+  #changes = 0;
   /** By the server's clock, the newest last. */
   #formerEnds: readonly number[] = [];
 
   /** The ends that a command was sent to shorten, ascending. */
   get formerEnds(): number[] {
     return [...this.#formerEnds].sort((a, b) => a - b);
+  }
+
+  /**
+   * A change begins, or a new hold of the same owner.
+   *
+   * @returns Tells whether it is still the last. Otherwise it must not shorten the lease.
+   */
+  begin(): () => boolean {
+    const change = ++this.#changes;
+    return () => change === this.#changes;
   }
 
   /** A command is about to shorten the lease if it ends at `endsAt`. */

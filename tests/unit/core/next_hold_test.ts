@@ -8,6 +8,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
@@ -35,4 +36,16 @@ test("withLock() releases a lock that was handed over, and acquired again", asyn
     assert(await lock.acquire());
   });
   assertEquals((await inspectLock(on, "k")).held, false);
+});
+
+test("a RedisMutex acquires several resources again after one was taken for a while", async () => {
+  const clock = new FakeClock();
+  const mutex = new RedisMutex({ client: memory({ clock }), lockTimeout: 200 });
+  const both = await mutex.lock(["a", "b"]);
+  await clock.advance(250);
+  const other = await mutex.lock("b");
+  const extend = () => both.extend().then(() => "held", ({ name }) => name);
+  assertEquals(await extend(), "LOCKED");
+  await other.unlock();
+  assertEquals(await extend(), "held");
 });

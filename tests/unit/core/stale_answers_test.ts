@@ -98,6 +98,16 @@ test("lead() goes on if its first grant comes too late", async () => {
   assertEquals(await leading, "led");
 });
 
+test("lead() says so if every grant comes too late", async () => {
+  const { clock, on } = start();
+  const tryAcquire = on.tryAcquire.bind(on);
+  on.tryAcquire = (claim) => (clock.stall(2_000), tryAcquire(claim));
+  let outcome: unknown;
+  lead(on, "k", () => {}, { ttl: 1 }).catch((error) => outcome = error);
+  await clock.advance(20_000);
+  assertInstanceOf(outcome, LockBackendError);
+});
+
 test("once() gives up on a server that was there before it began, and never since", async () => {
   const { clock, on } = start();
   await acquireLock(on, "other");
@@ -124,7 +134,8 @@ test("a refresh that fails as another lock is taken is reported", async () => {
 
 test("a lock with graceMs is held while its lease is being shortened", async () => {
   const { clock, on } = start();
-  const lock = await acquireLock(on, "k", { ttl: 10, graceMs: 3_000 });
+  const options = { ttl: 10, graceMs: 3_000, maxHoldMs: 3_000 };
+  const lock = await acquireLock(on, "k", options);
   await clock.advance(2_500);
   const extending = lock.extend(2).catch(String);
   assertEquals([lock.isAcquired(), await extending], [true, undefined]);
