@@ -1,11 +1,17 @@
 /** What a crash of PostgreSQL may undo, as the server had answered it before it was on its disk. */
-import { assert } from "@std/assert";
+import { assert, assertEquals } from "@std/assert";
 
-import { acquireLock, withLock } from "@dreamer/utils/lock";
+import { acquireLock, DistributedLock, withLock } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { pgKind } from "../support/postgres_clients.ts";
-import { startPostgres } from "../support/postgres_server.ts";
+import { Database } from "../../src/backends/postgres/database.ts";
+import { type PgPool, portOf } from "../../src/clients/postgres.ts";
+import { pgKind, pglite, postgresJs } from "../support/postgres_clients.ts";
+import {
+  type PostgresOptions,
+  startPostgres,
+} from "../support/postgres_server.ts";
 import { test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
 
 test("a lock that was released right before a crash is free", async () => {
   await using server = await startPostgres();
@@ -20,3 +26,98 @@ test("a lock that was released right before a crash is free", async () => {
   }
   await timersEnd();
 });
+
+/** Has `pool` call `fn` once, after the answer to a statement that matches `sql`. */
+function afterAnswer(pool: PgPool, sql: RegExp, fn: () => unknown): void {
+  const { query } = pool;
+  pool.query = async (...args) => {
+    const answer = await query.apply(pool, args);
+    if (sql.test(args[0])) {
+      pool.query = query;
+      await fn();
+    }
+    return answer;
+  };
+}
+
+/** A server on which only a commit that waits for the disk writes anything soon. */
+function startLazy(settings: PostgresOptions["settings"]) {
+  return startPostgres({ settings: { wal_writer_delay: "10s", ...settings } });
+}
+
+const STORIES: Record<string, PostgresOptions & { isBusy?: true }> = {
+  "nothing follows it": {},
+  "another lock is granted next": { isBusy: true },
+  "transactions are serializable": {
+    settings: { default_transaction_isolation: "serializable" },
+  },
+};
+
+for (const [story, { settings, isBusy }] of Object.entries(STORIES)) {
+  test(`a release lasts if the process missed the whole crash, and ${story}`, async () => {
+    await using server = await startLazy(settings);
+    {
+      await using db = await pgKind.open(server.url);
+      const on = postgres(db.client);
+      const lock = await acquireLock(on, "k", { ttl: 600 });
+      afterAnswer(db.client as PgPool, /\.release\(/, server.restart);
+      await lock.release();
+      if (isBusy) await withLock(on, "other", () => {}, { waitMs: 15_000 });
+      await withLock(on, "k", () => {}, { waitMs: 15_000 });
+    }
+    await timersEnd();
+  });
+}
+
+test("a release lasts also with synchronous_commit = off", async () => {
+  await using server = await startLazy({ synchronous_commit: "off" });
+  {
+    await using db = await pgKind.open(server.url);
+    const on = postgres(db.client);
+    let isWritten = false;
+    afterAnswer(db.client as PgPool, /emit_message/, () => isWritten = true);
+    await withLock(on, "k", () => {}, { ttl: 600 });
+    await until("it is written", () => isWritten);
+    await server.restart();
+    await withLock(on, "k", () => {}, { waitMs: 15_000 });
+  }
+  await timersEnd();
+});
+
+test("making a release last leaves the next hold of the same owner alone", async () => {
+  await using server = await startPostgres();
+  {
+    await using db = await pgKind.open(server.url);
+    await using other = await pgKind.open(server.url);
+    const [first, next] = [db, other].map(({ client }) =>
+      new DistributedLock(postgres(client), "k", "always the same", 600)
+    );
+    assert(await first.acquire());
+    let isWritten = false;
+    afterAnswer(db.client as PgPool, /\.release\(/, async () => {
+      assert(await next.acquire());
+      afterAnswer(db.client as PgPool, /emit_message/, () => isWritten = true);
+    });
+    assert(await first.release());
+    await until("it is written", () => isWritten);
+    // Behind all that was sent because of that answer.
+    await withLock(postgres(db.client), "other", () => {});
+    assert(await next.release());
+  }
+  await timersEnd();
+});
+
+for (const kind of [postgresJs, pglite]) {
+  test(`${kind.name}: the statement that makes releases last tells which locks are held`, async () => {
+    await using server = await startPostgres();
+    {
+      await using db = await kind.open(server.url);
+      await using lock = await acquireLock(postgres(db.client), "it's \\0");
+      const held = { key: lock.key, owner: lock.owner };
+      const all = [{ ...held, key: "free" }, held, { ...held, owner: "other" }];
+      const database = new Database(portOf(db.client), () => {});
+      assertEquals(await database.flush(all), [held]);
+    }
+    await timersEnd();
+  });
+}

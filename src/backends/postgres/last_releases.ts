@@ -3,81 +3,104 @@
  * third of the time for a lock. If it crashes right after that, or a standby takes over, the
  * lock is back, and nobody gets it until its lease ends.
  *
- * A grant waits for the disk, and so for all releases before it. Where none follows soon, a
- * statement of its own waits for it, for all releases of a moment. They are repeated if that
- * fails. Sent behind each release, it would double the work of the disk, and a pool of one
- * connection would be blocked meanwhile.
+ * So one statement waits for the disk, for all releases of a moment. It also tells which of
+ * the locks are back, as a server can crash and recover without an error in this process.
+ * Sent behind each release, it would double the work of the disk.
  */
 
-import type { PostgresPort } from "../../clients/postgres.ts";
 import type { Hold } from "../../core/backend/backend.ts";
 import { systemClock } from "../../core/common/clock.ts";
+import { leaseIn } from "../../core/common/owner_lease.ts";
+import type { Database } from "./database.ts";
 import { failure } from "./failure.ts";
 
-/** How long to wait for a grant. A server needs longer to come back from a crash. */
-const GRANT_MS = 50;
-/** After how long without an answer the next releases have a statement of their own. */
-const WRITE_MS = 5_000;
+/** How long to wait for more releases, or for a grant that makes the statement needless. */
+const MOMENT_MS = 50;
+/** After how long without an answer the next release has a statement of its own. */
+const FLUSH_MS = 5_000;
 /** What a server answers that is back from a crash soon, or a standby since a failover. */
 const CRASHED = ["57P03", "25006", "57014"];
 /** What `pg` says if all connections of a pool were in use for too long. */
 const POOL_IS_FULL = /timeout exceeded when trying to connect/;
-/** Writes next to nothing, but is committed only after all that was before. */
-const WRITE =
-  "SELECT pg_logical_emit_message(true, 'dreamer_lock', $1::text)::text AS r";
+
+/** A release, and when it was answered. */
+interface Released extends Hold {
+  readonly at: number;
+}
 
 /** The last releases through one client. */
 export class LastReleases {
-  readonly #port: PostgresPort;
+  readonly #database: Database;
   readonly #repeat: (hold: Hold) => void;
-  /** Those that may not be on the disk, and when they were answered. */
-  #released: { readonly hold: Hold; readonly at: number }[] = [];
+  /** Those that may not be on the disk, by key. */
+  readonly #released = new Map<string, Set<Released>>();
   /** Until when somebody looks after them. */
   #busyUntil = -Infinity;
 
   /** @param repeat Releases a lock again, until there is an answer. */
-  constructor(port: PostgresPort, repeat: (hold: Hold) => void) {
-    this.#port = port;
+  constructor(database: Database, repeat: (hold: Hold) => void) {
+    this.#database = database;
     this.#repeat = repeat;
   }
 
   /** The server has answered the release of `hold`. */
   add(hold: Hold): void {
     const at = systemClock.now();
-    this.#released.push({ hold, at });
+    const ofKey = this.#released.get(hold.key) ?? new Set();
+    this.#released.set(hold.key, ofKey.add({ ...hold, at }));
     if (at >= this.#busyUntil) void this.#makeLast();
   }
 
-  /** A grant is on the disk that was asked for at `askedAt`, and so is all before it. */
-  onGranted(askedAt: number): void {
-    const first = this.#released.findIndex(({ at }) => at >= askedAt);
-    this.#released.splice(0, first === -1 ? Infinity : first);
+  /** An owner asks for a lock. If it has released that before, it must not do so again. */
+  onAttempt({ key, owner }: Hold): void {
+    for (const released of this.#released.get(key) ?? []) {
+      if (released.owner === owner) this.#forget(released);
+    }
+  }
+
+  /** An exclusive lock that was asked for at `askedAt` is on the disk: no earlier one is. */
+  onGranted(key: string, askedAt: number): void {
+    for (const released of this.#released.get(key) ?? []) {
+      if (released.at < askedAt) this.#forget(released);
+    }
+  }
+
+  /** Returns whether it was still remembered. */
+  #forget(released: Released): boolean {
+    const ofKey = this.#released.get(released.key);
+    if (!ofKey?.delete(released)) return false;
+    if (ofKey.size === 0) this.#released.delete(released.key);
+    return true;
   }
 
   async #makeLast(): Promise<void> {
-    while (this.#released.length > 0) {
+    while (this.#released.size > 0 && !this.#database.isClosed) {
       const now = systemClock.now();
-      this.#busyUntil = now + WRITE_MS;
-      const leftMs = this.#released[0].at + GRANT_MS - now;
+      this.#busyUntil = now + FLUSH_MS;
+      const [[first]] = this.#released.values();
+      const leftMs = first.at + MOMENT_MS - now;
       if (leftMs > 0) {
         await new Promise<void>((go) => systemClock.setTimer(go, leftMs));
-      } else await this.#write(this.#released.splice(0));
+      } else await this.#flush();
     }
     this.#busyUntil = -Infinity;
   }
 
-  async #write(released: readonly { readonly hold: Hold }[]): Promise<void> {
-    if (this.#port.isClosed?.()) return;
+  async #flush(): Promise<void> {
+    const all = [...this.#released.values()].flatMap((ofKey) => [...ofKey]);
+    let undone: readonly Released[] = [];
     try {
-      await this.#port.call(WRITE, "");
+      const held = await this.#database.flush(all);
+      // An owner of the caller's choice has no lease in it, and may hold the lock again.
+      undone = held.filter(({ owner }) => leaseIn(owner) !== undefined);
     } catch (cause) {
-      if (POOL_IS_FULL.test(String(cause))) {
-        return released.forEach(({ hold }) => this.add(hold));
-      }
-      const [{ hold: { key } }] = released;
-      const { reply } = failure("release", key, cause, false);
-      const isLost = reply === undefined || CRASHED.includes(reply);
-      if (isLost) { for (const { hold } of released) this.#repeat(hold); }
+      if (POOL_IS_FULL.test(String(cause))) return;
+      const { reply } = failure("release", all[0].key, cause, false);
+      if (reply === undefined || CRASHED.includes(reply)) undone = all;
     }
+    for (const released of undone) {
+      if (this.#forget(released)) this.#repeat(released);
+    }
+    for (const released of all) this.#forget(released);
   }
 }

@@ -6,11 +6,14 @@ import { PostgresBackend } from "../../../src/backends/postgres.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
-test("a grant makes the releases before it last, and one statement the others", async () => {
-  let written = 0;
+test("a grant makes the releases of its key last, and one statement the others", async () => {
+  const written: unknown[] = [];
   const port: PostgresPort = {
-    call(sql) {
-      if (/emit_message/.test(sql)) written++;
+    call(sql, holds) {
+      if (/emit_message/.test(sql)) {
+        written.push(JSON.parse(holds));
+        return Promise.resolve("[]");
+      }
       const isRelease = /release/.test(sql);
       const answer = isRelease
         ? { verdict: "done", isHurried: true }
@@ -21,12 +24,15 @@ test("a grant makes the releases before it last, and one statement the others", 
   };
   const backend = new PostgresBackend(port);
   for (let i = 0; i < 20; i++) {
-    const claim = { key: "k", owner: `${i}`, ttlMs: 10_000 };
+    const claim = { key: `k${i % 2}`, owner: `${i}`, ttlMs: 10_000 };
     await backend.tryAcquire(claim);
     await backend.release(claim);
   }
-  await until("the last is written", () => written > 0);
-  assertEquals(written, 1);
+  await until("the last is written", () => written.length > 0);
+  assertEquals(written, [[
+    { key: "k0", owner: "18" },
+    { key: "k1", owner: "19" },
+  ]]);
 });
 
 test("a release that a crash may have undone is repeated when the server is back", async () => {
@@ -55,9 +61,10 @@ test("no release is repeated because a pool has no free connection", async () =>
       const [name] = /emit_message|release|withdraw/.exec(sql)!;
       sent.push(name);
       const text = "timeout exceeded when trying to connect";
-      return sent.length === 2
-        ? Promise.reject(new Error(text))
-        : Promise.resolve('{"verdict": "done", "isHurried": true}');
+      if (sent.length === 2) return Promise.reject(new Error(text));
+      return Promise.resolve(
+        name === "release" ? '{"verdict": "done", "isHurried": true}' : "[]",
+      );
     },
     run: () => Promise.resolve(undefined),
   };
