@@ -98,13 +98,6 @@ for (const kind of clients) {
         ...["watch", kind, server, key, 12, ...LOOKS] as const,
       );
       for (const look of LOOKS) await sleeper.next(`held, ${look}`);
-      // Stopped during a renewal, it would report that as unanswered.
-      await until("no renewal is due", async () => {
-        const left = await Promise.all(
-          LOOKS.map((look) => server.command("PTTL", `${key}:${look}`)),
-        );
-        return left.every((ms) => Number(ms) > 8_500);
-      });
       sleeper.kill("SIGSTOP");
       const all = await Promise.all(LOOKS.map(async (look) => {
         const next = await acquireSoon(opened.client, `${key}:${look}`);
