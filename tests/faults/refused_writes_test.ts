@@ -74,6 +74,27 @@ test("a replica is not believed that a lock is free, taken or lost", async () =>
   assertEquals(wrong, []);
 });
 
+test("a replica is not believed that a lock is held", async () => {
+  const backend = direct(server);
+  const claims = [claimOf("held"), claimOf("held by 2", 2)];
+  await backend.tryAcquire(claims[0]);
+  await backend.tryAcquireShared(claimOf("held by 2", 2), false);
+  await backend.tryAcquireShared(claims[1], false);
+  const ask = () =>
+    Promise.all(
+      claims.map((claim) =>
+        backend.inquire(claim).then((it) => it.verdict, (error) => error.reply)
+      ),
+    );
+  // It may have missed that the lease was made shorter.
+  await server.command("REPLICAOF", "127.0.0.1", await freePort());
+  const ofReplica = await ask();
+  await server.command("REPLICAOF", "NO", "ONE");
+  assertEquals(ofReplica, ["READONLY", "READONLY"]);
+  // Asking changes nothing.
+  for (let i = 0; i < 2; i++) assertEquals(await ask(), ["done", "done"]);
+});
+
 test("a full server renews, passes on and releases all kinds of locks", async () => {
   const backend = direct(server);
   const queue = backend.queue!;
