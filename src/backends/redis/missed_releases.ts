@@ -16,7 +16,10 @@ import { derivedKey } from "./keys.ts";
 import { memberOf, SEVERAL } from "./queue_scripts.ts";
 import { define, run } from "./script.ts";
 
-/** For how long a former primary may answer. Sentinel changes its role after 10 s. */
+/**
+ * For how long a former primary may answer: Sentinel changes its role after 10 s. A release
+ * counts for so long, or for the lease of its lock, as a failover may take longer.
+ */
 const MISSED_MS = 15_000;
 /** How many releases to remember. */
 const MOST = 3_000;
@@ -89,11 +92,12 @@ export class MissedReleases {
   }
 
   #recent(): readonly Released[] {
-    const since = systemClock.now() - MISSED_MS;
+    const now = systemClock.now();
     return this.#released.flatMap(({ key, owner, at }) => {
       // An owner of the caller's choice has none, and may hold the lock again.
       const lease = leaseIn(owner);
-      if (at < since || lease === undefined) return [];
+      if (lease === undefined) return [];
+      if (now - at > Math.max(MISSED_MS, lease.leaseMs)) return [];
       const claim = { key, owner, ttlMs: lease.leaseMs };
       const fencing = drewToken(owner);
       const member = hasInbox(owner) ? memberOf({ ...claim, fencing }) : "";

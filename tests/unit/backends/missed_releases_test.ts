@@ -1,0 +1,28 @@
+/** Which releases are repeated after a failover, by a client that has no server. */
+import FakeTimers from "@sinonjs/fake-timers";
+import { assertEquals } from "@std/assert";
+
+import { MissedReleases } from "../../../src/backends/redis/missed_releases.ts";
+import { command } from "../../../src/clients/command.ts";
+import { drawOwner } from "../../../src/core/common/keys.ts";
+import { leaseDigits } from "../../../src/core/common/owner_lease.ts";
+import { test } from "../../support/test.ts";
+
+test("a release is repeated for as long as its lease could last, however long the failover takes", async () => {
+  const repeated: string[] = [];
+  const port = command(() => Promise.reject(new Error("CROSSSLOT Keys")));
+  const missed = new MissedReleases(port, ({ key }) => repeated.push(key));
+  const clock = FakeTimers.install({ toFake: ["performance"] });
+  try {
+    for (const ttl of [30, 600]) {
+      const lease = leaseDigits(ttl * 1_000, true);
+      const owner = drawOwner(undefined, undefined, false, 0, lease);
+      missed.add({ key: `${ttl} s`, owner });
+    }
+    clock.tick(40_000);
+    await missed.repeat();
+  } finally {
+    clock.uninstall();
+  }
+  assertEquals(repeated, ["600 s"]);
+});
