@@ -13,6 +13,7 @@ import {
   assertStringIncludes,
   assertThrows,
 } from "@std/assert";
+import { inspect } from "node:util";
 import { Redis, type RedisOptions } from "ioredis";
 import { Redis as Redis5 } from "ioredis5";
 
@@ -1014,4 +1015,20 @@ test("what is left on the server expires, and after an unlock nothing is", async
   await held.unlock();
   await (await next).unlock();
   assertEquals(await own.command("KEYS", "*"), []);
+});
+
+test("a URL that can't be read is refused without its password", async () => {
+  for (const password of ["hidden/x9", "hidden#x9", "hidden%x9"]) {
+    const url = `redis://default:${password}@127.0.0.1:1`;
+    for (const client of [url, { url }]) {
+      const mutex = new RedisMutex({ client, Redis });
+      const error = await assertRejects(
+        () => mutex.lock("a"),
+        TypeError,
+        "%2F",
+      );
+      assertFalse(inspect(error, { showHidden: true }).includes("hidden"));
+      await mutex.close();
+    }
+  }
 });
