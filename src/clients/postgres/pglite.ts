@@ -1,6 +1,6 @@
 /** PGlite: PostgreSQL in this process. */
 
-import { ignore, lastOf, type PostgresPort, rowsOf } from "./port.ts";
+import { ignore, lastOf, type PostgresPort, valueOf } from "./port.ts";
 
 /** A database of PGlite. */
 export interface PgLite {
@@ -20,8 +20,7 @@ export interface PgLite {
 /** The port for a database of PGlite. */
 export function pgLite(client: PgLite): PostgresPort {
   return {
-    call: async (sql, argument) =>
-      rowsOf(await client.query(sql, [argument]))[0].r,
+    call: async (sql, argument) => valueOf(await client.query(sql, [argument])),
     run: async (sql) => lastOf(await client.exec(sql)),
     isClosed: () => client.closed,
     // The only session there is can't hold a lock against itself.

@@ -4,10 +4,10 @@ import type { Listener } from "../port.ts";
 
 /** A PostgreSQL client. */
 export interface PostgresPort {
-  /** Sends a statement with one text parameter, and returns its one text column `r`. */
+  /** Sends a statement with one text parameter, and returns its one text value. */
   call(sql: string, argument: string): Promise<string | null>;
   /**
-   * Sends several statements without parameters, and returns the text column `r` of the
+   * Sends several statements without parameters, and returns the one text value of the
    * last one.
    */
   run(sql: string): Promise<string | null | undefined>;
@@ -23,25 +23,24 @@ export interface PostgresPort {
 }
 
 /** One row of an answer. */
-interface Row {
-  readonly r: string | null;
-}
+type Row = Readonly<Record<string, string | null>>;
 
 /** The answer to one statement: an object with the rows, or the rows. */
 type Result = { readonly rows: readonly Row[] } | readonly Row[];
 
-/** The rows of an answer to one statement. */
-export function rowsOf(result: unknown): readonly Row[] {
+/** The one value in the answer to a statement. Not by its name: some clients change that. */
+export function valueOf(result: unknown): string | null {
   const answer = result as Result;
-  return "rows" in answer ? answer.rows : answer;
+  const [row = {}] = "rows" in answer ? answer.rows : answer;
+  return Object.values(row)[0] ?? null;
 }
 
-/** The column `r` of the last of several statements. */
-export function lastOf(results: unknown): string | null | undefined {
+/** The same of the last of several statements. */
+export function lastOf(results: unknown): string | null {
   // Clients give a list of results, or the result itself if there was one statement.
   const last = Array.isArray(results) ? results.at(-1) : undefined;
   const isList = Array.isArray(last) || last?.rows !== undefined;
-  return rowsOf(isList ? last : results)[0]?.r;
+  return valueOf(isList ? last : results);
 }
 
 /** For rejections that nobody waits for. */
