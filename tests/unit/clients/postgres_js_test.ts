@@ -1,7 +1,8 @@
-/** postgres.js behind a pooler, where LISTEN succeeds and nothing ever arrives. */
+/** How postgres.js finds out about a pooler, where LISTEN succeeds and nothing ever arrives. */
 import { assertEquals } from "@std/assert";
 
 import { sqlFunction } from "../../../src/clients/postgres/sql_function.ts";
+import { stall } from "../../support/stall.ts";
 import { test } from "../../support/test.ts";
 
 test("behind a pooler, postgres.js does not try to listen again at once", async () => {
@@ -30,3 +31,38 @@ test("behind a pooler, postgres.js does not try to listen again at once", async 
   assertEquals(await failed(), "No notifications arrive");
   assertEquals(listened, 1);
 });
+
+for (const step of ["LISTEN", "the first notification"]) {
+  test(`a process that is blocked during ${step} does not take that for a pooler`, async () => {
+    const later = (fn: () => void) => void setTimeout(fn, 0);
+    /** Answers come a turn after the timers that are due, as those from a socket do. */
+    const answer = (name: string, fn: () => void) =>
+      later(() => {
+        if (name === step) stall(1_050);
+        later(fn);
+      });
+    let notify = (_: string) => {};
+    const client = {
+      unsafe() {
+        answer("the first notification", () => notify("hello"));
+        return Promise.resolve([]);
+      },
+      begin() {},
+      listen(_: string, onMessage: typeof notify, onListen: () => void) {
+        notify = onMessage;
+        answer("LISTEN", onListen);
+        return Promise.resolve({ unlisten: () => Promise.resolve() });
+      },
+    };
+    const outcome = await new Promise((resolve) => {
+      sqlFunction(client).listen!("channel", {
+        onMessage() {},
+        onReady: () => resolve("ready"),
+        onCut() {},
+        onClosed() {},
+        onFail: resolve,
+      });
+    });
+    assertEquals(outcome, "ready");
+  });
+}
