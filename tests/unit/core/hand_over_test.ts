@@ -6,6 +6,7 @@ import {
   DistributedLock,
   LockError,
   type Verdict,
+  withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
@@ -60,3 +61,19 @@ test("a lock that can't be resumed for a clock's sake is kept by nobody", async 
   assertEquals(clock.pending, 0);
   assertEquals((await acquireLock(here, "k")).isAcquired(), true);
 });
+
+for (const how of ["at the last moment", "while its giver is blocked"]) {
+  test(`a lock that is resumed ${how} is not called lost`, async () => {
+    const clock = new FakeClock();
+    const here = memory({ clock });
+    let json = "";
+    const give = (lock: DistributedLock) => json = JSON.stringify(lock);
+    const giving = withLock(here, "k", give, { ttl: 60 }).catch(String);
+    await clock.advance(4_900);
+    const resumed = await DistributedLock.resume(here, json);
+    if (how.includes("blocked")) clock.stall(10_000);
+    await clock.advance(200);
+    assertEquals(await giving, json);
+    assertEquals(await resumed.release(), true);
+  });
+}
