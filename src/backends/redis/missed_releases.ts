@@ -54,7 +54,7 @@ export class MissedReleases {
   readonly #port: Port;
   readonly #release: (claim: Claim, member: string) => void;
   /** A ring, as a busy map would hold on to much more. */
-  readonly #released: (Hold & { readonly at: number })[] = [];
+  readonly #released: (Claim & { readonly at: number })[] = [];
   #count = 0;
 
   /**
@@ -70,9 +70,9 @@ export class MissedReleases {
    * A release is over. Not before: repeated meanwhile, it would find the lock gone, and
    * report it as lost.
    */
-  add({ key, owner }: Hold): void {
+  add({ key, owner, ttlMs = 0 }: Hold & Partial<Claim>): void {
     const at = systemClock.now();
-    this.#released[this.#count++ % MOST] = { key, owner, at };
+    this.#released[this.#count++ % MOST] = { key, owner, ttlMs, at };
   }
 
   /** Another server may answer from here on, which misses the last releases. */
@@ -93,15 +93,15 @@ export class MissedReleases {
 
   #recent(): readonly Released[] {
     const now = systemClock.now();
-    return this.#released.flatMap(({ key, owner, at }) => {
+    return this.#released.flatMap(({ key, owner, ttlMs, at }) => {
       // An owner of the caller's choice has none, and may hold the lock again.
       const lease = leaseIn(owner);
       if (lease === undefined) return [];
-      if (now - at > Math.max(MISSED_MS, lease.leaseMs)) return [];
-      const claim = { key, owner, ttlMs: lease.leaseMs };
+      const claim = { key, owner, ttlMs: Math.max(ttlMs, lease.leaseMs) };
+      if (now - at > Math.max(MISSED_MS, claim.ttlMs)) return [];
       const fencing = drewToken(owner);
-      const member = hasInbox(owner) ? memberOf({ ...claim, fencing }) : "";
-      return [{ claim, member }];
+      const request = { key, owner, ttlMs: lease.leaseMs, fencing };
+      return [{ claim, member: hasInbox(owner) ? memberOf(request) : "" }];
     });
   }
 }

@@ -18,11 +18,12 @@ test("a release is repeated for as long as its lease could last, however long th
       const lease = leaseDigits(ttl * 1_000, true);
       const owner = drawOwner(undefined, undefined, false, 0, lease);
       missed.add({ key: `${ttl} s`, owner });
+      missed.add({ key: `${ttl} s, extended`, owner, ttlMs: 900_000 });
     }
     clock.tick(40_000);
     await missed.repeat();
   } finally {
     clock.uninstall();
   }
-  assertEquals(repeated, ["600 s"]);
+  assertEquals(repeated, ["30 s, extended", "600 s", "600 s, extended"]);
 });
