@@ -26,6 +26,7 @@ export interface ForceReleaseOptions {
  * does with its next renewal, `extend()` or `release()`.
  *
  * With `permits` or `shared`, it releases the lock of all holders, unless `id` names one.
+ * It never releases a lock that is acquired after the call has ended, also if it failed.
  *
  * @param on Where the lock lives; see {@linkcode acquireLock}.
  * @param key The key of the lock.
@@ -78,10 +79,13 @@ export async function forceRelease(
     action,
     INSPECTED,
   );
+  let isOver = false;
   const releasing = id === undefined
-    ? backend.forceRelease(key)
+    ? backend.forceRelease(key, () => !isOver)
     : releaseById(backend, key, id);
-  return await answered(backend, "release", key, releasing);
+  return await answered(backend, "release", key, releasing).finally(() =>
+    isOver = true
+  );
 }
 
 async function releaseById(

@@ -61,6 +61,37 @@ test("a lock does not get an owner that has given up resuming it", async () => {
   assertEquals((await backend.inquire(given)).verdict, "done");
 });
 
+test("a release by force that arrives late leaves the next holder alone", async () => {
+  const { backend, deliver } = losing("force_release");
+  const [dead, next] = [claimOf("force"), claimOf("force")];
+  await backend.tryAcquire(dead);
+  await assertRejects(() => backend.forceRelease("force"));
+  assertEquals(await backend.forceRelease("force"), true);
+  await backend.tryAcquire(next);
+  await deliver();
+  assertEquals((await backend.inquire(next)).verdict, "done");
+});
+
+test("a release by force ends more holds than one answer lists", async () => {
+  const backend = new PostgresBackend(portOf(app.client));
+  for (let i = 0; i < 120; i++) {
+    await backend.tryAcquireShared(claimOf("crowd", Infinity), false);
+  }
+  assertEquals(await backend.forceRelease("crowd"), true);
+  assertEquals((await backend.inspect("crowd")).owner, undefined);
+});
+
+test("a server that only reads is not believed that a key is free, or has no result", async () => {
+  const options = encodeURIComponent("-c default_transaction_read_only=on");
+  await using standby = await pgKind.open(`${server.url}?options=${options}`);
+  const backend = new PostgresBackend(portOf(standby.client));
+  const replies = await Promise.all(
+    [backend.forceRelease("none"), backend.results.read("none")]
+      .map((answer) => answer.catch(({ reply }) => reply)),
+  );
+  assertEquals(replies, ["25006", "25006"]);
+});
+
 test("a lock is not handed off in its process while guard() is under way", async () => {
   // Its time stands still, so that it is never too late for a hand-off.
   const on = Object.assign(postgres(app.client), { clock: new FakeClock() });

@@ -220,13 +220,14 @@ BEGIN
   RETURN to_jsonb(v);
 END $$;
 
--- Releases a lock, whoever holds it, and tells the holders that wait for notifications.
+-- Releases the lock of these owners, or of all, and tells those that wait for notifications.
 CREATE OR REPLACE FUNCTION dreamer_lock.force_release(a text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE q jsonb := a::jsonb; r dreamer_lock.locks := dreamer_lock.open(q->>'key', false);
   h jsonb := dreamer_lock.live(r.holders, dreamer_lock.ms()); o text; x record;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   FOR o IN SELECT jsonb_object_keys(r.holders) LOOP
+    CONTINUE WHEN NOT q->'owners' ? o;
     PERFORM pg_notify('lock:inbox:' || dreamer_lock.inbox(o), 'end ' || o)
       WHERE dreamer_lock.inbox(o) IS NOT NULL AND octet_length(o) < 7900;
     r.holders := dreamer_lock.without(r.id, r.holders, o);
