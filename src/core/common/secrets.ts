@@ -5,6 +5,8 @@
 
 /** What follows in a message is the command. */
 const COMMAND = /, (?:with args beginning with|command was): .*/gs;
+/** The parameters of a statement, as PostgreSQL repeats them or as they stand in it. */
+const PARAMETERS = /(?<=\$1 = ').*|(?<=decode\(')[0-9a-f]+/gs;
 const URLS = /\b[a-z][\w+.-]*:\/\/(?:\S*@)?[^\s"'`<>]+/gi;
 /** The address of a line of code, as in a stack. In a file's, `@` begins a scope of npm. */
 const LINE = /^(?:file:\/\/\/\S*|[^@]*):\d+:\d+[),]*$/;
@@ -22,7 +24,7 @@ export function withoutSecrets(cause: unknown): unknown {
 
 function clean(value: unknown, depth: number): unknown {
   if (typeof value === "string") {
-    return value.replace(COMMAND, "")
+    return value.replace(COMMAND, "").replace(PARAMETERS, "…")
       .replace(URLS, (url) => LINE.test(url) ? url : "<URL>");
   }
   if (Array.isArray(value)) {
@@ -63,4 +65,29 @@ function cleanError(error: Error, depth: number): Error {
     Object.defineProperty(copy, name, { value, ...rest });
   }
   return copy;
+}
+
+/**
+ * Replaces `secret` wherever it stands in `error`. For errors that the caller has to get as
+ * they are, as it tells them by their class and members.
+ */
+export function hideIn(error: unknown, secret: string): void {
+  const seen = new Set<unknown>([error]);
+  // A set is iterated in the order in which it grows.
+  for (const object of seen) {
+    if (typeof object !== "object" || object === null) continue;
+    for (const name of Object.getOwnPropertyNames(object)) {
+      // No getters, but that of the stack.
+      const { value = name === "stack" ? (object as Error).stack : undefined } =
+        Object.getOwnPropertyDescriptor(object, name)!;
+      if (typeof value === "string" && value.includes(secret)) {
+        Reflect.set(object, name, value.replaceAll(secret, "…"));
+      } else if (isError(value) || isData(value)) seen.add(value);
+    }
+  }
+}
+
+/** Whether it is an array or a plain object, and no part of a client. */
+function isData(value: unknown): boolean {
+  return Array.isArray(value) || Object(value).constructor === Object;
 }

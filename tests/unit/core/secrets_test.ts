@@ -67,3 +67,12 @@ test("passwords, URLs and owners are left out, however deep they are", () => {
   );
   assert(cause.stack?.includes("secrets_test"), "where it was thrown is left");
 });
+
+test("the parameters of a statement for PostgreSQL are left out", () => {
+  const error = Object.assign(new Error("canceling statement"), {
+    where: `unnamed portal with parameters: $1 = '{"owner":"hunter2"}'`,
+    query: "SELECT f(convert_from(decode('68756e74657232', 'hex'), 'UTF8'))",
+  });
+  const text = inspect(causeOf(error));
+  assert(!/hunter2|68756e74657232/.test(text), text);
+});
