@@ -135,6 +135,18 @@ test("upstash: what the server said is told, and the owner is not", async () => 
   assertEquals(refused.reply, "WRONGPASS");
 });
 
+test("GLIDE: a wrong password is named also if it connects lazily", async () => {
+  await using guarded = await startRedis({ password: "right" });
+  const client = await GlideClient.createClient({
+    addresses: [{ host: guarded.host, port: guarded.port }],
+    credentials: { password: "wrong" },
+    lazyConnect: true,
+  });
+  const error = await acquireLock(client, "k").catch((error) => error);
+  client.close();
+  assertEquals(error.reply, "WRONGPASS");
+});
+
 /** Redis for a function: what answers is a client with a prefix of its own. */
 function prefixed(prefix: string): Ioredis {
   return new Ioredis(server.url, { keyPrefix: prefix });
