@@ -4,6 +4,7 @@ import { assertEquals, assertRejects, assertThrows } from "@std/assert";
 import {
   acquireLock,
   DistributedLock,
+  LockBackendError,
   LockError,
   type Verdict,
   withLock,
@@ -77,3 +78,30 @@ for (const how of ["at the last moment", "while its giver is blocked"]) {
     assertEquals(await resumed.release(), true);
   });
 }
+
+test("a lock is given back that got its new owner without an answer, whatever follows", async () => {
+  for (const reply of [undefined, "LOADING", "NOPERM"]) {
+    const clock = new FakeClock();
+    const here = memory({ clock });
+    const lock = await acquireLock(here, "k", { ttl: 30 });
+    await lock.extend(3_600);
+    const { rename, discard } = here;
+    let calls = 0;
+    here.rename = async (...args) => {
+      await rename!.apply(here, args);
+      const said = calls++ === 0 ? undefined : reply;
+      throw new LockBackendError("k", "failed", undefined, said);
+    };
+    const discardedMs: number[] = [];
+    here.discard = (claim) => {
+      discardedMs.push(claim.ttlMs);
+      discard.call(here, claim);
+    };
+    const resume = () => DistributedLock.resume(here, JSON.stringify(lock));
+    const failing = assertRejects(resume, LockBackendError);
+    await clock.advance(2_000);
+    await failing;
+    assertEquals(discardedMs, [3_600_000], "for its whole lease");
+    assertEquals(await (await acquireLock(here, "k")).release(), true);
+  }
+});
