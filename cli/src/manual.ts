@@ -68,12 +68,18 @@ export async function extend(
 ): Promise<number> {
   const owner = ownerOf(token);
   const askedAtMs = Date.now();
-  const verdict = await ask(servers, async () => {
-    const [answer] = await servers.on.extend([{ key, owner, ttlMs }]);
+  const { verdict, leftMs } = await ask(servers, async () => {
+    const claim = { key, owner, ttlMs };
+    // Unlike a plain extension, a copy of this that arrives late shortens no later one.
+    if (servers.on.shorten !== undefined) {
+      return await servers.on.shorten(claim);
+    }
+    const [answer] = await servers.on.extend([claim]);
     if (answer instanceof LockBackendError) throw answer;
-    return answer;
+    return { verdict: answer, leftMs: ttlMs };
   });
-  return conclude(verdict, key, json, { expiresAtMs: askedAtMs + ttlMs });
+  const expiresAtMs = askedAtMs + Math.min(ttlMs, leftMs);
+  return conclude(verdict, key, json, { expiresAtMs });
 }
 
 /** Releases a lock. */

@@ -1,5 +1,7 @@
 /** `acquire`, `extend` and `release`: a lock that is held between programs. */
 import { assert, assertEquals, assertMatch } from "@std/assert";
+import { once } from "node:events";
+import { type AddressInfo, createConnection, createServer } from "node:net";
 import process from "node:process";
 
 import { launch, START, testFew } from "./support/cli.ts";
@@ -26,6 +28,27 @@ testFew([
     assert(left > 3_000_000 && left <= 3_600_000, `${left} ms`);
     assertEquals(await ask("release", "step", token), silent);
     assertEquals(await redis("EXISTS", "step"), 0);
+  }],
+
+  ["a shorter lease that arrives again shortens no later one", async () => {
+    const { stdout } = await ask("acquire", "again", "--ttl", "10m");
+    const extend = ["extend", "again", stdout.trim(), "--ttl"];
+    const port = Number(new URL(env.REDIS_URL).port);
+    let sent = "";
+    const recorder = createServer((client) => {
+      client.on("data", (bytes) => sent += bytes).on("error", () => {});
+      const server = createConnection(port, "127.0.0.1").on("error", () => {});
+      client.pipe(server).pipe(client);
+    }).listen(0, "127.0.0.1");
+    await once(recorder, "listening");
+    const url = `redis://127.0.0.1:${(recorder.address() as AddressInfo).port}`;
+    assertEquals((await ask(...extend, "1m", "--server", url)).code, 0);
+    recorder.close();
+    assert(Number(await redis("PTTL", "again")) <= 60_000);
+    assertEquals((await ask(...extend, "1h")).code, 0);
+    const copy = createConnection(port, "127.0.0.1").end(sent).resume();
+    await once(copy, "close");
+    assert(Number(await redis("PTTL", "again")) > 3_000_000);
   }],
 
   ["a token of before is told that the lock is lost", async () => {
