@@ -1,5 +1,5 @@
 /** Statements that reach PostgreSQL after they were given up, and what a crash must not undo. */
-import { assertEquals, assertRejects } from "@std/assert";
+import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
@@ -72,13 +72,40 @@ test("a release by force that arrives late leaves the next holder alone", async 
   assertEquals((await backend.inquire(next)).verdict, "done");
 });
 
-test("a release by force ends more holds than one answer lists", async () => {
+test("a release by force ends more holds than are listed, and none that follows", async () => {
   const backend = new PostgresBackend(portOf(app.client));
-  for (let i = 0; i < 120; i++) {
+  for (let i = 0; i < 200; i++) {
     await backend.tryAcquireShared(claimOf("crowd", Infinity), false);
   }
+  const writer = { ...claimOf("crowd"), fencing: false };
+  await backend.queue.enqueue([writer]);
   assertEquals(await backend.forceRelease("crowd"), true);
-  assertEquals((await backend.inspect("crowd")).owner, undefined);
+  assertEquals((await backend.inspect("crowd")).owner, writer.owner);
+});
+
+test("a request that arrives after its lock was resumed is not granted", async () => {
+  const { backend, deliver } = losing("enqueue");
+  const request = { ...claimOf("resumed"), fencing: false };
+  const next = claimOf("resumed");
+  await assertRejects(() => backend.queue.enqueue([request]));
+  await backend.queue.enqueue([request]);
+  assertEquals(await backend.rename(request, next.owner), "done");
+  assertEquals(await backend.release(next), "done");
+  await deliver();
+  assertEquals((await backend.inquire(request)).verdict, "absent");
+});
+
+test("a shorter lease that arrives late shortens no later one", async () => {
+  const { backend, deliver } = losing("extend");
+  const claim = claimOf("shorter");
+  const leftSeconds = async () => (await backend.inquire(claim)).leftMs / 1_000;
+  await backend.tryAcquire(claim);
+  await backend.extend([{ ...claim, ttlMs: 10_000 }]);
+  await backend.extend([{ ...claim, ttlMs: 600_000 }]);
+  await deliver();
+  assert(await leftSeconds() > 500);
+  await backend.extend([{ ...claim, ttlMs: 10_000 }]);
+  assert(await leftSeconds() <= 10);
 });
 
 test("a server that only reads is not believed that a key is free, or has no result", async () => {

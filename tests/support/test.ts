@@ -204,9 +204,13 @@ export async function watched(
   }
 }
 
-/** How many timers of the library are neither fired nor cleared, in all tests. */
-export function timersLeft(): number {
-  return leakedTimers(0).length;
+/**
+ * How many timers of the library are neither fired nor cleared, in all tests.
+ *
+ * @param isStrict Whether those count, too, that may stay.
+ */
+export function timersLeft(isStrict = false): number {
+  return leakedTimers(0, undefined, isStrict).length;
 }
 
 /**

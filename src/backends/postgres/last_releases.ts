@@ -36,6 +36,8 @@ export class LastReleases {
   readonly #released = new Map<string, Set<Released>>();
   /** Until when somebody looks after them. */
   #busyUntil = -Infinity;
+  /** Cancels the timer for the next statement. */
+  #callOff = () => {};
 
   /** @param repeat Releases a lock again, until there is an answer. */
   constructor(database: Database, repeat: (hold: Hold) => void) {
@@ -73,14 +75,27 @@ export class LastReleases {
     return true;
   }
 
+  /** Waits for no more releases, and leaves no timer. */
+  async flushNow(): Promise<void> {
+    this.#callOff();
+    this.#busyUntil = -Infinity;
+    if (this.#isNeeded) await this.#flush();
+  }
+
+  get #isNeeded(): boolean {
+    return this.#released.size > 0 && !this.#database.isClosed;
+  }
+
   async #makeLast(): Promise<void> {
-    while (this.#released.size > 0 && !this.#database.isClosed) {
+    while (this.#isNeeded) {
       const now = systemClock.now();
       this.#busyUntil = now + FLUSH_MS;
       const [[first]] = this.#released.values();
       const leftMs = first.at + MOMENT_MS - now;
       if (leftMs > 0) {
-        await new Promise<void>((go) => systemClock.setTimer(go, leftMs));
+        await new Promise<void>((go) => {
+          this.#callOff = systemClock.setTimer(go, leftMs);
+        });
       } else await this.#flush();
     }
     this.#busyUntil = -Infinity;

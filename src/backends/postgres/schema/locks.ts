@@ -143,14 +143,15 @@ BEGIN
   RETURN 'null';
 END $$;
 
--- Makes each lock last its ttlMs from now; with atLeast it shortens none.
+-- Makes each lock last its ttlMs from now; with atLeast it shortens none. Nor does it if
+-- it arrives after a later extension.
 CREATE OR REPLACE FUNCTION dreamer_lock.extend(a text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE q jsonb := a::jsonb; at_least boolean := (q->>'atLeast')::boolean; each record; r record;
-  t float8; until float8; v text; answers jsonb := '{}';
+  t float8; until float8; last float8; v text; answers jsonb := '{}';
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   FOR each IN SELECT value->>'owner' AS o, (value->>'ttlMs')::float8 AS ttl,
-    dreamer_lock.id(value->>'key') AS i, ordinality
+    (value->>'seq')::float8 AS seq, dreamer_lock.id(value->>'key') AS i, ordinality
     FROM jsonb_array_elements(q->'claims') WITH ORDINALITY
       ORDER BY dreamer_lock.id(value->>'key') COLLATE "C" LOOP
     SELECT l.gen, l.holders INTO r FROM dreamer_lock.locks l WHERE l.id = each.i
@@ -158,9 +159,12 @@ BEGIN
     t := dreamer_lock.ms();
     until := (r.holders->each.o->>1)::float8;
     IF until > t THEN
-      until := CASE WHEN at_least THEN greatest(until, t + each.ttl) ELSE t + each.ttl END;
+      last := (r.holders->each.o->>3)::float8;
+      until := CASE WHEN at_least OR each.seq < last
+        THEN greatest(until, t + each.ttl) ELSE t + each.ttl END;
       UPDATE dreamer_lock.locks l SET used = t, gen = l.gen + l.n / 31, n = (l.n + 1) % 32,
-        holders = jsonb_set(l.holders, ARRAY[each.o, '1'], to_jsonb(until))
+        holders = jsonb_set(l.holders, ARRAY[each.o], jsonb_build_array(
+          l.holders->each.o->0, until, l.holders->each.o->2, greatest(last, each.seq)))
         WHERE l.id = each.i AND l.gen = r.gen;
       v := 'done';
     ELSE
@@ -199,7 +203,9 @@ BEGIN
     RETURN '"absent"';
   END IF;
   IF v = 'done' THEN
-    r.holders := dreamer_lock.without(r.id, r.holders, o) || jsonb_build_object(q->>'to', h->o);
+    -- The former owner may have a request under way. The next one has its own seq.
+    PERFORM dreamer_lock.remember_withdrawal(r.id, o, (q->>'seq')::float8);
+    r.holders := dreamer_lock.without(r.id, r.holders, o) || jsonb_build_object(q->>'to', (h->o) - 3);
     PERFORM dreamer_lock.save(r);
   END IF;
   RETURN to_jsonb(v);
