@@ -88,7 +88,10 @@ export class MissedReleases {
     const found = await run(this.#port, FIND, keys, args).catch(() =>
       all.keys()
     );
-    for (const i of found) this.#release(all[i].claim, all[i].member);
+    const indexes = new Set(found);
+    for (const [i, { claim, member }] of all.entries()) {
+      if (indexes.has(i)) this.#release(claim, member);
+    }
   }
 
   #recent(): readonly Released[] {
