@@ -16,6 +16,7 @@ after(() => server.stop());
 /** A lock for a minute, and its scripts since. That with the number `lateNth` is kept back. */
 async function start(key: string, lateNth = 0, more = {}) {
   const copies: (() => Promise<unknown>)[] = [];
+  let isHeld = false;
   let deliver = () => {};
   const late = new Promise<void>((go) => deliver = go);
   const backend = direct(server, {
@@ -23,11 +24,12 @@ async function start(key: string, lateNth = 0, more = {}) {
     eval(lua, keys, args) {
       const send = () =>
         server.command("EVAL", lua, keys.length, ...keys, ...args);
+      if (!isHeld) return send();
       return copies.push(send) === lateNth ? late.then(send) : send();
     },
   });
   const claim = claimOf(key);
-  await server.command("SET", key, claim.owner, "PX", claim.ttlMs);
+  isHeld = (await backend.tryAcquire(claim)).granted;
   const assertLong = async () => {
     const leftMs = Number(await server.command("PTTL", key));
     assert(leftMs > 20_000, `${leftMs} ms are left`);

@@ -151,3 +151,21 @@ test("an old server that wants replicas is asked by a plain write first", async 
     await want(0);
   }
 });
+
+for (const first of ["rename", "shorten"] as const) {
+  test(`an old server is asked so also by a client that begins with ${first}()`, async () => {
+    const [given, next] = [claimOf(first), claimOf(first)];
+    await direct(server).tryAcquire(given);
+    const sent: string[] = [];
+    const backend = direct(server, oldServer(sent));
+    if (first === "rename") await backend.rename(given, next.owner);
+    else await backend.shorten(given);
+    await want(1);
+    try {
+      await backend.extend([first === "rename" ? next : given], true);
+      assertEquals(sent.at(-1), `SET {${first}}:check`);
+    } finally {
+      await want(0);
+    }
+  });
+}
