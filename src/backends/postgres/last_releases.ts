@@ -77,9 +77,11 @@ export class LastReleases {
 
   /** Waits for no more releases, and leaves no timer. */
   async flushNow(): Promise<void> {
+    if (this.#isNeeded) await this.#flush();
+    // Unless it is for a release that came meanwhile.
+    if (this.#isNeeded) return;
     this.#callOff();
     this.#busyUntil = -Infinity;
-    if (this.#isNeeded) await this.#flush();
   }
 
   get #isNeeded(): boolean {

@@ -3,7 +3,8 @@ import { assertEquals } from "@std/assert";
 
 import type { PostgresPort } from "../../../src/clients/postgres.ts";
 import { PostgresBackend } from "../../../src/backends/postgres.ts";
-import { test } from "../../support/test.ts";
+import { settle } from "../../support/fake_clock.ts";
+import { test, timersEnd, timersLeft } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
 test("a grant makes the releases of its key last, and one statement the others", async () => {
@@ -71,4 +72,27 @@ test("no release is repeated because a pool has no free connection", async () =>
   await new PostgresBackend(port).release({ key: "k", owner: "o" });
   await until("there is an answer", () => sent.length === 3);
   assertEquals(sent, ["release", "emit_message", "emit_message"]);
+});
+
+test("no timer is left after the end, also if a statement was under way", async () => {
+  const flushes: (() => void)[] = [];
+  const port: PostgresPort = {
+    call: (sql) =>
+      /emit_message/.test(sql)
+        ? new Promise((resolve) => flushes.push(() => resolve("[]")))
+        : Promise.resolve('{"verdict": "done", "isHurried": true}'),
+    run: () => Promise.resolve(undefined),
+  };
+  await timersEnd(true);
+  const backend = new PostgresBackend(port);
+  await backend.release({ key: "first", owner: "o" });
+  await until("a statement is under way", () => flushes.length === 1);
+  await backend.release({ key: "last", owner: "o" });
+  const ending = backend.discarded();
+  for (const answer of flushes) {
+    answer();
+    await settle();
+  }
+  await ending;
+  assertEquals(timersLeft(true), 0);
 });

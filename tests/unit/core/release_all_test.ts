@@ -1,0 +1,48 @@
+/** What `releaseAll()` waits for, as the client is closed next. */
+import { assertEquals } from "@std/assert";
+
+import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+test("releaseAll() waits for a release that is under way", async () => {
+  const here = memory();
+  const lock = await acquireLock(here, "k");
+  const { release } = here;
+  let arrive = () => {};
+  here.release = async (hold) => {
+    await new Promise<void>((resolve) => arrive = resolve);
+    return await release.call(here, hold);
+  };
+  const releasing = lock.release();
+  let isOver = false;
+  const ending = releaseAll(here).then(() => isOver = true);
+  await settle();
+  assertEquals(isOver, false);
+  arrive();
+  assertEquals(await Promise.all([releasing, ending]), [true, true]);
+});
+
+test("releaseAll() waits for the question of a waiter that was served meanwhile", async () => {
+  const clock = new FakeClock();
+  const here = memory({ clock });
+  const first = await acquireLock(here, "k");
+  const waiting = acquireLock(here, "k", { waitMs: 10_000 });
+  await settle();
+  const queue = here.queue!;
+  const { enqueue } = queue;
+  let arrive: (() => void) | undefined;
+  queue.enqueue = async (requests) => {
+    await new Promise<void>((resolve) => arrive = resolve);
+    return await enqueue.call(queue, requests);
+  };
+  await clock.advance(1_300);
+  await first.release();
+  await (await waiting).release();
+  // By another connection of a pool, it comes last, and is granted the lock again.
+  const ending = releaseAll(here).then(() => inspectLock(here, "k"));
+  const isOver = await Promise.race([ending.then(() => true), settle()]);
+  arrive!();
+  assertEquals([isOver, (await ending).held], [undefined, false]);
+});
