@@ -1,10 +1,13 @@
 /** Statements that reach PostgreSQL after they were given up, and what a crash must not undo. */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
-import { acquireLock } from "@dreamer/utils/lock";
+import { acquireLock, type Hold } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
 import { PostgresBackend } from "../../src/backends/postgres.ts";
+import { nextSeq } from "../../src/backends/postgres/database.ts";
 import { portOf } from "../../src/clients/postgres.ts";
+import { drawOwner } from "../../src/core/common/keys.ts";
+import { leaseDigits } from "../../src/core/common/owner_lease.ts";
 import { claimOf } from "../support/direct.ts";
 import { FakeClock } from "../support/fake_clock.ts";
 import { type OpenPostgres, pgKind } from "../support/postgres_clients.ts";
@@ -83,16 +86,46 @@ test("a release by force ends more holds than are listed, and none that follows"
   assertEquals((await backend.inspect("crowd")).owner, writer.owner);
 });
 
+/** Has another process resume the lock of `hold` and release it, by a clock that is off. */
+async function resumeAndRelease(hold: Hold, aheadMs: number): Promise<void> {
+  const port = portOf(app.client);
+  const backend = new PostgresBackend({
+    ...port,
+    call: (sql, json) =>
+      port.call(
+        sql,
+        json.replace(/(?<="seq":)[\d.]+/, (seq) => `${Number(seq) + aheadMs}`),
+      ),
+  });
+  const next = claimOf(hold.key);
+  assertEquals(await backend.rename(hold, next.owner), "done");
+  assertEquals(await backend.release(next), "done");
+}
+
 test("a request that arrives after its lock was resumed is not granted", async () => {
   const { backend, deliver } = losing("enqueue");
-  const request = { ...claimOf("resumed"), fencing: false };
-  const next = claimOf("resumed");
+  const lease = leaseDigits(60_000, false);
+  const owner = drawOwner(undefined, undefined, false, 0, lease);
+  const request = { key: "resumed", owner, ttlMs: 60_000, fencing: false };
   await assertRejects(() => backend.queue.enqueue([request]));
   await backend.queue.enqueue([request]);
-  assertEquals(await backend.rename(request, next.owner), "done");
-  assertEquals(await backend.release(next), "done");
+  await resumeAndRelease(request, -60_000);
   await deliver();
   assertEquals((await backend.inquire(request)).verdict, "absent");
+});
+
+test("an owner of the caller's choice can have a lock again that was resumed", async () => {
+  const backend = new PostgresBackend(portOf(app.client));
+  const claim = { key: "chosen", owner: "chosen", ttlMs: 60_000 };
+  await backend.tryAcquire(claim);
+  await resumeAndRelease(claim, 60_000);
+  assertEquals((await backend.tryAcquire(claim)).granted, true);
+});
+
+test("the numbers of requests do not run ahead of the clock", () => {
+  const numbers = Array.from({ length: 10_000 }, nextSeq);
+  assertEquals(new Set(numbers).size, numbers.length);
+  assert(nextSeq() < Date.now() + 100);
 });
 
 test("a shorter lease that arrives late shortens no later one", async () => {
@@ -133,7 +166,7 @@ test("a lock is not handed off in its process while guard() is under way", async
   await timersEnd();
 });
 
-test("a grant and its withdrawal wait for the disk, whatever the session says", async () => {
+test("a grant and its withdrawal wait for disk and standby, whatever the session says", async () => {
   const request = JSON.stringify({
     ...claimOf("disk"),
     fencing: false,
@@ -148,9 +181,10 @@ test("a grant and its withdrawal wait for the disk, whatever the session says", 
   assertEquals(
     [
       await commitOf("acquire", "off"),
+      await commitOf("acquire", "local"),
       await commitOf("withdraw", "on"),
       await commitOf("withdraw", "on"),
     ],
-    ["on", "on", "off"],
+    ["on", "on", "on", "off"],
   );
 });

@@ -58,7 +58,8 @@ END $$;
 /**
  * The script that makes the schema \`dreamer_lock\`, for databases in which the application
  * has no right to do so. Run it in one transaction, as the user that is to own the schema;
- * then \`GRANT USAGE ON SCHEMA dreamer_lock TO app\`.
+ * then \`GRANT USAGE ON SCHEMA dreamer_lock TO app\`. It has no question mark, which Knex
+ * would take for a parameter.
  */
 export const SETUP: string = BEGIN + TABLES + ROWS + QUEUE + LOCKS + VALUES +
   END;

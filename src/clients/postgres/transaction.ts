@@ -34,8 +34,12 @@ export async function send(
   sql: string,
 ): Promise<unknown> {
   const all = Object(tx) as Record<string, Send | undefined>;
-  // The client itself, of Prisma, and of Kysely and Knex.
-  if (all.$connect !== undefined || (all.isTransaction as unknown) === false) {
+  // The client itself, of Prisma, and of Kysely and Knex, and of PGlite.
+  const isClient = all.$connect !== undefined ||
+    (all.isTransaction as unknown) === false ||
+    (tx as { isInTransaction?(): boolean } | undefined)?.isInTransaction?.() ===
+      false;
+  if (isClient) {
     throw Object.assign(new Error("No transaction"), { code: NO_TRANSACTION });
   }
   if (all.executeQuery !== undefined) {

@@ -68,26 +68,46 @@ function cleanError(error: Error, depth: number): Error {
 }
 
 /**
- * Replaces `secret` wherever it stands in `error`. For errors that the caller has to get as
- * they are, as it tells them by their class and members.
+ * `error` without `secret`, wherever that stands in it. For errors that the caller has to
+ * get as they are, as it tells them by their class and members. So it is changed in place,
+ * and copied only where it can't be.
  */
-export function hideIn(error: unknown, secret: string): void {
-  const seen = new Set<unknown>([error]);
-  // A set is iterated in the order in which it grows.
-  for (const object of seen) {
-    if (typeof object !== "object" || object === null) continue;
-    for (const name of Object.getOwnPropertyNames(object)) {
+export function withoutText(error: unknown, secret: string): unknown {
+  const seen = new Map<unknown, unknown>();
+  return hide(error);
+
+  function hide(value: unknown): unknown {
+    if (typeof value === "string") return value.replaceAll(secret, "…");
+    if (!isError(value) && !isData(value)) return value;
+    if (seen.has(value)) return seen.get(value);
+    seen.set(value, value);
+    const members = Object.getOwnPropertyDescriptors(value);
+    let isFixed = false;
+    for (const [name, member] of Object.entries(members)) {
       // No getters, but that of the stack.
-      const { value = name === "stack" ? (object as Error).stack : undefined } =
-        Object.getOwnPropertyDescriptor(object, name)!;
-      if (typeof value === "string" && value.includes(secret)) {
-        Reflect.set(object, name, value.replaceAll(secret, "…"));
-      } else if (isError(value) || isData(value)) seen.add(value);
+      const before = name === "stack" ? (value as Error).stack : member.value;
+      const after = hide(before);
+      if (Object.is(after, before)) continue;
+      isFixed ||= !Reflect.set(value as object, name, after);
+      members[name] = {
+        value: after,
+        enumerable: member.enumerable!,
+        writable: true,
+      };
     }
+    if (isFixed) {
+      const copy = Object.defineProperties(new Error(), members);
+      seen.set(
+        value,
+        Object.setPrototypeOf(copy, Object.getPrototypeOf(value)),
+      );
+    }
+    return seen.get(value);
   }
 }
 
 /** Whether it is an array or a plain object, and no part of a client. */
 function isData(value: unknown): boolean {
-  return Array.isArray(value) || Object(value).constructor === Object;
+  return Array.isArray(value) ||
+    (value as object | undefined)?.constructor === Object;
 }

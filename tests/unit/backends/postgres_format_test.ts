@@ -60,3 +60,7 @@ test("any text reaches PostgreSQL, and comes back as it was", () => {
     assertEquals(/^(?:'[^'?$\\]*'|[^?$\\]*)$/.test(literal(text)), true, text);
   }
 });
+
+test("SETUP has nothing that a tool for migrations or a setting reads in another way", () => {
+  assertEquals(SETUP.match(/.*[?\\].*/g), null);
+});

@@ -10,7 +10,7 @@ BEGIN
   SELECT l.gen, l.n, l.waiting, l.holders INTO r FROM dreamer_lock.locks l WHERE l.id = i
     ORDER BY l.gen DESC LIMIT 1;
   h := dreamer_lock.live(coalesce(r.holders, '{}'), t);
-  IF h <> '{}' AND NOT h ? o AND (dreamer_lock.permits(o) = 0 OR dreamer_lock.is_exclusive(h)) THEN
+  IF h <> '{}' AND NOT jsonb_exists(h, o) AND (dreamer_lock.permits(o) = 0 OR dreamer_lock.is_exclusive(h)) THEN
     RETURN jsonb_build_object('granted', false, 'retryAfterMs', dreamer_lock.left_ms(h, o, t));
   END IF;
   -- The usual cases by one statement: nobody has the lock, or ever had.
@@ -55,7 +55,7 @@ BEGIN
       x := dreamer_lock.grant_next(r, NULL, NULL);
       r := x.r;
     END IF;
-    IF dreamer_lock.is_withdrawn(r.id, q) OR NOT r.holders ? o AND r.holders <> '{}' THEN
+    IF dreamer_lock.is_withdrawn(r.id, q) OR NOT jsonb_exists(r.holders, o) AND r.holders <> '{}' THEN
       refusal := jsonb_build_object('granted', false, 'index', each.ordinality - 1,
         'retryAfterMs', dreamer_lock.left_ms(r.holders, o, t));
       -- Undoes what was granted in this block.
@@ -98,7 +98,7 @@ BEGIN
       SET holders = '{}', used = t, gen = l.gen + l.n / 31, n = (l.n + 1) % 32
       WHERE l.id = i AND l.gen =
           (SELECT m.gen FROM dreamer_lock.locks m WHERE m.id = i ORDER BY m.gen DESC LIMIT 1)
-        AND l.waiting = 0 AND l.holders ? o AND l.holders - o = '{}'
+        AND l.waiting = 0 AND jsonb_exists(l.holders, o) AND l.holders - o = '{}'
         AND (l.holders->o->>1)::float8 > t;
     IF FOUND THEN
       PERFORM dreamer_lock.hurry();
@@ -130,7 +130,7 @@ DECLARE q jsonb := a::jsonb; o text := q->>'owner'; r dreamer_lock.locks; x reco
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   r := dreamer_lock.open(q->>'key', true);
-  was_held := r.holders ? o;
+  was_held := jsonb_exists(r.holders, o);
   PERFORM dreamer_lock.remember_withdrawal(r.id, o, (q->>'seq')::float8);
   x := dreamer_lock.leave(r, o);
   r := x.r;
@@ -198,13 +198,13 @@ DECLARE q jsonb := a::jsonb; o text := q->>'owner';
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   -- Sent twice, it may have been done.
-  IF h ? (q->>'to') THEN RETURN '"done"'; END IF;
+  IF jsonb_exists(h, q->>'to') THEN RETURN '"done"'; END IF;
   IF dreamer_lock.is_withdrawn(r.id, q || jsonb_build_object('owner', q->'to')) THEN
     RETURN '"absent"';
   END IF;
   IF v = 'done' THEN
     -- The former owner may have a request under way. The next one has its own seq.
-    PERFORM dreamer_lock.remember_withdrawal(r.id, o, (q->>'seq')::float8);
+    PERFORM dreamer_lock.remember_withdrawal(r.id, o, 'Infinity') WHERE (q->>'isDrawn')::boolean;
     r.holders := dreamer_lock.without(r.id, r.holders, o) || jsonb_build_object(q->>'to', (h->o) - 3);
     PERFORM dreamer_lock.save(r);
   END IF;
@@ -233,7 +233,7 @@ DECLARE q jsonb := a::jsonb; r dreamer_lock.locks := dreamer_lock.open(q->>'key'
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   FOR o IN SELECT jsonb_object_keys(r.holders) LOOP
-    CONTINUE WHEN NOT q->'owners' ? o;
+    CONTINUE WHEN NOT jsonb_exists(q->'owners', o);
     PERFORM pg_notify('lock:inbox:' || dreamer_lock.inbox(o), 'end ' || o)
       WHERE dreamer_lock.inbox(o) IS NOT NULL AND octet_length(o) < 7900;
     r.holders := dreamer_lock.without(r.id, r.holders, o);
@@ -248,8 +248,9 @@ END $$;
 CREATE OR REPLACE FUNCTION dreamer_lock.guard(k text, o text) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE h jsonb; i text := dreamer_lock.id(k);
 BEGIN
-  -- True for a statement on its own, unless the client prepared it.
-  IF now() = statement_timestamp() THEN
+  -- True for a statement on its own, unless the client prepared it. The clock of
+  -- PGlite is too coarse to tell.
+  IF now() = statement_timestamp() AND version() !~* 'wasm|emscripten' THEN
     RAISE EXCEPTION 'guard() needs a transaction: begin one, and pass it'
       USING ERRCODE = 'no_active_sql_transaction';
   END IF;
