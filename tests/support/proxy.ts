@@ -21,6 +21,8 @@ export interface Proxy extends AsyncDisposable {
   readonly requests: readonly (readonly string[])[];
   /** How many connections are up. */
   readonly connections: number;
+  /** How many were broken at once, by `refuse()`. */
+  readonly refused: number;
   /**
    * The reply lost after the write, once: the next request that matches reaches
    * the server and is carried out there, its reply does not come back, the
@@ -68,6 +70,7 @@ export async function startProxy(
   let seen = "";
   let port = targetPort;
   let refusing = false;
+  let refused = 0;
   let unwanted: RequestMatcher | undefined;
   let holding = false;
   let lost: (() => void) | undefined;
@@ -76,7 +79,10 @@ export async function startProxy(
 
   function accept(client: Socket): void {
     client.on("error", () => {});
-    if (refusing) return void client.destroy();
+    if (refusing) {
+      refused++;
+      return void client.destroy();
+    }
     const server = createConnection({ host: "127.0.0.1", port });
     server.on("error", () => {});
     server.setNoDelay(true);
@@ -177,6 +183,9 @@ export async function startProxy(
       return seen;
     },
     requests,
+    get refused() {
+      return refused;
+    },
     get connections() {
       return links.size;
     },
