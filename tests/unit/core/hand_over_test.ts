@@ -6,6 +6,7 @@ import {
   DistributedLock,
   LockBackendError,
   LockError,
+  redlock,
   type Verdict,
   withLock,
 } from "@dreamer/utils/lock";
@@ -104,4 +105,23 @@ test("a lock is given back that got its new owner without an answer, whatever fo
     assertEquals(discardedMs, [3_600_000], "for its whole lease");
     assertEquals(await (await acquireLock(here, "k")).release(), true);
   }
+});
+
+test("a quorum gives a lock back that got its new owner after resume() had failed", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const quorum = redlock(servers);
+  const json = JSON.stringify(await acquireLock(quorum, "k", { ttl: 600 }));
+  for (const server of servers) {
+    const { rename } = server;
+    server.rename = async (...args) => {
+      await new Promise<void>((arrive) => clock.setTimer(arrive, 3_000));
+      return await rename!.apply(server, args);
+    };
+  }
+  const resume = () => DistributedLock.resume(quorum, json);
+  const failing = assertRejects(resume, LockBackendError);
+  await clock.advance(5_000);
+  await failing;
+  assertEquals(await (await acquireLock(quorum, "k")).release(), true);
 });

@@ -1,7 +1,14 @@
 /** What `releaseAll()` waits for, as the client is closed next. */
-import { assertEquals } from "@std/assert";
+import { assertEquals, assertRejects } from "@std/assert";
 
-import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  type Backend,
+  DistributedLock,
+  inspectLock,
+  LockBackendError,
+  releaseAll,
+} from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
@@ -45,4 +52,40 @@ test("releaseAll() waits for the question of a waiter that was served meanwhile"
   const isOver = await Promise.race([ending.then(() => true), settle()]);
   arrive!();
   assertEquals([isOver, (await ending).held], [undefined, false]);
+});
+
+test("releaseAll() gives back a lock that is being resumed", async () => {
+  const here = memory();
+  const json = JSON.stringify(await acquireLock(here, "k"));
+  const resuming = assertRejects(
+    () => DistributedLock.resume(here, json),
+    LockBackendError,
+    "releaseAll() was called",
+  );
+  await releaseAll(here);
+  assertEquals((await inspectLock(here, "k")).held, false);
+  await resuming;
+});
+
+/** A backend that counts as a server, and whose releases are answered by `answer()`. */
+function slow(clock: FakeClock): { on: Backend; answer(): void } {
+  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const held: (() => void)[] = [];
+  const late = <T>(answer: Promise<T>) =>
+    new Promise<T>((resolve) => held.push(() => resolve(answer)));
+  const release = on.release.bind(on);
+  on.release = (hold) => late(release(hold));
+  const answer = () => held.splice(0).forEach((resolve) => resolve());
+  return { on, answer };
+}
+
+test("releaseAll() counts a release that was under way, and has no answer", async () => {
+  const clock = new FakeClock();
+  const { on, answer } = slow(clock);
+  const releasing = (await acquireLock(on, "k")).release();
+  const ending = releaseAll(on);
+  await clock.advance(2_100);
+  assertEquals((await ending).unanswered, 1);
+  answer();
+  await releasing;
 });
