@@ -141,6 +141,19 @@ test("a shorter lease that arrives late shortens no later one", async () => {
   assert(await leftSeconds() <= 10);
 });
 
+test("the number of an extension is kept exactly, whatever the session says", async () => {
+  const claim = claimOf("digits");
+  await new PostgresBackend(portOf(app.client)).tryAcquire(claim);
+  const seq = 1_800_000_000_000 + 1 / 1024;
+  const argument = JSON.stringify({ claims: [{ ...claim, seq }] });
+  const [{ holders }] = await app.transaction(async (_, query) => {
+    await query("SET LOCAL extra_float_digits = 0");
+    await query(`SELECT dreamer_lock.extend('${argument}')`);
+    return query("SELECT holders FROM dreamer_lock.locks WHERE key = 'digits'");
+  });
+  assertEquals(Object(holders)[claim.owner][3], seq);
+});
+
 test("a server that only reads is not believed that a key is free, or has no result", async () => {
   const options = encodeURIComponent("-c default_transaction_read_only=on");
   await using standby = await pgKind.open(`${server.url}?options=${options}`);

@@ -43,11 +43,12 @@ CREATE OR REPLACE FUNCTION dreamer_lock.version() RETURNS int LANGUAGE sql IMMUT
 
 -- These functions run with the rights of the owner of the schema: all others need USAGE on
 -- it, and nothing else. Their plans use the indexes, whose order they need, also if they
--- were made while a table was small. Nothing here is worth compiling.
+-- were made while a table was small. Nothing here is worth compiling, and no number is to be rounded.
 DO $$ DECLARE f text; BEGIN
   FOREACH f IN ARRAY '{${FUNCTIONS}}'::text[] || 'guard'::text LOOP
     EXECUTE format('ALTER FUNCTION dreamer_lock.%I SECURITY DEFINER SET search_path = pg_catalog, pg_temp '
-      'SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off', f);
+      'SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off '
+      'SET extra_float_digits = 1', f);
     EXECUTE format('GRANT EXECUTE ON FUNCTION dreamer_lock.%I TO PUBLIC', f);
     IF f <> 'guard' THEN EXECUTE format('ALTER FUNCTION dreamer_lock.%I SET lock_timeout = 4000', f); END IF;
   END LOOP;
