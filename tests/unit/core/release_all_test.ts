@@ -8,6 +8,7 @@ import {
   inspectLock,
   LockBackendError,
   releaseAll,
+  withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
@@ -88,4 +89,29 @@ test("releaseAll() counts a release that was under way, and has no answer", asyn
   assertEquals((await ending).unanswered, 1);
   answer();
   await releasing;
+});
+
+test("releaseAll() counts a release that was under way, and fails", async () => {
+  const here = memory();
+  const lock = await acquireLock(here, "k");
+  here.release = () => Promise.reject(new LockBackendError("k", "refused"));
+  const releasing = assertRejects(() => lock.release(), LockBackendError);
+  assertEquals((await releaseAll(here)).unanswered, 1);
+  await releasing;
+});
+
+test("releaseAll() counts a lock once whose holder releases it, too", async () => {
+  const clock = new FakeClock();
+  const { on, answer } = slow(clock);
+  const working = withLock(
+    on,
+    "k",
+    ({ signal }) => new Promise((end) => signal.onabort = end),
+  ).catch(() => {});
+  await settle();
+  const ending = releaseAll(on);
+  await clock.advance(2_100);
+  assertEquals((await ending).unanswered, 1);
+  answer();
+  await working;
 });
