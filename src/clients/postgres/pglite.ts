@@ -23,8 +23,7 @@ export function pgLite(client: PgLite): PostgresPort {
     call: async (sql, argument) => valueOf(await client.query(sql, [argument])),
     run: async (sql) => lastOf(await client.exec(sql)),
     isClosed: () => client.closed,
-    isInTransaction: () =>
-      (client as { isInTransaction?(): boolean }).isInTransaction?.(),
+    hasCoarseClock: true,
     // The only session there is can't hold a lock against itself.
     isUnseen: true,
     listen: (channel, listener) => {

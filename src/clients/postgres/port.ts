@@ -18,8 +18,8 @@ export interface PostgresPort {
    * hold an advisory lock.
    */
   readonly isUnseen?: boolean | undefined;
-  /** Whether a transaction is open, if the database has only this one session. */
-  isInTransaction?(): boolean | undefined;
+  /** Whether its clock is too coarse for a statement to tell that it is in a transaction. */
+  readonly hasCoarseClock?: boolean | undefined;
   /** Whether the client was closed. */
   isClosed?(): boolean;
 }

@@ -10,11 +10,6 @@ export type Transaction = object | ((sql: string) => PromiseLike<unknown>);
 /** The SQLSTATE for a statement that needs a transaction. */
 export const NO_TRANSACTION = "25P01";
 
-/** What the server would say of such a statement. */
-export function noTransaction(): Error {
-  return Object.assign(new Error("No transaction"), { code: NO_TRANSACTION });
-}
-
 type Send = (sql: string, options?: unknown) => PromiseLike<unknown>;
 
 /** The methods that send a statement as it is, the most special first. */
@@ -41,7 +36,7 @@ export async function send(
   const all = Object(tx) as Record<string, Send | undefined>;
   // The client itself, of Prisma, and of Kysely and Knex.
   if (all.$connect !== undefined || (all.isTransaction as unknown) === false) {
-    throw noTransaction();
+    throw Object.assign(new Error("No transaction"), { code: NO_TRANSACTION });
   }
   if (all.executeQuery !== undefined) {
     return await (tx as KyselyTransaction).executeQuery(compiled(sql));
