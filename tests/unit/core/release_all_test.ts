@@ -115,3 +115,12 @@ test("releaseAll() counts a lock once whose holder releases it, too", async () =
   answer();
   await working;
 });
+
+test("releaseAll() counts locks that their holder releases at the abort", async () => {
+  for (const keys of [["a"], ["a", "b", "c"]]) {
+    const here = memory();
+    const lock = await acquireLock(here, keys);
+    lock.signal.onabort = () => void lock.release();
+    assertEquals((await releaseAll(here)).released, keys.length);
+  }
+});
