@@ -7,6 +7,8 @@
 const COMMAND = /, (?:with args beginning with|command was): .*/gs;
 /** The parameters of a statement, as PostgreSQL repeats them or as they stand in it. */
 const PARAMETERS = /(?<=\$1 = ').*|(?<=decode\(')[0-9a-f]+/gs;
+/** The token in a header of HTTP. */
+const TOKEN = /(?<=Bearer )[^"]+/g;
 const URLS = /\b[a-z][\w+.-]*:\/\/(?:\S*@)?[^\s"'`<>]+/gi;
 /** The address of a line of code, as in a stack. In a file's, `@` begins a scope of npm. */
 const LINE = /^(?:file:\/\/\/\S*|[^@]*):\d+:\d+[),]*$/;
@@ -24,7 +26,10 @@ export function withoutSecrets(cause: unknown): unknown {
 
 function clean(value: unknown, depth: number): unknown {
   if (typeof value === "string") {
-    return value.replace(COMMAND, "").replace(PARAMETERS, "…")
+    return value.replace(COMMAND, "").replace(PARAMETERS, "…").replace(
+      TOKEN,
+      "…",
+    )
       .replace(URLS, (url) => LINE.test(url) ? url : "<URL>");
   }
   if (Array.isArray(value)) {

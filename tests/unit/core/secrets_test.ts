@@ -76,3 +76,8 @@ test("the parameters of a statement for PostgreSQL are left out", () => {
   const text = inspect(causeOf(error));
   assert(!/hunter2|68756e74657232/.test(text), text);
 });
+
+test("a token that is refused as a header is left out", () => {
+  const text = `"Bearer \nhunter2" is an invalid header value`;
+  assert(!inspect(causeOf(new TypeError(text))).includes("hunter2"));
+});
