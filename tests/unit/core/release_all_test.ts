@@ -124,3 +124,20 @@ test("releaseAll() counts locks that their holder releases at the abort", async 
     assertEquals((await releaseAll(here)).released, keys.length);
   }
 });
+
+test("a second releaseAll() waits for the first, as after a second signal", async () => {
+  const { on, answer } = slow(new FakeClock());
+  await acquireLock(on, "k");
+  const both = [releaseAll(on), releaseAll(on)];
+  assertEquals(await Promise.race([...both, settle()]), undefined);
+  answer();
+  assertEquals((await Promise.all(both)).map((it) => it.released), [1, 1]);
+  assertEquals((await releaseAll(on)).released, 0);
+});
+
+test("releaseAll() counts a release that the client has sent twice", async () => {
+  const here = memory();
+  await acquireLock(here, "k");
+  here.release = () => Promise.resolve("unclear");
+  assertEquals((await releaseAll(here)).released, 1);
+});
