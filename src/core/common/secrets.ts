@@ -26,10 +26,9 @@ export function withoutSecrets(cause: unknown): unknown {
 
 function clean(value: unknown, depth: number): unknown {
   if (typeof value === "string") {
-    return value.replace(COMMAND, "").replace(PARAMETERS, "…").replace(
-      TOKEN,
-      "…",
-    )
+    return value.replace(COMMAND, "")
+      .replace(PARAMETERS, "…")
+      .replace(TOKEN, "…")
       .replace(URLS, (url) => LINE.test(url) ? url : "<URL>");
   }
   if (Array.isArray(value)) {

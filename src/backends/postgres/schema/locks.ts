@@ -203,8 +203,9 @@ BEGIN
     RETURN '"absent"';
   END IF;
   IF v = 'done' THEN
-    -- The former owner may have a request under way. The next one has its own seq.
+    -- The former owner may have a request under way.
     PERFORM dreamer_lock.remember_withdrawal(r.id, o, 'Infinity') WHERE (q->>'isDrawn')::boolean;
+    -- Without the seq of its last extension, which is by the clock of another process.
     r.holders := dreamer_lock.without(r.id, r.holders, o) || jsonb_build_object(q->>'to', (h->o) - 3);
     PERFORM dreamer_lock.save(r);
   END IF;
