@@ -62,6 +62,23 @@ for (const [name, end] of Object.entries(ENDS)) {
   }
 }
 
+test("so it is where a quorum carries out a failed resume() late", async () => {
+  const members = [failing(), failing(), failing()];
+  const quorum = redlock(members.map(({ on }) => on), { serverTimeoutMs: 50 });
+  const lock = await acquireLock(quorum, "k", { ttl: 10 });
+  await lock.extend(3_600);
+  let arrive = () => {};
+  const late = new Promise<"done">((go) => arrive = () => go("done"));
+  for (const { on } of members) on.rename = () => late;
+  const resume = () => DistributedLock.resume(quorum, lock.toJSON());
+  await assertRejects(resume, LockBackendError);
+  const [{ discardedMs }] = members;
+  discardedMs.clear();
+  arrive();
+  await until("it is told", () => discardedMs.size > 0);
+  assertEquals([...discardedMs], [3_600_000]);
+});
+
 test("so it is at a member of a quorum that fails alone", async () => {
   for (const waitMs of [0, 1_000]) {
     const { on, discardedMs } = failing();
