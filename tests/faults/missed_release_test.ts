@@ -4,7 +4,12 @@ import { createConnection } from "node:net";
 
 import { assert, assertEquals } from "@std/assert";
 
-import { acquireLock, DistributedLock, withLock } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  DistributedLock,
+  redlock,
+  withLock,
+} from "@dreamer/utils/lock";
 import { allClients, clients, type OpenClient } from "../support/clients.ts";
 import { type Proxy, startProxy } from "../support/proxy.ts";
 import { GROUP, startGroup } from "../support/redis_sentinel.ts";
@@ -75,6 +80,31 @@ test("locks are released that a server has from an older snapshot", async () => 
     await server.kill();
     await server.restart();
     await allAreFree(server, locks);
+  } finally {
+    await Promise.all(all.map((it) => it.close()));
+  }
+});
+
+test("so they are at the servers of a quorum", async () => {
+  await using a = await startRedis();
+  await using b = await startRedis();
+  await using c = await startRedis();
+  const servers = [a, b, c];
+  const all = await Promise.all(servers.map(({ url }) => clients[0].open(url)));
+  try {
+    const quorum = redlock(all.map(({ client }) => client));
+    const lock = await acquireLock(quorum, "k", { ttl: 600 });
+    for (const server of servers) {
+      await until("it has voted", () => server.command("EXISTS", "k"));
+      await server.command("SAVE");
+    }
+    await release([lock]);
+    for (const server of servers) {
+      await allAreFree(server, [lock]);
+      await server.kill();
+      await server.restart();
+      await allAreFree(server, [lock]);
+    }
   } finally {
     await Promise.all(all.map((it) => it.close()));
   }

@@ -111,6 +111,11 @@ export class MissedReleases {
 
 const all = new WeakMap<Port, MissedReleases>();
 
+/** The last releases of a client that has a backend. */
+export function findMissedReleases(port: Port): MissedReleases | undefined {
+  return all.get(port);
+}
+
 /** The last releases of the client behind `port`. The first caller says how to repeat them. */
 export function missedReleasesOf(
   port: Port,
