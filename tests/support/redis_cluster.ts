@@ -53,14 +53,22 @@ export async function startCluster(): Promise<RedisCluster> {
       return replies;
     },
     async commandFor(key, ...args) {
-      const home = masters[homeOf(await slotOf(key))];
-      return await home.command(...args).catch((error) => {
-        // A busy one may not have heard yet that a slot is its own.
-        const [, port] = /^MOVED .*:(\d+)$/.exec(error.message) ?? [];
-        const other = masters.find((it) => String(it.port) === port);
-        if (other === undefined) throw error;
-        return other.command(...args);
+      let home = masters[homeOf(await slotOf(key))];
+      let reply: unknown;
+      // Busy masters may name each other until they have heard whose slot it is.
+      await until("a master has the slot", async () => {
+        try {
+          reply = await home.command(...args);
+          return true;
+        } catch (error) {
+          const [, port] = /^Error: MOVED .*:(\d+)$/.exec(String(error)) ?? [];
+          const other = masters.find((it) => String(it.port) === port);
+          if (other === undefined) throw error;
+          home = other;
+          return false;
+        }
       });
+      return reply;
     },
     async move(key) {
       const slot = await slotOf(key);
