@@ -8,13 +8,15 @@ import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
-  type DistributedLock,
+  DistributedLock,
+  forgetResult,
   type IoredisClient,
   LockBackendError,
   type LockEvent,
   LockLostError,
   type LockOptions,
   type LockTarget,
+  once,
   redis,
   withLock,
 } from "@dreamer/utils/lock";
@@ -174,6 +176,62 @@ story("a lock that is renewed is kept on the way", async (scene) => {
     lock.assertHeld();
   }, { ttl: 12 });
   assertEquals(losses, 0);
+});
+
+story("a lock is resumed in an open slot", async ({ key, on }) => {
+  const json = JSON.stringify(await acquireLock(on[0], key, { ttl: 30 }));
+  const move = await cluster.move(key);
+  const lock = await DistributedLock.resume(on[1], json);
+  await move.finish();
+  assertEquals(await lock.release(), true);
+});
+
+story("the last who shares a lock keeps it in an open slot", async (scene) => {
+  const { key, on } = scene;
+  const options = { ttl: 30, shared: true } as const;
+  const first = await acquireLock(on[0], key, options);
+  const last = await acquireLock(on[1], key, options);
+  await first.release();
+  const move = await cluster.move(key);
+  await last.extend();
+  await last.extend(20);
+  await move.finish();
+  assertEquals(await last.release(), true);
+});
+
+story("so does the only one, and releases it there", async ({ key, on }) => {
+  const lock = await acquireLock(on[0], key, { ttl: 30, permits: 2 });
+  const move = await cluster.move(key);
+  await lock.extend();
+  assertEquals(await lock.release(), true);
+  await move.finish();
+});
+
+story("no release is half done where all keys exist", async (scene) => {
+  const { key, line, on } = scene;
+  const options = { ttl: 600, shared: true, fencing: true } as const;
+  const first = await acquireLock(on[0], key, options);
+  const last = await acquireLock(on[0], key, options);
+  await first.release();
+  const next = wait(on[1], key);
+  await inLine(line, 1);
+  const move = await cluster.move(key);
+  const releasing = last.release().catch(() => {});
+  await pass(REFUSED_MS);
+  await move.finish();
+  await releasing;
+  assertEquals(await (await next).release(), true);
+});
+
+story("a result is replaced in an open slot", async ({ key, on }) => {
+  const options = { keep: 0.05, stale: 30 };
+  await once(on[0], key, () => 1, options);
+  const lock = await acquireLock(on[0], key);
+  const move = await cluster.move(key);
+  await forgetResult(on[1], key);
+  await move.finish();
+  await lock.release();
+  assertEquals(await once(on[1], key, () => 2, options), 2);
 });
 
 story("never two inside while the slot goes round and round", async (scene) => {

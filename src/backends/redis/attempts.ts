@@ -17,7 +17,7 @@ import { LockBackendError } from "../../core/common/errors.ts";
 import { permitsOf } from "../../core/common/keys.ts";
 import { CleanUps } from "../clean_up.ts";
 import { failure, mayBeDone } from "./failure.ts";
-import { keysOf } from "./keys.ts";
+import { keysAtRest, keysOf } from "./keys.ts";
 import { type LateCopies, lateCopiesOf } from "./late_copies.ts";
 import { type MissedReleases, missedReleasesOf } from "./missed_releases.ts";
 import { type HoldNotes, notesOf } from "./notes.ts";
@@ -209,5 +209,5 @@ function takeOut(
   send: typeof run = run,
 ): Promise<Release> {
   const args = [owner, "", "", member] as const;
-  return send(port, RELEASE_TO_NEXT, keysOf(port, key), args);
+  return send(port, RELEASE_TO_NEXT, keysAtRest(port, keysOf(port, key)), args);
 }

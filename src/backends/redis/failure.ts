@@ -157,6 +157,14 @@ export function isAboutSome({ reply }: LockBackendError): boolean {
   return reply === "NOPERM" || reply === "CROSSSLOT" || reply === "ERR";
 }
 
+/**
+ * Whether the slot of the key may be on its way to another master. ioredis reports the last
+ * error on its way between the two.
+ */
+export function isMoving({ reply }: LockBackendError): boolean {
+  return reply === "TRYAGAIN" || reply === "MOVED" || reply === "ASK";
+}
+
 /** Whether the server refuses several keys in one command because of their slots. */
 export function isAboutSlots({ reply, cause }: LockBackendError): boolean {
   return reply === "CROSSSLOT" ||

@@ -34,6 +34,20 @@ export function keysOf(
 }
 
 /**
+ * The `keys` for a script that passes a lock on. In a slot that is being moved, it would stop
+ * halfway, at the first key that it has emptied. So in a Cluster it gets one more, which never
+ * exists: then the server refuses the whole script.
+ */
+export function keysAtRest<Keys extends readonly string[]>(
+  port: Port,
+  keys: Keys,
+): Keys {
+  if (!port.isCluster) return keys;
+  const all: readonly string[] = [...keys, derivedKey(port, keys[0], "check")];
+  return all as Keys;
+}
+
+/**
  * The name of a key that belongs to `key`, in the same slot of a Cluster. No other key
  * has the same name there.
  *
