@@ -1,0 +1,65 @@
+/** The turn for a quorum keeps nobody from a lock that is free. */
+import { assert, assertEquals } from "@std/assert";
+
+import {
+  acquireLock,
+  inspectLock,
+  redlock,
+  releaseAll,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+const LONG = { ttl: 600, waitMs: 5_000 } as const;
+
+test("a turn that is not given back delays the next by seconds, not by the ttl", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const lock = await acquireLock(redlock(servers), "k", LONG);
+  const [first] = servers;
+  const queue = first.queue!;
+  // The releases do not get to the first server.
+  const before = [first.release, queue.release] as const;
+  first.release = () => Promise.resolve("done");
+  queue.release = () => Promise.resolve({ verdict: "done" });
+  assert(await lock.release());
+  [first.release, queue.release] = before;
+  const options = { ...LONG, throwOnFail: false } as const;
+  const next = acquireLock(redlock(servers), "k", options);
+  await clock.advance(5_100);
+  assert((await next)?.isAcquired());
+});
+
+test("a holder keeps the turn for as long as the lock, and no longer", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  await acquireLock(redlock(servers), "k", { ttl: 60, waitMs: 1 });
+  const isKept = async () => (await inspectLock(servers[0], "k:turn")).held;
+  await clock.advance(59_000);
+  assertEquals(await isKept(), true);
+  await clock.advance(1_100);
+  assertEquals(await isKept(), false);
+});
+
+test("releaseAll() waits until the turn is given back", async () => {
+  const servers = [memory(), memory(), memory()];
+  const quorum = redlock(servers);
+  await acquireLock(quorum, "k", LONG);
+  const queue = servers[0].queue!;
+  let arrive = () => {};
+  const arrived = new Promise<void>((go) => arrive = go);
+  const { release } = queue;
+  queue.release = (...args) => arrived.then(() => release.apply(queue, args));
+  const own = servers[0].release;
+  servers[0].release = (hold) =>
+    hold.key === "k"
+      ? own.call(servers[0], hold)
+      : arrived.then(() => own.call(servers[0], hold));
+  const ending = releaseAll(quorum).then(() => true);
+  const isOver = await Promise.race([ending, settle()]);
+  arrive();
+  await ending;
+  assertEquals(isOver, undefined);
+  assertEquals((await inspectLock(servers[0], "k:turn")).held, false);
+});
