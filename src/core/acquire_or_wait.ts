@@ -26,18 +26,21 @@ export function acquireOrWait<T>(
 ): Promise<T> {
   const { waitMs, label } = patience;
   const told = reporting(backend, wanted.key, label, settle);
-  return waitMs === 0
-    ? acquire(backend, claimFor(wanted, label, terms), terms, told)
-    : wait(backend, wanted, terms, patience).then(
-      (answer) =>
-        answer instanceof LockDriver
-          ? told(answer)
-          : withdrawn(backend).then(() => told(answer)),
-      async (error) => {
-        await withdrawn(backend);
-        throw error;
-      },
-    );
+  if (waitMs === 0) {
+    const claim = claimFor(wanted, label, terms);
+    patience.claims?.push(claim);
+    return acquire(backend, claim, terms, told);
+  }
+  return wait(backend, wanted, terms, patience).then(
+    (answer) =>
+      answer instanceof LockDriver
+        ? told(answer)
+        : withdrawn(backend).then(() => told(answer)),
+    async (error) => {
+      await withdrawn(backend);
+      throw error;
+    },
+  );
 }
 
 /** The result of a call whose lock is taken: an error or `null`. */
