@@ -9,13 +9,15 @@
  */
 
 import type { Hold } from "../../core/backend/backend.ts";
-import { systemClock } from "../../core/common/clock.ts";
+import { systemClock, within } from "../../core/common/clock.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
 import type { Database } from "./database.ts";
 import { failure } from "./failure.ts";
 
 /** How long to wait for more releases, or for a grant that makes the statement needless. */
 const MOMENT_MS = 50;
+/** After how long without an answer the statement is sent again, at first. */
+const LOST_MS = 1_000;
 /** After how long without an answer the next release has a statement of its own. */
 const FLUSH_MS = 5_000;
 /** What a server answers that is back from a crash soon, or a standby since a failover. */
@@ -89,6 +91,7 @@ export class LastReleases {
   }
 
   async #makeLast(): Promise<void> {
+    let lostMs = LOST_MS;
     while (this.#isNeeded) {
       const now = systemClock.now();
       this.#busyUntil = now + FLUSH_MS;
@@ -98,7 +101,11 @@ export class LastReleases {
         await new Promise<void>((go) => {
           this.#callOff = systemClock.setTimer(go, leftMs);
         });
-      } else await this.#flush();
+      } else {
+        // A primary that dies may leave its connections silent.
+        lostMs = await within(systemClock, lostMs, () => this.#flush())
+          .then(() => LOST_MS, () => lostMs * 2);
+      }
     }
     this.#busyUntil = -Infinity;
   }

@@ -1,4 +1,5 @@
 /** What makes releases on PostgreSQL last, by a client that answers at once. */
+import FakeTimers from "@sinonjs/fake-timers";
 import { assertEquals } from "@std/assert";
 
 import type { PostgresPort } from "../../../src/clients/postgres.ts";
@@ -95,4 +96,29 @@ test("no timer is left after the end, also if a statement was under way", async 
   }
   await ending;
   assertEquals(timersLeft(true), 0);
+});
+
+test("a release is repeated if the server falls silent after it", async () => {
+  const sent: string[] = [];
+  const port: PostgresPort = {
+    call(sql) {
+      const [name] = /emit_message|release|withdraw/.exec(sql)!;
+      sent.push(name);
+      if (sent.length === 2) return new Promise(() => {});
+      return name === "emit_message"
+        ? Promise.reject(new Error("connect ECONNREFUSED"))
+        : Promise.resolve('{"verdict": "done", "isHurried": true}');
+    },
+    run: () => Promise.resolve(undefined),
+  };
+  const clock = FakeTimers.install({
+    toFake: ["performance", "setTimeout", "clearTimeout"],
+  });
+  try {
+    await new PostgresBackend(port).release({ key: "k", owner: "o" });
+    await clock.tickAsync(6_000);
+  } finally {
+    clock.uninstall();
+  }
+  assertEquals(sent, ["release", "emit_message", "emit_message", "withdraw"]);
 });
