@@ -85,6 +85,29 @@ test("locks are released that a server has from an older snapshot", async () => 
   }
 });
 
+test("so are one with its owner from before resume(), and one of an aborted call", async () => {
+  await using server = await startRedis();
+  await using wire = await startProxy(server.port);
+  await using it = await clients[0].open(wire.url);
+  const handed = await acquireLock(it.client, "handed", { ttl: 600 });
+  const end = new AbortController();
+  const letGo = wire.keepBack("OK");
+  const options = { ttl: 600, signal: end.signal };
+  const aborted = acquireLock(it.client, "aborted", options).catch(() => {});
+  await until("it is granted", () => server.command("EXISTS", "aborted"));
+  await server.command("SAVE");
+  end.abort();
+  letGo();
+  await aborted;
+  await release([await DistributedLock.resume(it.client, handed.toJSON())]);
+  const areFree = async () =>
+    await server.command("EXISTS", "handed", "aborted") === 0;
+  await until("both are free", areFree);
+  await server.kill();
+  await server.restart();
+  await until("both are free again", areFree);
+});
+
 test("so they are at the servers of a quorum", async () => {
   await using a = await startRedis();
   await using b = await startRedis();

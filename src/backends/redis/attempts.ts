@@ -41,15 +41,11 @@ export class Attempts {
   /** Whether the server knows the script that withdraws a request. */
   #hasWithdrawn = false;
 
-  /**
-   * @param releaseToNext Releases a lock that has waiters.
-   * @param isHeld Whether this process has the lock of a hold.
-   */
+  /** @param releaseToNext Releases a lock that has waiters. */
   constructor(
     port: Port,
     rights: Rights,
     releaseToNext: (hold: Hold) => Promise<Verdict>,
-    isHeld: (hold: Hold) => boolean,
   ) {
     this.#port = port;
     this.#rights = rights;
@@ -57,8 +53,6 @@ export class Attempts {
     this.#notes = notesOf(port);
     this.#lateCopies = lateCopiesOf(port);
     this.missed = missedReleasesOf(port, (claim, member) => {
-      // Who chose the owner of another lock may have acquired it again.
-      if (isHeld(claim)) return;
       if (member === "") this.discard(claim);
       else this.withdraw(claim, member);
     });
@@ -82,7 +76,10 @@ export class Attempts {
     needsTime: boolean,
     ask: (port: Port) => Promise<T>,
   ): Promise<T> {
-    for (const claim of claims) findShortenings(this.#port, claim)?.begin();
+    for (const claim of claims) {
+      findShortenings(this.#port, claim)?.begin();
+      if (claim.isChosen) this.missed.forget(claim);
+    }
     // The rights are not checked for test doubles.
     const mayAsk = this.#port.get !== undefined ||
       this.#rights.suffice(needsTime);
@@ -111,7 +108,8 @@ export class Attempts {
       // The client may have sent it twice.
       if (connection !== this.#port.connection?.()) expectCopies();
       // Nobody will release it.
-      if ((Object(answer) as Partial<Refusal>).granted === false) {
+      const isRefused = (Object(answer) as Partial<Refusal>).granted === false;
+      if (isRefused && !claims[0].isVote) {
         for (const { owner, key } of claims) this.#lateCopies.end(owner + key);
       }
       return answer;
@@ -123,7 +121,7 @@ export class Attempts {
       if (mayBeDone(this.#port, error, connection)) {
         // A lost connection may still deliver it.
         expectCopies();
-        for (const claim of claims) this.discard(claim);
+        for (const claim of claims) if (!claim.isVote) this.discard(claim);
       }
       throw error;
     };

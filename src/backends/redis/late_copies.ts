@@ -40,6 +40,11 @@ export class LateCopies {
     return this.#expected.size === 0;
   }
 
+  /** Whether a copy of the request for `name` is expected. */
+  has(name: string): boolean {
+    return this.#expected.has(name);
+  }
+
   /** The request for `name` may have been sent twice. */
   expect(name: string, release: () => Promise<unknown>): void {
     const underWay = this.callOff(name);

@@ -1,0 +1,150 @@
+/** What a server of a quorum cleans up must never be a vote for a lock that is held. */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  type CommandFunction,
+  DistributedLock,
+  LockBackendError,
+  redlock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { PostgresBackend } from "../../src/backends/postgres.ts";
+import { portOf } from "../../src/clients/postgres.ts";
+import { clients } from "../support/clients.ts";
+import { FakeClock } from "../support/fake_clock.ts";
+import { pgKind } from "../support/postgres_clients.ts";
+import { startPostgres } from "../support/postgres_server.ts";
+import { startProxy } from "../support/proxy.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+/** A client whose first request for the key `k` is carried out, and has no answer. */
+function losingFirst(server: RedisServer): CommandFunction {
+  let isLost = false;
+  return async ([name, ...args]) => {
+    const reply = await server.command(name, ...args);
+    if (isLost || !args.includes("k")) return reply;
+    isLost = true;
+    throw new Error("The connection is lost");
+  };
+}
+
+/** Acquires `k` with a third server that `hasVoted`, but could not say so. */
+async function keepsVote(
+  third: CommandFunction | Backend,
+  hasVoted: () => Promise<boolean>,
+): Promise<void> {
+  const quorum = redlock([memory(), memory(), third]);
+  const member = quorum.servers![2];
+  const { tryAcquire } = member;
+  let attempt: Promise<unknown> | undefined;
+  member.tryAcquire = (claim) => attempt = tryAcquire.call(member, claim);
+  const lock = await acquireLock(quorum, "k", { ttl: 600 });
+  await assertRejects(() => attempt!, LockBackendError);
+  await quorum.discarded!();
+  assert(await hasVoted(), "an extension may have counted it");
+  assert(await lock.release());
+  await until("it is given back", async () => !await hasVoted());
+}
+
+test("Redis keeps a vote whose answer was lost, until the lock is released", async () => {
+  await using server = await startRedis();
+  const hasVoted = async () => await server.command("EXISTS", "k") === 1;
+  await keepsVote(losingFirst(server), hasVoted);
+});
+
+test("so does PostgreSQL", async () => {
+  await using server = await startPostgres();
+  await using app = await pgKind.open(server.url);
+  const port = portOf(app.client);
+  const third = new PostgresBackend({
+    ...port,
+    async call(sql, argument) {
+      const reply = await port.call(sql, argument);
+      if (sql.includes(".acquire(")) throw new Error("Query read timeout");
+      return reply;
+    },
+  });
+  await keepsVote(third, async () => !!(await third.inspect("k")).owner);
+  await third.discarded();
+});
+
+test("such a vote is given back if there is no majority", async () => {
+  await using server = await startRedis();
+  const others = [memory(), memory()];
+  for (const other of others) await acquireLock(other, "k");
+  const quorum = redlock([...others, losingFirst(server)]);
+  const options = { ttl: 600, throwOnFail: false } as const;
+  assertEquals(await acquireLock(quorum, "k", options), null);
+  await until("it was asked", async () => {
+    const stats = String(await server.command("INFO", "commandstats"));
+    return stats.includes("cmdstat_set");
+  });
+  await until("it is free", async () => !await server.command("EXISTS", "k"));
+});
+
+test("a late copy of a refused request is given back if there is no majority", async () => {
+  await using server = await startRedis();
+  await using wire = await startProxy(server.port);
+  await using third = await clients[0].open(wire.url);
+  const others = [memory(), memory()];
+  const quorum = redlock([...others, third.client], { serverTimeoutMs: 9_000 });
+  await acquireLock(third.client, "first");
+  await acquireLock(others[0], "k");
+  await server.command("SET", "k", "theirs");
+  void wire.dropRepliesAfter((words) => words.includes("k"));
+  const options = { ttl: 600, throwOnFail: false } as const;
+  assertEquals(await acquireLock(quorum, "k", options), null);
+  const [name, ...copy] = wire.requests.find((words) => words.includes("k"))!;
+  await server.command("DEL", "k");
+  await server.command(name, ...copy);
+  await until("it is free", async () => !await server.command("EXISTS", "k"));
+});
+
+test("a vote that comes after the first lease stays if an extension is under way", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const [, down, slow] = servers;
+  const { tryAcquire, extend } = slow;
+  const back = new Promise<void>((go) => clock.setTimer(go, 1_010));
+  slow.tryAcquire = (claim) => back.then(() => tryAcquire.call(slow, claim));
+  slow.extend = (...args) => back.then(() => extend.apply(slow, args));
+  const quorum = redlock(servers, { serverTimeoutMs: 500 });
+  const lock = await acquireLock(quorum, "k", { ttl: 1 });
+  await clock.advance(900);
+  down.extend = () => new Promise(() => {});
+  const extending = quorum.extend([{
+    key: "k",
+    owner: lock.owner,
+    ttlMs: 60_000,
+  }]);
+  await clock.advance(200);
+  assertEquals(await extending, ["done"]);
+  assertEquals((await slow.inquire(lock)).verdict, "done");
+});
+
+test("no release is repeated of an owner that has the lock again", async () => {
+  await using server = await startRedis();
+  await using third = await clients[0].open(server.url);
+  const quorum = redlock([memory(), memory(), third.client]);
+  const has = (key: string) => server.command("EXISTS", key);
+  const take = async (key: string) => {
+    const lock = await acquireLock(quorum, key, { ttl: 600 });
+    await until("it has voted", () => has(key));
+    await lock.release();
+    await until("it is free", async () => !await has(key));
+    return lock.owner;
+  };
+  assert(
+    await new DistributedLock(quorum, "k", await take("k"), 600).acquire(),
+  );
+  // As if the server had missed that release.
+  await server.command("SET", "last", await take("last"));
+  await server.command("CLIENT", "KILL", "TYPE", "normal");
+  await until("releases are repeated", async () => !await has("last"));
+  await quorum.discarded!();
+  assertEquals(await has("k"), 1);
+});
