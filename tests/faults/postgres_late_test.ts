@@ -54,6 +54,15 @@ test("a request that arrives after the release of its lock is not granted", asyn
   assertEquals((await backend.inquire(request)).verdict, "absent");
 });
 
+test("a request for several keys that arrives again changes no lease and no token", async () => {
+  const backend = new PostgresBackend(portOf(app.client));
+  const claims = [claimOf("again:a"), claimOf("again:b")];
+  const grants = await backend.tryAcquireAll(claims, true);
+  await backend.extend([{ ...claims[0], ttlMs: 3_600_000 }]);
+  assertEquals(await backend.tryAcquireAll(claims, true), grants);
+  assert((await backend.inquire(claims[0])).leftMs > 3_000_000);
+});
+
 test("a lock does not get an owner that has given up resuming it", async () => {
   const { backend, deliver } = losing("rename");
   const [given, next] = [claimOf("rename"), claimOf("rename")];

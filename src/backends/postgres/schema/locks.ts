@@ -61,7 +61,13 @@ BEGIN
       -- Undoes what was granted in this block.
       RAISE EXCEPTION USING ERRCODE = 'LOCK1';
     END IF;
-    r := dreamer_lock.hold(r, o, (q->>'ttlMs')::float8, (q->>'fencing')::boolean);
+    IF jsonb_exists(r.holders, o) THEN
+      -- It is sent again: the same token, and no shorter lease.
+      r.holders := jsonb_set(r.holders, ARRAY[o, '1'],
+        to_jsonb(greatest((r.holders->o->>1)::float8, t + (q->>'ttlMs')::float8)));
+    ELSE
+      r := dreamer_lock.hold(r, o, (q->>'ttlMs')::float8, (q->>'fencing')::boolean);
+    END IF;
     PERFORM dreamer_lock.save(r);
     answers := answers || jsonb_build_object(each.ordinality::text, dreamer_lock.answer(r, q));
   END LOOP;
