@@ -2,6 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import { sqlFunction } from "../../../src/clients/postgres/sql_function.ts";
+import { settle } from "../../support/fake_clock.ts";
 import { stall } from "../../support/stall.ts";
 import { test } from "../../support/test.ts";
 
@@ -66,3 +67,31 @@ for (const step of ["LISTEN", "the first notification"]) {
     assertEquals(outcome, "ready");
   });
 }
+
+test("postgres.js is left no listener to subscribe again, after a refusal or a reconnect", async () => {
+  for (const isRefused of [true, false]) {
+    const channels: Record<string, unknown> = {};
+    const listen = (name: string, fn: unknown) => {
+      // After a reconnect, its unlisten() does not find the listener any more.
+      channels[name] = { listeners: [{ fn }] };
+      return isRefused
+        ? Promise.reject(new Error("too many connections"))
+        : Promise.resolve({ unlisten: () => Promise.resolve() });
+    };
+    const client = {
+      unsafe: () => Promise.resolve([]),
+      begin() {},
+      listen: Object.assign(listen, { channels }),
+    };
+    const stop = sqlFunction(client).listen!("channel", {
+      onMessage() {},
+      onReady() {},
+      onCut() {},
+      onClosed() {},
+      onFail() {},
+    });
+    stop();
+    await settle();
+    assertEquals(channels, {});
+  }
+});
