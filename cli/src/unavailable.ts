@@ -73,11 +73,14 @@ function missingRight(message: string): string | undefined {
 
 /** The reason in our own words, as the client's message may contain a password. */
 export function reasonOf(error: unknown): string {
-  const { code, message = "", cause } = error as {
+  const { code, key, cause, message: whole = "" } = error as {
     code?: unknown;
+    key?: string;
     message?: string;
     cause?: unknown;
   };
+  // The name of a key may have any of the words below.
+  const message = whole.replaceAll(`"${key}"`, "the key");
   if (
     /certificate|CERT_|_CERT|self.signed|issuer/i.test(`${code} ${message}`)
   ) {
@@ -90,7 +93,7 @@ export function reasonOf(error: unknown): string {
       // In Deno, the name of the error is only in its text.
       : /\b(E[A-Z]{4,})\b/.exec(message)?.[1]);
   if (word !== undefined) {
-    const reason = missingRight(message) ?? REASONS[word];
+    const reason = missingRight(whole) ?? REASONS[word];
     return reason === undefined ? word : `${reason} (${word})`;
   }
   if (/client password must be/.test(message)) return "it wants a password";
