@@ -1032,3 +1032,19 @@ test("a URL that can't be read is refused without its password", async () => {
     }
   }
 });
+
+test("a promise of a client is refused, and never taken for options", () => {
+  const client = Promise.resolve(memory());
+  const make = () => new RedisMutex({ client: client as never });
+  assertThrows(make, TypeError, "await");
+});
+
+test("a refusal says if this process holds the lock", async () => {
+  const retryOptions = { retries: 0 };
+  const mutex = new RedisMutex({ client: memory(), retryOptions });
+  await mutex.lock("a");
+  for (const call of [() => mutex.lock("a"), () => mutex.checkLock("a")]) {
+    assertEquals((await assertRejects(call, LockedError)).isHeldHere, true);
+  }
+  await mutex.close();
+});
