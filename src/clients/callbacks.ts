@@ -21,7 +21,12 @@ interface Extras {
   /** In versions 2 and 3: whether it was closed. */
   readonly closing?: boolean;
   /** In versions 2 and 3. */
-  readonly options?: { readonly prefix?: string | null };
+  readonly options?: {
+    readonly prefix?: string | null;
+    readonly retry_unfulfilled_commands?: boolean;
+  };
+  /** In versions 2 and 3: its socket. */
+  readonly stream?: unknown;
   /** Missing in what `legacy()` returns. */
   on?(event: "ready", listener: () => void): unknown;
 }
@@ -42,6 +47,8 @@ export function callbacks(client: CallbackClient): Port {
     keyPrefix,
     scan: (pattern) => scan(send, pattern, keyPrefix),
     isClosed: () => extras.closing === true,
+    ...extras.options?.retry_unfulfilled_commands &&
+      { connection: () => extras.stream },
     ...extras.on === undefined ? {} : {
       onReady: (fn) => void extras.on!("ready", fn),
     },
