@@ -42,3 +42,20 @@ test("what a pooler says itself is told", () => {
   const why = 'the server or its pooler says "password authentication failed"';
   assertEquals([message, reply], [`Cannot acquire "k": ${why}`, undefined]);
 });
+
+test("a server without TLS is not called silent", async () => {
+  const refuse = () =>
+    Promise.reject(new Error("The server does not support SSL connections"));
+  const on = new PostgresBackend({
+    call: refuse,
+    run: refuse,
+    isClosed: () => false,
+  });
+  const { message } = await on.inquire({ key: "k", owner: "o" }).catch((
+    error,
+  ) => error);
+  assertEquals(
+    message,
+    'Cannot ask for "k": the client wants TLS, and the server has none',
+  );
+});
