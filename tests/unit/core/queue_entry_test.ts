@@ -2,6 +2,7 @@
 import { assert } from "@std/assert";
 
 import {
+  leaseOf,
   pauseMs,
   type QueueEntry,
 } from "../../../src/core/wait/queue_entry.ts";
@@ -13,4 +14,13 @@ test("a waiter that polls asks again before a lock that it is granted expires", 
     const ms = pauseMs(entry as QueueEntry, { random: () => 1 });
     assert(ms < ttlMs, `${ms} ms, with a lease of ${ttlMs} ms`);
   }
+});
+
+test("a request that the server had dropped trusts no notification, whatever its time is", () => {
+  const askedAt = { now: 1_000, wall: 1_000 };
+  const entry = { answered: { askedAt, serverTime: 5_000 } } as QueueEntry;
+  // It may be of a grant that has expired, before the clock of the server was set back.
+  const notification = { leftMs: 800, serverTime: 5_020 };
+  assert(leaseOf(entry, notification, 1_060));
+  assert(!leaseOf({ ...entry, wasDropped: true }, notification, 1_060));
 });
