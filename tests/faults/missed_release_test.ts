@@ -2,11 +2,13 @@
 import { once } from "node:events";
 import { createConnection } from "node:net";
 
-import { assert, assertEquals } from "@std/assert";
+import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
   DistributedLock,
+  type IoredisClient,
+  redis,
   redlock,
   withLock,
 } from "@dreamer/utils/lock";
@@ -108,7 +110,26 @@ test("so are one with its owner from before resume(), and one of an aborted call
   await until("both are free again", areFree);
 });
 
-test("so they are at the servers of a quorum", async () => {
+test("a lock is kept whose resume() never got to the server", async () => {
+  await using server = await startRedis();
+  await using it = await clients[0].open(server.url);
+  const backend = redis(it.client as IoredisClient);
+  const handed = await acquireLock(backend, "handed", { ttl: 600 });
+  const next = { key: "handed", owner: "next", ttlMs: 600_000 };
+  await server.command("ACL", "SETUSER", "default", "-evalsha", "-eval");
+  await assertRejects(() => backend.rename!(handed, next.owner));
+  await server.command("ACL", "SETUSER", "default", "+@all");
+  backend.discard(next);
+  const last = await acquireLock(backend, "last", { ttl: 600 });
+  await last.release();
+  await server.command("SET", "last", last.owner);
+  await server.command("CLIENT", "KILL", "TYPE", "normal");
+  await allAreFree(server, [last]);
+  await backend.discarded!();
+  assertEquals(await server.command("GET", "handed"), handed.owner);
+});
+
+test("locks are released at the servers of a quorum", async () => {
   await using a = await startRedis();
   await using b = await startRedis();
   await using c = await startRedis();

@@ -126,6 +126,31 @@ test("a vote that comes after the first lease stays if an extension is under way
   assertEquals((await slow.inquire(lock)).verdict, "done");
 });
 
+test("nor does a shorter lease that was asked for earlier make it late", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const [first, second, slow] = servers;
+  const after = (ms: number) =>
+    new Promise<void>((go) => clock.setTimer(go, ms));
+  const { tryAcquire } = slow;
+  slow.tryAcquire = (claim) =>
+    after(400).then(() => tryAcquire.call(slow, claim));
+  const quorum = redlock(servers, { serverTimeoutMs: 5_000 });
+  const { key, owner } = await acquireLock(quorum, "k", { ttl: 30 });
+  // The shorter lease is answered at once, the longer one much later.
+  for (const server of [first, second]) {
+    server.extend = ([{ ttlMs }]) =>
+      after(ttlMs < 1_000 ? 10 : 1_000).then(() => ["done"]);
+  }
+  slow.extend = () => new Promise(() => {});
+  const both = [100, 60_000].map((ttlMs) =>
+    quorum.extend([{ key, owner, ttlMs }])
+  );
+  await clock.advance(1_100);
+  await Promise.all(both);
+  assertEquals((await slow.inquire({ key, owner })).verdict, "done");
+});
+
 test("no release is repeated of an owner that has the lock again", async () => {
   await using server = await startRedis();
   await using third = await clients[0].open(server.url);

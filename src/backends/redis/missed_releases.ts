@@ -47,13 +47,6 @@ return found`,
 interface Released {
   readonly claim: Claim;
   readonly member: string;
-  readonly remembered: Remembered;
-}
-
-/** A release, when it was over, and whether its owner has asked for the lock since. */
-interface Remembered extends Claim {
-  readonly at: number;
-  isVoid: boolean;
 }
 
 /** The last releases of one client. */
@@ -61,9 +54,11 @@ export class MissedReleases {
   readonly #port: Port;
   readonly #release: (claim: Claim, member: string) => void;
   /** A ring, as a busy map would hold on to much more. */
-  readonly #released: Remembered[] = [];
+  readonly #released: (Claim & { readonly at: number })[] = [];
   /** The former owner of each lock that was resumed here, by its owner and key. */
   readonly #former = new Map<string, string>();
+  /** The owners that were drawn here or elsewhere and then chosen, each with its key. */
+  readonly #chosen = new Set<string>();
   #count = 0;
 
   /**
@@ -81,32 +76,28 @@ export class MissedReleases {
    */
   add({ key, owner, ttlMs = 0 }: Hold & Partial<Claim>): void {
     const at = systemClock.now();
-    this.#released[this.#count++ % MOST] = {
-      key,
-      owner,
-      ttlMs,
-      at,
-      isVoid: false,
-    };
+    this.#released[this.#count++ % MOST] = { key, owner, ttlMs, at };
     const former = this.#former.size > 0 && this.#former.get(owner + key);
     if (!former) return;
     this.#former.delete(owner + key);
     this.add({ key, owner: former, ttlMs });
   }
 
-  /** A lock gets another owner. If the next server misses that, too, it has the former one. */
+  /** A lock has got another owner. If the next server misses that, too, it has the former one. */
   rename({ key, owner: former }: Hold, owner: string): void {
     const [oldest] = this.#former.keys();
     if (this.#former.size >= MOST) this.#former.delete(oldest);
     this.#former.set(owner + key, former);
   }
 
-  /** An owner asks for the lock that it may have released: a repetition would free it. */
+  /** An owner asks for a lock that it may have had: none of its releases may be repeated. */
   forget({ key, owner }: Hold): void {
     if (leaseIn(owner) === undefined) return;
-    for (const each of this.#released) {
-      each.isVoid ||= each.owner === owner && each.key === key;
+    if (this.#chosen.size >= MOST) {
+      this.#chosen.clear();
+      this.#released.length = this.#count = 0;
     }
+    this.#chosen.add(owner + key);
   }
 
   /** Another server may answer from here on, which misses the last releases. */
@@ -123,15 +114,15 @@ export class MissedReleases {
       all.keys()
     );
     const indexes = new Set(found);
-    for (const [i, { claim, member, remembered }] of all.entries()) {
-      if (indexes.has(i) && !remembered.isVoid) this.#release(claim, member);
+    for (const [i, { claim, member }] of all.entries()) {
+      const isChosen = this.#chosen.has(claim.owner + claim.key);
+      if (indexes.has(i) && !isChosen) this.#release(claim, member);
     }
   }
 
   #recent(): readonly Released[] {
     const now = systemClock.now();
-    return this.#released.flatMap((remembered) => {
-      const { key, owner, ttlMs, at } = remembered;
+    return this.#released.flatMap(({ key, owner, ttlMs, at }) => {
       // An owner of the caller's choice has none, and may hold the lock again.
       const lease = leaseIn(owner);
       if (lease === undefined) return [];
@@ -139,8 +130,7 @@ export class MissedReleases {
       if (now - at > Math.max(MISSED_MS, claim.ttlMs)) return [];
       const fencing = drewToken(owner);
       const request = { key, owner, ttlMs: lease.leaseMs, fencing };
-      const member = hasInbox(owner) ? memberOf(request) : "";
-      return [{ claim, member, remembered }];
+      return [{ claim, member: hasInbox(owner) ? memberOf(request) : "" }];
     });
   }
 }

@@ -27,3 +27,20 @@ test("a release is repeated for as long as its lease could last, however long th
   }
   assertEquals(repeated, ["30 s, extended", "600 s", "600 s, extended"]);
 });
+
+test("no release is repeated whose owner has asked again before it was answered", async () => {
+  const repeated: string[] = [];
+  const port = command(() => Promise.reject(new Error("CROSSSLOT Keys")));
+  const missed = new MissedReleases(port, ({ key }) => repeated.push(key));
+  const owner = drawOwner(
+    undefined,
+    undefined,
+    false,
+    0,
+    leaseDigits(30_000, true),
+  );
+  missed.forget({ key: "again", owner });
+  for (const key of ["again", "other"]) missed.add({ key, owner });
+  await missed.repeat();
+  assertEquals(repeated, ["other"]);
+});
