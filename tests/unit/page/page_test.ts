@@ -170,3 +170,17 @@ test("the page says why there is no answer", async () => {
   assertEquals(answer.status, 503);
   assertEquals(await answer.json(), { error: "the server is down" });
 });
+
+test("a search that has failed is made again, and not taken for one that found nothing", async () => {
+  const here = memory();
+  await using _ = await acquireLock(here, KEY);
+  const { scan } = here;
+  here.scan = () => {
+    throw new Error("no answer");
+  };
+  const page = lockPage(here);
+  const ask = () => page(new Request(`${URL}?part=data`));
+  assertEquals((await ask()).status, 503);
+  here.scan = scan;
+  assertEquals((await (await ask()).json()).total, 1);
+});
