@@ -81,13 +81,16 @@ export function reasonOf(error: unknown): string {
   };
   // The name of a key may have any of the words below.
   const message = whole.replaceAll(`"${key}"`, "the key");
+  const reply = wordOf(error) ?? (error as Partial<LockBackendError>).reply;
+  // So may a name in a reply of the server, or in one with an SQLSTATE.
+  const isReply = reply !== undefined || /^\d[\dA-Z]{4}$/.test(`${code}`);
   if (
+    !isReply &&
     /certificate|CERT_|_CERT|self.signed|issuer/i.test(`${code} ${message}`)
   ) {
     return "its certificate is not trusted (see --cacert)";
   }
-  const word = wordOf(error) ??
-    (error as Partial<LockBackendError>).reply ??
+  const word = reply ??
     (typeof code === "string" && code !== "LOCK_BACKEND"
       ? code
       // In Deno, the name of the error is only in its text.
@@ -105,5 +108,6 @@ export function reasonOf(error: unknown): string {
   }
   if (/timed? ?out|no answer/i.test(message)) return "no answer";
   if (/db index|invalid db/i.test(message)) return "it has no such database";
-  return cause === undefined ? "the connection was closed" : reasonOf(cause);
+  const inner = cause ?? (error as Partial<AggregateError>).errors?.[0];
+  return inner === undefined ? "the connection was closed" : reasonOf(inner);
 }

@@ -12,3 +12,18 @@ test("the reason is not taken from the name of a key", () => {
     assertEquals(reasonOf(new LockBackendError(key, text)), "no answer");
   }
 });
+
+test("nor from a name in the server's reply", () => {
+  const text = 'database "certificates" does not exist';
+  const error = Object.assign(new Error(text), { code: "3D000" });
+  assertEquals(reasonOf(error), "it has no such database (3D000)");
+});
+
+test("a quorum has the reason of its first server that failed", () => {
+  const silent = new LockBackendError("k", "no answer from the server");
+  const cause = new AggregateError([silent], "servers 1 and 2 of 3 failed");
+  assertEquals(
+    reasonOf(new LockBackendError("k", "failed", cause)),
+    "no answer",
+  );
+});
