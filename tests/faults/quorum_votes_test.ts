@@ -72,7 +72,29 @@ test("so does PostgreSQL", async () => {
   await third.discarded();
 });
 
-test("such a vote is given back if there is no majority", async () => {
+test("PostgreSQL refuses a vote that arrives after the release", async () => {
+  await using server = await startPostgres();
+  await using app = await pgKind.open(server.url);
+  const port = portOf(app.client);
+  let deliver: (() => Promise<unknown>) | undefined;
+  const member = new PostgresBackend({
+    ...port,
+    call(sql, argument) {
+      if (!sql.includes(".acquire(")) return port.call(sql, argument);
+      deliver = () => port.call(sql, argument);
+      return Promise.reject(new Error("Query read timeout"));
+    },
+  });
+  await member.inspect("installs the schema");
+  const vote = { key: "k", owner: "o", ttlMs: 600_000, isVote: true };
+  await assertRejects(() => member.tryAcquire(vote), LockBackendError);
+  await member.release(vote);
+  await member.discarded();
+  await deliver!();
+  assertEquals((await member.inquire(vote)).verdict, "absent");
+});
+
+test("a vote without an answer is given back if there is no majority", async () => {
   await using server = await startRedis();
   const others = [memory(), memory()];
   for (const other of others) await acquireLock(other, "k");

@@ -16,7 +16,7 @@ import { failure } from "./failure.ts";
 
 /** How long to wait for more releases, or for a grant that makes the statement needless. */
 const MOMENT_MS = 50;
-/** After how long without an answer the statement is sent again, at first. */
+/** After how long without an answer the statement is sent once more. */
 const LOST_MS = 1_000;
 /** After how long without an answer the next release has a statement of its own. */
 const FLUSH_MS = 5_000;
@@ -91,7 +91,6 @@ export class LastReleases {
   }
 
   async #makeLast(): Promise<void> {
-    let lostMs = LOST_MS;
     while (this.#isNeeded) {
       const now = systemClock.now();
       this.#busyUntil = now + FLUSH_MS;
@@ -102,9 +101,11 @@ export class LastReleases {
           this.#callOff = systemClock.setTimer(go, leftMs);
         });
       } else {
-        // A primary that dies may leave its connections silent.
-        lostMs = await within(systemClock, lostMs, () => this.#flush())
-          .then(() => LOST_MS, () => lostMs * 2);
+        // A primary that dies may leave its connection silent. But not again and again: one
+        // that waits for its standby would keep all connections of the pool.
+        const flushing = this.#flush();
+        await within(systemClock, LOST_MS, () => flushing)
+          .catch(() => Promise.race([flushing, this.#flush()]));
       }
     }
     this.#busyUntil = -Infinity;

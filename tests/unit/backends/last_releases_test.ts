@@ -122,3 +122,24 @@ test("a release is repeated if the server falls silent after it", async () => {
   }
   assertEquals(sent, ["release", "emit_message", "emit_message", "withdraw"]);
 });
+
+test("one release takes two connections at most while the server waits for its standby", async () => {
+  let flushes = 0;
+  const port: PostgresPort = {
+    call: (sql) =>
+      /emit_message/.test(sql)
+        ? new Promise(() => flushes++)
+        : Promise.resolve('{"verdict": "done", "isHurried": true}'),
+    run: () => Promise.resolve(undefined),
+  };
+  const clock = FakeTimers.install({
+    toFake: ["performance", "setTimeout", "clearTimeout"],
+  });
+  try {
+    await new PostgresBackend(port).release({ key: "k", owner: "o" });
+    await clock.tickAsync(60_000);
+  } finally {
+    clock.uninstall();
+  }
+  assertEquals(flushes, 2);
+});
