@@ -1,0 +1,80 @@
+/** Grants whose answer comes after the call has timed out, or never. */
+import { assertEquals } from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  DistributedLock,
+  inspectLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { Lock } from "@dreamer/utils/lock/upstash";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+/** A server that grants and renames at once, and answers that by `answer()`. */
+function scene() {
+  const clock = new FakeClock();
+  const types: string[] = [];
+  const onEvent = ({ type }: { type: string }) => void types.push(type);
+  const on: Backend = Object.assign(memory({ clock, onEvent }), {
+    isLocal: false,
+  });
+  let answer = () => {};
+  const answered = new Promise<void>((go) => answer = go);
+  const late = <T>(reply: Promise<T>) => answered.then(() => reply);
+  const delay = () => {
+    const { tryAcquire, rename } = on;
+    on.tryAcquire = (claim) => late(tryAcquire.call(on, claim));
+    on.rename = (hold, owner) => late(rename!.call(on, hold, owner));
+  };
+  const isHeld = async () => (await inspectLock(on, "k")).held;
+  return { clock, on, types, delay, answer, isHeld };
+}
+
+const CALLS: Record<
+  string,
+  (on: Backend) => Promise<() => Promise<unknown>> | (() => Promise<unknown>)
+> = {
+  "acquireLock()": (on) => () => acquireLock(on, "k", { ttl: 600 }),
+  "lock.acquire()": (on) => () =>
+    new DistributedLock(on, "k", "me", 600).acquire(),
+  "Lock.acquire() with retries": (on) => () =>
+    new Lock({
+      id: "k",
+      redis: on,
+      lease: 600_000,
+      retry: { attempts: 3, delay: 100 },
+    }).acquire(),
+  async "resume()"(on) {
+    const json = (await acquireLock(on, "k", { ttl: 600 })).toJSON();
+    return () => DistributedLock.resume(on, json);
+  },
+};
+
+for (const [name, prepare] of Object.entries(CALLS)) {
+  test(`${name} gives its grant back at its timeout, and a late answer is no loss`, async () => {
+    const { clock, on, types, delay, answer, isHeld } = scene();
+    const call = await prepare(on);
+    delay();
+    const failing = call().catch((error) => error.code);
+    await clock.advance(6_000);
+    assertEquals([await failing, await isHeld()], ["LOCK_BACKEND", false]);
+    answer();
+    await settle();
+    assertEquals([types.includes("lost"), await isHeld()], [false, false]);
+  });
+}
+
+test("the next lock.acquire() does not take the grant that was given back", async () => {
+  const { clock, on, delay, answer, isHeld } = scene();
+  const lock = new DistributedLock(on, "k", "me", 600);
+  delay();
+  const failing = lock.acquire().catch(() => {});
+  await clock.advance(6_000);
+  await failing;
+  const again = lock.acquire();
+  answer();
+  assertEquals([await again, await isHeld()], [true, true]);
+  await lock.release();
+});
