@@ -3,6 +3,7 @@
  * may reach for a moment after a failover, and a server that is out of memory.
  */
 import { assert, assertEquals } from "@std/assert";
+import { mkdirSync } from "node:fs";
 
 import { LockBackendError } from "../../src/core/common/errors.ts";
 import { claimOf, direct } from "../support/direct.ts";
@@ -12,6 +13,7 @@ import {
   startRedis,
 } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
+import { until } from "../support/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -158,4 +160,25 @@ test("a full server renews, passes on and releases all kinds of locks", async ()
   } finally {
     await server.command("CONFIG", "SET", "maxmemory", 0);
   }
+});
+
+test("a server whose disk is full says so to a question, as waiters of a quorum ask", async () => {
+  await using full = await startRedis();
+  const backend = direct(full);
+  await backend.inquire(claimOf("k"));
+  const [, dir] = await full.command("CONFIG", "GET", "dir") as string[];
+  // No snapshot can take the place of a directory.
+  mkdirSync(`${dir}/dump.rdb`);
+  await full.command("CONFIG", "SET", "save", "3600 1");
+  await full.command("BGSAVE");
+  await until(
+    "it has failed",
+    async () =>
+      String(await full.command("INFO", "persistence")).includes(
+        "bgsave_status:err",
+      ),
+  );
+  const error = await backend.inquire(claimOf("k")).catch((error) => error);
+  await full.command("CONFIG", "SET", "save", "");
+  assertEquals(error.reply, "MISCONF");
 });

@@ -10,6 +10,7 @@ export const PRIMARY_ONLY =
   `local write = holder and redis.pcall("RENAMENX", lock, lock) or
   redis.pcall("DEL", lock)
 local refusal = type(write) == "table" and
-  (string.match(write.err, "READONLY.*") or string.match(write.err, "NOREPLICAS.*"))
+  (string.match(write.err, "READONLY.*") or string.match(write.err, "NOREPLICAS.*") or
+  string.match(write.err, "MISCONF.*"))
 if refusal then return {err = refusal} end
 `;

@@ -3,7 +3,10 @@ import { assert, assertEquals } from "@std/assert";
 
 import {
   acquireLock,
+  type Backend,
+  DistributedLock,
   inspectLock,
+  LockBackendError,
   redlock,
   releaseAll,
 } from "@dreamer/utils/lock";
@@ -62,4 +65,53 @@ test("releaseAll() waits until the turn is given back", async () => {
   await ending;
   assertEquals(isOver, undefined);
   assertEquals((await inspectLock(servers[0], "k:turn")).held, false);
+});
+
+test("a waiter that reaches no majority gives the turn to the next", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const holder = await acquireLock(redlock(servers), "k", { ttl: 600 });
+  const [first, ...others] = servers;
+  let isCut = false;
+  const far = others.map((server): Backend => {
+    const own = memory({ clock });
+    own.tryAcquire = (claim) =>
+      isCut ? new Promise(() => {}) : server.tryAcquire(claim);
+    return own;
+  });
+  const patient = { ttl: 600, waitMs: 20_000 };
+  const cutOff = acquireLock(redlock([first, ...far]), "k", patient).catch(
+    () => {},
+  );
+  await clock.advance(100);
+  isCut = true;
+  await holder.release();
+  const next = acquireLock(redlock(servers), "k", {
+    ...LONG,
+    throwOnFail: false,
+  });
+  await clock.advance(21_000);
+  await cutOff;
+  assert(await next);
+});
+
+test("observers of its servers hear of no loss when only the turn has expired", async () => {
+  const clock = new FakeClock();
+  const types: string[] = [];
+  const onEvent = ({ type }: { type: string }) => void types.push(type);
+  const servers = [0, 1, 2].map(() => memory({ clock, onEvent }));
+  const lock = await acquireLock(redlock(servers), "k", LONG);
+  servers[0].extend = () => new Promise(() => {});
+  await clock.advance(5_000);
+  assert(await lock.release());
+  assertEquals(types, []);
+});
+
+test("a server that has missed a resume() gives the former vote back", async () => {
+  const servers = [memory(), memory(), memory()];
+  const quorum = redlock(servers);
+  const json = (await acquireLock(quorum, "k", { ttl: 600 })).toJSON();
+  servers[2].rename = () => Promise.reject(new LockBackendError("k", "cut"));
+  await (await DistributedLock.resume(quorum, json)).release();
+  assertEquals((await inspectLock(servers[2], "k")).held, false);
 });
