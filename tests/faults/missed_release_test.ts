@@ -110,6 +110,17 @@ test("so are one with its owner from before resume(), and one of an aborted call
   await until("both are free again", areFree);
 });
 
+test("a lock is released that has its owner from before resume() again", async () => {
+  await using server = await startRedis();
+  await using it = await clients[0].open(server.url);
+  const json = (await acquireLock(it.client, "k", { ttl: 600 })).toJSON();
+  const lock = await DistributedLock.resume(it.client, json);
+  // As after a failover to a replica that has missed the new owner.
+  await server.command("SET", "k", json.owner, "EX", 600);
+  assertEquals(await lock.release(), false);
+  await allAreFree(server, [lock]);
+});
+
 test("a lock is kept whose resume() never got to the server", async () => {
   await using server = await startRedis();
   await using it = await clients[0].open(server.url);

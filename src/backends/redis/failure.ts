@@ -84,7 +84,7 @@ export function failure(
   const what = hidden !== undefined
     ? hidden[1]
     : reply === "MOVED" && wasRedirected
-    ? "the node of the Cluster that has it can't be reached (MOVED)"
+    ? "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)"
     : reply === "WRONGTYPE"
     ? `the server answered WRONGTYPE; ${heldData(action, key, port)}`
     : reply !== undefined

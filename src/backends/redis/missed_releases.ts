@@ -8,7 +8,7 @@
  */
 
 import type { Port } from "../../clients/port.ts";
-import type { Claim, Hold } from "../../core/backend/backend.ts";
+import type { Claim, Hold, Verdict } from "../../core/backend/backend.ts";
 import { systemClock } from "../../core/common/clock.ts";
 import { drewToken, hasInbox } from "../../core/common/keys.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
@@ -73,14 +73,25 @@ export class MissedReleases {
   /**
    * A release is over. Not before: repeated meanwhile, it would find the lock gone, and
    * report it as lost.
+   *
+   * @param verdict The answer to it, if there was one.
    */
-  add({ key, owner, ttlMs = 0 }: Hold & Partial<Claim>): void {
+  add(
+    { key, owner, ttlMs = 0 }: Hold & Partial<Claim>,
+    verdict?: Verdict,
+  ): void {
     const at = systemClock.now();
     this.#released[this.#count++ % MOST] = { key, owner, ttlMs, at };
     const former = this.#former.size > 0 && this.#former.get(owner + key);
     if (!former) return;
     this.#former.delete(owner + key);
-    this.add({ key, owner: former, ttlMs });
+    const claim = { key, owner: former, ttlMs };
+    this.add(claim);
+    const isDrawn = leaseIn(former) !== undefined &&
+      !this.#chosen.has(former + key);
+    if (isDrawn && verdict !== undefined && verdict !== "done") {
+      this.#release(claim, "");
+    }
   }
 
   /** A lock has got another owner. If the next server misses that, too, it has the former one. */

@@ -46,7 +46,8 @@ test("a node of a Cluster to which all others point is away", () => {
   const { message, reply } = failure("acquire", "k", new Error(text), {
     isCluster: true,
   } as Port);
-  const why = "the node of the Cluster that has it can't be reached (MOVED)";
+  const why =
+    "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)";
   assertEquals([message, reply], [`Cannot acquire "k": ${why}`, "MOVED"]);
 });
 

@@ -4,7 +4,10 @@ import { assertEquals, assertRejects } from "@std/assert";
 import { LockBackendError } from "@dreamer/utils/lock";
 
 import { RedisBackend } from "../../../src/backends/redis.ts";
+import { RedisLeases } from "../../../src/backends/redis/leases.ts";
+import { command } from "../../../src/clients/command.ts";
 import type { Port } from "../../../src/clients/port.ts";
+import { drawOwner } from "../../../src/core/common/keys.ts";
 import { test } from "../../support/test.ts";
 
 /** A Cluster, which says of each key how many replicas have it, or fails. */
@@ -140,4 +143,17 @@ test("several keys go apart for good only where a server never takes them togeth
       assertEquals(sent, areApart ? 3 : 1, `${text}: ${doing}`);
     }
   }
+});
+
+test("the only holder of a permit renews it where a moving slot makes the client time out", async () => {
+  const port = command(([, , count]) =>
+    count === "1"
+      ? Promise.resolve([1])
+      : Promise.reject(new Error("timed out"))
+  );
+  const leases = new RedisLeases({ ...port, isCluster: true });
+  const owner = drawOwner(undefined, undefined, false, 2);
+  assertEquals(await leases.extend([{ key: "k", owner, ttlMs: 9_000 }]), [
+    "done",
+  ]);
 });
