@@ -1,0 +1,42 @@
+/** Gives the lock of a quorum another owner, and leaves no vote for nobody. */
+
+import {
+  type Backend,
+  type Claim,
+  GRANTED,
+  type Verdict,
+} from "../../core/backend/backend.ts";
+import { isFailure, type Question, verdictOf } from "./quorum.ts";
+import type { Votes } from "./votes.ts";
+
+/** The question by which `members` give the lock of `former` to `owner`. */
+export function renaming(
+  members: readonly Backend[],
+  votes: Votes,
+  former: Claim,
+  owner: string,
+): Question<Verdict, Verdict> {
+  const claim = { key: former.key, owner, ttlMs: former.ttlMs };
+  const open = votes.expect(claim, members.length);
+  let isRenamed = false;
+  // A server that has missed it would keep its vote for the former owner.
+  const cleanUp = (answer: unknown, index: number) => {
+    if (isRenamed && isFailure(answer)) members[index].discard(former);
+  };
+  return {
+    ask: (member) => member.rename!(former, owner),
+    onAnswer(answer, index) {
+      cleanUp(answer, index);
+      // A server that does it late has given the new owner its vote.
+      const vote = answer === "done" ? GRANTED : { granted: false } as const;
+      votes.receive(claim, open, isFailure(answer) ? answer : vote, index);
+    },
+    decide(heard) {
+      const verdict = verdictOf("resume", claim.key, heard);
+      if (isFailure(verdict)) throw verdict;
+      isRenamed = verdict === "done";
+      heard.forEach(cleanUp);
+      return verdict;
+    },
+  };
+}
