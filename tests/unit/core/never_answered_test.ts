@@ -37,8 +37,6 @@ const CALLS: Record<
   (on: Backend) => Promise<() => Promise<unknown>> | (() => Promise<unknown>)
 > = {
   "acquireLock()": (on) => () => acquireLock(on, "k", { ttl: 600 }),
-  "lock.acquire()": (on) => () =>
-    new DistributedLock(on, "k", "me", 600).acquire(),
   "Lock.acquire() with retries": (on) => () =>
     new Lock({
       id: "k",
@@ -66,15 +64,14 @@ for (const [name, prepare] of Object.entries(CALLS)) {
   });
 }
 
-test("the next lock.acquire() does not take the grant that was given back", async () => {
-  const { clock, on, delay, answer, isHeld } = scene();
-  const lock = new DistributedLock(on, "k", "me", 600);
+test("a lock.acquire() that times out leaves the hold alone that it has passed on", async () => {
+  const { clock, on, delay, answer } = scene();
+  const lock = await acquireLock(on, ["a", "k"], { ttl: 600 });
+  const json = lock.toJSON();
   delay();
-  const failing = lock.acquire().catch(() => {});
+  const failing = lock.acquire().catch((error) => error.code);
   await clock.advance(6_000);
-  await failing;
-  const again = lock.acquire();
+  assertEquals(await failing, "LOCK_BACKEND");
   answer();
-  assertEquals([await again, await isHeld()], [true, true]);
-  await lock.release();
+  assertEquals(await (await DistributedLock.resume(on, json)).release(), true);
 });
