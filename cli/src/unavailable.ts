@@ -82,10 +82,11 @@ export function reasonOf(error: unknown): string {
   // The name of a key may have any of the words below.
   const message = whole.replaceAll(`"${key}"`, "the key");
   const reply = wordOf(error) ?? (error as Partial<LockBackendError>).reply;
-  // So may a name in a reply of the server, or in one with an SQLSTATE.
-  const isReply = reply !== undefined || /^\d[\dA-Z]{4}$/.test(`${code}`);
+  // So may a name in a reply of the server, or that of a host or a socket.
+  const isKnown = reply !== undefined || `${code}` in REASONS ||
+    /^\d[\dA-Z]{4}$/.test(`${code}`);
   if (
-    !isReply &&
+    !isKnown &&
     /certificate|CERT_|_CERT|self.signed|issuer/i.test(`${code} ${message}`)
   ) {
     return "its certificate is not trusted (see --cacert)";

@@ -27,3 +27,10 @@ test("a quorum has the reason of its first server that failed", () => {
     "no answer",
   );
 });
+
+test("nor from the path of a socket", () => {
+  const error = Object.assign(new Error("connect ENOENT issuer.sock"), {
+    code: "ENOENT",
+  });
+  assertEquals(reasonOf(error), "there is no such socket (ENOENT)");
+});
