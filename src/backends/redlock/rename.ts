@@ -6,6 +6,7 @@ import {
   GRANTED,
   type Verdict,
 } from "../../core/backend/backend.ts";
+import { leaseIn } from "../../core/common/owner_lease.ts";
 import { isFailure, type Question, verdictOf } from "./quorum.ts";
 import type { Votes } from "./votes.ts";
 
@@ -18,10 +19,14 @@ export function renaming(
 ): Question<Verdict, Verdict> {
   const claim = { key: former.key, owner, ttlMs: former.ttlMs };
   const open = votes.expect(claim, members.length);
+  // An owner of the caller's choice may hold the lock again.
+  const isDrawn = leaseIn(former.owner) !== undefined;
   let isRenamed = false;
   // A server that has missed it would keep its vote for the former owner.
   const cleanUp = (answer: unknown, index: number) => {
-    if (isRenamed && isFailure(answer)) members[index].discard(former);
+    if (isRenamed && isDrawn && isFailure(answer)) {
+      members[index].discard(former);
+    }
   };
   return {
     ask: (member) => member.rename!(former, owner),

@@ -9,6 +9,7 @@ import {
   LockBackendError,
   redlock,
   releaseAll,
+  withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
@@ -114,4 +115,58 @@ test("a server that has missed a resume() gives the former vote back", async () 
   servers[2].rename = () => Promise.reject(new LockBackendError("k", "cut"));
   await (await DistributedLock.resume(quorum, json)).release();
   assertEquals((await inspectLock(servers[2], "k")).held, false);
+});
+
+test("after an outage, waiters ask one at a time again, and do not split the votes", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const holder = await acquireLock(redlock(servers), "k", LONG);
+  const options = { ttl: 600, waitMs: 60_000, localTurns: 0 };
+  const all = Promise.all(Array.from(
+    { length: 10 },
+    () => withLock(redlock(servers), "k", () => {}, options),
+  ));
+  await clock.advance(100);
+  const [, second, third] = servers;
+  const { tryAcquire } = second;
+  const silence = () => new Promise<never>(() => {});
+  second.tryAcquire = third.tryAcquire = silence;
+  await holder.release();
+  await clock.advance(10_000);
+  let asked = 0;
+  second.tryAcquire = (claim) => {
+    asked++;
+    return tryAcquire.call(second, claim);
+  };
+  await clock.advance(51_000);
+  await all;
+  assertEquals(asked, 10);
+});
+
+test("waiters that never reach a majority again end with the error, not as refused", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const holder = await acquireLock(redlock(servers), "k", LONG);
+  const ends = [0, 1, 2].map(() =>
+    acquireLock(redlock(servers), "k", LONG).catch((error) => error.code)
+  );
+  await clock.advance(100);
+  for (const server of servers.slice(1)) {
+    server.tryAcquire = () => new Promise(() => {});
+  }
+  await holder.release();
+  await clock.advance(7_000);
+  assertEquals(await Promise.all(ends), ends.map(() => "LOCK_BACKEND"));
+});
+
+test("resume() gives back no vote of a chosen owner, which may hold the lock again", async () => {
+  const servers = [memory(), memory(), memory()];
+  const quorum = redlock(servers);
+  const lock = new DistributedLock(quorum, "k", "me", 600);
+  await lock.acquire();
+  const discarded: string[] = [];
+  servers[2].rename = () => Promise.reject(new LockBackendError("k", "cut"));
+  servers[2].discard = ({ owner }) => void discarded.push(owner);
+  await DistributedLock.resume(quorum, lock.toJSON());
+  assertEquals(discarded, []);
 });
