@@ -170,3 +170,21 @@ test("resume() gives back no vote of a chosen owner, which may hold the lock aga
   await DistributedLock.resume(quorum, lock.toJSON());
   assertEquals(discarded, []);
 });
+
+test("a waiter that gets no turn is told what the quorum says: free, or failed", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  await acquireLock(servers[0], "k:turn", { ttl: 600 });
+  const outcome = async () => {
+    const call = withLock(redlock(servers), "k", () => "free", LONG).catch((
+      error,
+    ) => error.code);
+    await clock.advance(7_000);
+    return await call;
+  };
+  assertEquals(await outcome(), "free");
+  for (const server of servers.slice(1)) {
+    server.tryAcquire = () => new Promise(() => {});
+  }
+  assertEquals(await outcome(), "LOCK_BACKEND");
+});

@@ -75,3 +75,23 @@ test("a lock.acquire() that times out leaves the hold alone that it has passed o
   answer();
   assertEquals(await (await DistributedLock.resume(on, json)).release(), true);
 });
+
+test("a lock.acquire() is not refused while the late grant of the last is released", async () => {
+  const { clock, on, delay, answer } = scene();
+  const lock = new DistributedLock(on, "k", "me", 600);
+  delay();
+  const failing = lock.acquire().catch(() => {});
+  await clock.advance(6_000);
+  await failing;
+  let again: Promise<boolean> | undefined;
+  const { release } = on;
+  on.release = async (hold) => {
+    await settle();
+    again ??= lock.acquire();
+    return await release.call(on, hold);
+  };
+  answer();
+  while (again === undefined) await settle();
+  assertEquals(await again, true);
+  await lock.release();
+});
