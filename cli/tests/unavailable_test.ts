@@ -13,7 +13,7 @@ test("the reason is not taken from the name of a key", () => {
   }
 });
 
-test("nor from a name in the server's reply", () => {
+test("the reason is not taken from a name in the server's reply", () => {
   const text = 'database "certificates" does not exist';
   const error = Object.assign(new Error(text), { code: "3D000" });
   assertEquals(reasonOf(error), "it has no such database (3D000)");
@@ -28,7 +28,7 @@ test("a quorum has the reason of its first server that failed", () => {
   );
 });
 
-test("nor from the path of a socket", () => {
+test("the reason is not taken from the path of a socket", () => {
   const error = Object.assign(new Error("connect ENOENT issuer.sock"), {
     code: "ENOENT",
   });

@@ -62,7 +62,7 @@ for (const [name, end] of Object.entries(ENDS)) {
   }
 }
 
-test("so it is where a quorum carries out a failed resume() late", async () => {
+test("a late vote for a failed resume() is cleaned up for the whole lease", async () => {
   const members = [failing(), failing(), failing()];
   const quorum = redlock(members.map(({ on }) => on), { serverTimeoutMs: 50 });
   const lock = await acquireLock(quorum, "k", { ttl: 10 });
@@ -79,7 +79,7 @@ test("so it is where a quorum carries out a failed resume() late", async () => {
   assertEquals([...discardedMs], [3_600_000]);
 });
 
-test("so it is at a member of a quorum that fails alone", async () => {
+test("a member of a quorum that fails alone is cleaned up for the whole lease", async () => {
   for (const waitMs of [0, 1_000]) {
     const { on, discardedMs } = failing();
     const quorum = redlock([memory(), memory(), on]);

@@ -87,7 +87,7 @@ test("locks are released that a server has from an older snapshot", async () => 
   }
 });
 
-test("so are one with its owner from before resume(), and one of an aborted call", async () => {
+test("an older snapshot brings back no resumed lock, and none of an aborted call", async () => {
   await using server = await startRedis();
   await using wire = await startProxy(server.port);
   await using it = await clients[0].open(wire.url);

@@ -56,7 +56,7 @@ test("Redis keeps a vote whose answer was lost, until the lock is released", asy
   await keepsVote(losingFirst(server), hasVoted);
 });
 
-test("so does PostgreSQL", async () => {
+test("PostgreSQL keeps a vote whose answer was lost, until the lock is released", async () => {
   await using server = await startPostgres();
   await using app = await pgKind.open(server.url);
   const port = portOf(app.client);
@@ -148,7 +148,7 @@ test("a vote that comes after the first lease stays if an extension is under way
   assertEquals((await slow.inquire(lock)).verdict, "done");
 });
 
-test("nor does a shorter lease that was asked for earlier make it late", async () => {
+test("a late vote stays if a longer extension follows a shorter one", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const [first, second, slow] = servers;

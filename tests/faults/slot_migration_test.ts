@@ -199,13 +199,16 @@ story("the last who shares a lock keeps it in an open slot", async (scene) => {
   assertEquals(await last.release(), true);
 });
 
-story("so does the only one, and releases it there", async ({ key, on }) => {
-  const lock = await acquireLock(on[0], key, { ttl: 30, permits: 2 });
-  const move = await cluster.move(key);
-  await lock.extend();
-  assertEquals(await lock.release(), true);
-  await move.finish();
-});
+story(
+  "the only holder of a permit renews and releases it in an open slot",
+  async ({ key, on }) => {
+    const lock = await acquireLock(on[0], key, { ttl: 30, permits: 2 });
+    const move = await cluster.move(key);
+    await lock.extend();
+    assertEquals(await lock.release(), true);
+    await move.finish();
+  },
+);
 
 story("no release is half done where all keys exist", async (scene) => {
   const { key, line, on } = scene;

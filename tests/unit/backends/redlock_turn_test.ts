@@ -29,10 +29,10 @@ test("a turn that is not given back delays the next by seconds, not by the ttl",
   queue.release = () => Promise.resolve({ verdict: "done" });
   assert(await lock.release());
   [first.release, queue.release] = before;
-  const options = { ...LONG, throwOnFail: false } as const;
-  const next = acquireLock(redlock(servers), "k", options);
-  await clock.advance(5_100);
-  assert((await next)?.isAcquired());
+  // Before the end of its `waitMs`, at which it would ask without the turn.
+  const next = acquireLock(redlock(servers), "k", LONG);
+  await clock.advance(4_500);
+  assert((await Promise.race([next, settle()]))?.isAcquired());
 });
 
 test("a holder keeps the turn for as long as the lock, and no longer", async () => {
@@ -80,20 +80,19 @@ test("a waiter that reaches no majority gives the turn to the next", async () =>
       isCut ? new Promise(() => {}) : server.tryAcquire(claim);
     return own;
   });
-  const patient = { ttl: 600, waitMs: 20_000 };
-  const cutOff = acquireLock(redlock([first, ...far]), "k", patient).catch(
+  const longer = { ttl: 600, waitMs: 20_000 };
+  const cutOff = acquireLock(redlock([first, ...far]), "k", longer).catch(
     () => {},
   );
   await clock.advance(100);
   isCut = true;
   await holder.release();
-  const next = acquireLock(redlock(servers), "k", {
-    ...LONG,
-    throwOnFail: false,
-  });
+  const next = acquireLock(redlock(servers), "k", LONG);
+  await clock.advance(4_500);
+  const served = await Promise.race([next, settle()]);
   await clock.advance(21_000);
   await cutOff;
-  assert(await next);
+  assert(served, "before the end of its waitMs");
 });
 
 test("observers of its servers hear of no loss when only the turn has expired", async () => {
