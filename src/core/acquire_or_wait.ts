@@ -8,7 +8,7 @@ import { LockDriver, type Terms } from "./hold/lock_driver.ts";
 import type { Settings } from "./common/settings.ts";
 import { usageOf } from "./hold/usage.ts";
 import { reporting } from "./hold/report.ts";
-import type { Patience } from "./wait/caller_queues.ts";
+import type { WaitOptions } from "./wait/caller_queues.ts";
 import { wait } from "./wait/wait.ts";
 
 /**
@@ -21,17 +21,17 @@ export function acquireOrWait<T>(
   backend: Backend,
   wanted: Wanted,
   terms: Terms,
-  patience: Patience,
+  options: WaitOptions,
   settle: (answer: LockDriver | Refusal) => T,
 ): Promise<T> {
-  const { waitMs, label } = patience;
+  const { waitMs, label } = options;
   const told = reporting(backend, wanted.key, label, settle);
   if (waitMs === 0) {
     const claim = claimFor(wanted, label, terms);
-    patience.claims?.push(claim);
+    options.claims?.push(claim);
     return acquire(backend, claim, terms, told);
   }
-  return wait(backend, wanted, terms, patience).then(
+  return wait(backend, wanted, terms, options).then(
     (answer) =>
       answer instanceof LockDriver
         ? told(answer)

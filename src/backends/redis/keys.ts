@@ -34,9 +34,9 @@ export function keysOf(
 }
 
 /**
- * The `keys` for a script that passes a lock on. In a slot that is being moved, it would stop
- * halfway, at the first key that it has emptied. So in a Cluster it gets one more, which never
- * exists: then the server refuses the whole script.
+ * The `keys` for a script that must not run while their slot is being moved: it would stop
+ * halfway, at the first key that it has emptied. So in a Cluster it names one more key, which
+ * does not exist. A moving slot then refuses the whole script.
  */
 export function keysAtRest<Keys extends readonly string[]>(
   port: Port,

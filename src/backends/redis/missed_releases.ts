@@ -57,7 +57,7 @@ export class MissedReleases {
   readonly #released: (Claim & { readonly at: number })[] = [];
   /** The former owner of each lock that was resumed here, by its owner and key. */
   readonly #former = new Map<string, string>();
-  /** The owners that were drawn here or elsewhere and then chosen, each with its key. */
+  /** Drawn owners that a caller has used again, each with its key. */
   readonly #chosen = new Set<string>();
   #count = 0;
 

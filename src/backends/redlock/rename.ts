@@ -1,4 +1,4 @@
-/** Gives the lock of a quorum another owner, and leaves no vote for nobody. */
+/** Gives the lock of a quorum another owner, and gives back the votes that are left over. */
 
 import {
   type Backend,
