@@ -57,6 +57,11 @@ const UNDER = {
   "cli/tests/help_test.ts": RUNTIMES,
   "nest/tests": ["node"],
 };
+/** They wait for a minute or more. Begun late, they would end alone, with idle cores. */
+const FIRST = [
+  "tests/integration/line_test.ts",
+  "tests/integration/stall_test.ts",
+];
 /** Only before a release, as a browser takes minutes to install. */
 const IN_BROWSER = "browser";
 /** What the tests of a suite need besides. */
@@ -156,11 +161,14 @@ export function stepsOf({ only, files, full }) {
         ? FILES_IN_DENO
         : 1;
       return inGroups(here, size)
-        .map((group) => testRun(runtime, group, scripts))
-        .map((run) => ({
-          ...run,
-          needs: [...run.needs, ...NEEDS[name] ?? []],
-        }));
+        .map((group) => {
+          const run = testRun(runtime, group, scripts);
+          return {
+            ...run,
+            needs: [...run.needs, ...NEEDS[name] ?? []],
+            isFirst: group.some((file) => FIRST.includes(file)),
+          };
+        });
     });
     return { name, runs };
   });

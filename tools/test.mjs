@@ -68,19 +68,19 @@ if (sum.passed + sum.failed + sum.skipped === 0) {
 console.log(`${sum.passed} passed, ${sum.failed} failed`);
 process.exitCode = sum.failed > 0 ? 1 : 0;
 
-/** Runs the processes of all `steps`, `AT_ONCE` at a time, in their order. */
+/** Runs the processes of all `steps`, `AT_ONCE` at a time: those that are first, then the rest. */
 async function runAll(steps) {
   const queue = steps.flatMap((step) => {
-    const state = { name: step.name, left: step.runs.length, ms: 0, passed: 0 };
-    return step.runs.map((run) => () => take(run, state));
-  });
+    const tally = { name: step.name, left: step.runs.length, ms: 0, passed: 0 };
+    return step.runs.map((run) => ({ run, step: tally }));
+  }).sort((a, b) => !a.run.isFirst - !b.run.isFirst);
   await Promise.all(Array.from({ length: AT_ONCE }, async () => {
-    while (queue.length > 0) await queue.shift()();
+    while (queue.length > 0) await take(queue.shift());
   }));
 }
 
 /** Runs one process, and tells how its step went if that was the last of it. */
-async function take(run, step) {
+async function take({ run, step }) {
   const begunAt = performance.now();
   const { code, output } = await outcomeOf(run);
   const counted = countOf(run, code, output);
