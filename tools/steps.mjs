@@ -31,6 +31,7 @@ const UNDER = {
   "tests/faults/soak_test.ts": ["bun"],
   "tests/faults/line_test.ts": ["bun"],
   // With one more client.
+  "tests/clients/refused_subscription_test.ts": ["bun"],
   "tests/faults/missed_release_test.ts": ["bun"],
   "tests/integration/demo_test.ts": ["bun"],
   "tests/integration/examples_test.ts": ["bun"],

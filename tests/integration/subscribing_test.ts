@@ -1,6 +1,5 @@
 /** How clients of all settings are notified, and what ends that. */
 import { assert, assertEquals } from "@std/assert";
-import { inspect } from "node:util";
 
 import {
   acquireLock,
@@ -222,41 +221,3 @@ for (const name of ["redis", "redis5", "redis4"] as const) {
     it.close();
   });
 }
-
-test(
-  "a subscription whose login is refused says so, without the password",
-  async () => {
-    await server.command(
-      "ACL",
-      "SETUSER",
-      "old",
-      "on",
-      ">secret",
-      "+@all",
-      "~*",
-      "&*",
-    );
-    const it = await openIoredis(
-      "ioredis",
-      server.url.replace("//", "//old:secret@"),
-    );
-    try {
-      await server.command("ACL", "SETUSER", "old", "resetpass", ">other");
-      const errors: unknown[] = [];
-      const on = redis(it.client as NodeRedisClient, {
-        onEvent: (event) =>
-          event.type === "push-failed" && errors.push(event.error),
-      });
-      const holder = await acquireLock(on, "refused login");
-      const waiting = acquireLock(on, "refused login", { waitMs: 40_000 });
-      await until("it is reported", () => errors.length > 0);
-      await holder.release();
-      await (await waiting).release();
-      const text = inspect(errors, { depth: 9 });
-      assert(text.includes("WRONGPASS") && !text.includes("secret"), text);
-    } finally {
-      await it.close();
-    }
-  },
-  LATE,
-);

@@ -1,0 +1,81 @@
+/** A server that refuses the connection for notifications: waiters poll, and the cause is named. */
+import { assertFalse, assertMatch } from "@std/assert";
+import { inspect } from "node:util";
+
+import { acquireLock, type IoredisClient, redis } from "@dreamer/utils/lock";
+import { allClients, type OpenClient } from "../support/clients.ts";
+import { startCluster } from "../support/redis_cluster.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+const LATE = { allowTimers: "who waited listens on for a second" };
+const USER = ["ACL", "SETUSER", "app", "on", ">secret", "+@all", "~*", "&*"];
+
+/** What has a server refuse new connections, and what it says then. */
+const REFUSALS: Record<string, [command: string[], words: RegExp]> = {
+  "a changed password": [
+    ["ACL", "SETUSER", "app", "resetpass", ">other"],
+    /WRONGPASS/,
+  ],
+  "too many clients": [
+    ["CONFIG", "SET", "maxclients", "1"],
+    /max number of clients|too many clients/,
+  ],
+};
+
+/** Has a call wait while `server` refuses, and returns what `push-failed` says. */
+async function reportOf(
+  { client }: OpenClient,
+  server: { command(...words: string[]): Promise<unknown> },
+  refusal: string[],
+): Promise<string> {
+  const errors: unknown[] = [];
+  const on = redis(client as IoredisClient, {
+    onEvent: (event) =>
+      event.type === "push-failed" && errors.push(event.error),
+  });
+  const holder = await acquireLock(on, "k");
+  await server.command(...refusal);
+  const waiting = acquireLock(on, "k", { waitMs: 40_000 });
+  await until("it is reported", () => errors.length > 0);
+  await holder.release();
+  await (await waiting).release();
+  const text = inspect(errors, { depth: 9 });
+  assertFalse(text.includes("secret"), text);
+  return text;
+}
+
+async function openCluster([{ url }]: readonly RedisServer[]) {
+  const { Cluster } = await import("ioredis");
+  const redisOptions = { username: "app", password: "secret" };
+  const client = new Cluster([url], { redisOptions }).on("error", () => {});
+  await client.ping();
+  await Promise.all(client.nodes().map((node) => node.ping()));
+  const close = () => Promise.resolve(client.disconnect());
+  return { client, close, [Symbol.asyncDispose]: close };
+}
+
+const latest = allClients.filter(({ name, isCalled }) =>
+  isCalled && !/\d$/.test(name)
+);
+
+for (const [cause, [refusal, words]] of Object.entries(REFUSALS)) {
+  for (const { name, open } of latest) {
+    test(`${name}: push-failed names ${cause}`, async () => {
+      await using server = await startRedis();
+      await server.command(...USER);
+      await using it = await open(server.url.replace("//", "//app:secret@"));
+      const report = await reportOf(it, server, refusal);
+      // Bun's client does not say why a connection has ended.
+      assertMatch(report, name === "bun" ? /too many clients.*login/ : words);
+    }, LATE);
+  }
+
+  test(`ioredis Cluster: push-failed names ${cause}`, async () => {
+    await using cluster = await startCluster();
+    await cluster.command(...USER);
+    await using it = await openCluster(cluster.masters);
+    assertMatch(await reportOf(it, cluster, refusal), words);
+  }, LATE);
+}
