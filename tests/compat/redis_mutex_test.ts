@@ -1039,6 +1039,18 @@ test("a promise of a client is refused, and never taken for options", () => {
   assertThrows(make, TypeError, "await");
 });
 
+test("a client or options within an object are refused, as that would mean localhost", () => {
+  const wrapped = [
+    { client: memory() },
+    { redis: "redis://cache" },
+    { connection: { host: "cache" } },
+  ];
+  for (const client of wrapped) {
+    const make = () => new RedisMutex({ client: client as never });
+    assertThrows(make, TypeError, `"${Object.keys(client)}"`);
+  }
+});
+
 test("a refusal says if this process holds the lock", async () => {
   const retryOptions = { retries: 0 };
   const mutex = new RedisMutex({ client: memory(), retryOptions });
