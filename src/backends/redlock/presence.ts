@@ -46,7 +46,7 @@ export function noteFailure(server: Backend, error: unknown): boolean {
 
 /**
  * The result of `attempt` for `key`, or an error once `server` has not answered for
- * `limitMs`.
+ * `limitMs`. An attempt may take two answers.
  */
 export async function answeredInTime<T>(
   server: Backend,
@@ -56,14 +56,14 @@ export async function answeredInTime<T>(
 ): Promise<T> {
   let callOff = () => {};
   const silence = new Promise<never>((_, reject) => {
-    const look = (ms: number) => {
-      callOff = whenLate(clockOf(server), () => {
-        const leftMs = leftToAnswerMs(server, limitMs);
-        if (leftMs > 0) look(leftMs);
-        else reject(noAnswer(server, "wait for", key, limitMs));
-      }, ms);
-    };
-    look(limitMs);
+    const clock = clockOf(server);
+    const giveUp = () => reject(noAnswer(server, "wait for", key, limitMs));
+    callOff = whenLate(clock, () => {
+      // Only once: a server that falls behind goes on answering earlier questions.
+      const leftMs = leftToAnswerMs(server, limitMs);
+      if (leftMs > 0) callOff = whenLate(clock, giveUp, leftMs);
+      else giveUp();
+    }, limitMs);
   });
   try {
     return await Promise.race([attempt, silence]);

@@ -10,6 +10,22 @@ import { LockBackendError, toFailure } from "../../core/common/errors.ts";
 import { noAnswer } from "../../core/backend/timeout.ts";
 
 /**
+ * The default timeout of one server: longer than a lost packet takes across an ocean,
+ * and short enough that nobody minds. A renewal without an answer is sent again
+ * after the same part of the lease.
+ */
+const TIMEOUT_MS = 500;
+const TIMEOUT_PART = 1 / 6;
+
+/** How long to wait for a server of `quorum`, about a lease of `ttlMs`. */
+export function timeoutOf(
+  { serverTimeoutMs }: Pick<Backend, "serverTimeoutMs">,
+  ttlMs: number = Infinity,
+): number {
+  return serverTimeoutMs ?? Math.min(ttlMs * TIMEOUT_PART, TIMEOUT_MS);
+}
+
+/**
  * How much longer to wait for a server that may take `limitMs` for each answer. One
  * question can take several answers, as the first one through a client does.
  */

@@ -17,6 +17,11 @@ import { test } from "../../support/test.ts";
 
 const LONG = { ttl: 600, waitMs: 5_000 } as const;
 
+/** Servers that can be silent, as they are not taken to be in this process. */
+const remote = (clock: FakeClock): Backend[] =>
+  [0, 1, 2].map(() => Object.assign(memory({ clock }), { isLocal: false }));
+const silence = () => new Promise<never>(() => {});
+
 test("a turn that is not given back delays the next by seconds, not by the ttl", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
@@ -128,7 +133,6 @@ test("after an outage, waiters ask one at a time again, and do not split the vot
   await clock.advance(100);
   const [, second, third] = servers;
   const { tryAcquire } = second;
-  const silence = () => new Promise<never>(() => {});
   second.tryAcquire = third.tryAcquire = silence;
   await holder.release();
   await clock.advance(10_000);
@@ -186,4 +190,73 @@ test("a waiter that gets no turn is told what the quorum says: free, or failed",
     server.tryAcquire = () => new Promise(() => {});
   }
   assertEquals(await outcome(), "LOCK_BACKEND");
+});
+
+test("a release by the owner, in another process, gives the turn to the next", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const { owner } = await acquireLock(redlock(servers), "k", LONG);
+  const next = acquireLock(redlock(servers), "k", LONG);
+  assert(
+    await new DistributedLock(redlock(servers), "k", owner, 600).release(),
+  );
+  await clock.advance(100);
+  assert(await Promise.race([next, settle()]));
+});
+
+for (const isSubscribed of [false, true]) {
+  test(`a first server that hangs costs a short lease one delay, not the lock (subscribed: ${isSubscribed})`, async () => {
+    const clock = new FakeClock();
+    const servers = remote(clock);
+    const [first] = servers;
+    Object.defineProperty(first.queue, "isSubscribed", { value: isSubscribed });
+    first.tryAcquire = first.inquire = first.queue!.enqueue = silence;
+    const quorum = redlock(servers);
+    const options = { ttl: 0.3, waitMs: 100 };
+    const call = () =>
+      withLock(quorum, "k", () => "done", options).catch(String);
+    const delayed = call();
+    await clock.advance(1_000);
+    assertEquals(await delayed, "done");
+    assertEquals(await Promise.race([call(), settle()]), "done");
+    await clock.advance(10_000);
+  });
+}
+
+test("a first server that only answers other calls counts as silent", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  const [first] = servers;
+  Object.defineProperty(first, "heardAt", { get: () => clock.now() });
+  first.tryAcquire = first.inquire = first.queue!.enqueue = silence;
+  const call = withLock(redlock(servers), "k", () => "done", LONG);
+  await clock.advance(2_500);
+  assertEquals(await Promise.race([call, settle()]), "done");
+  await clock.advance(10_000);
+});
+
+test("votes that are split are not kept for a server that was silent before", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  const [first, second, third] = servers;
+  const { tryAcquire } = third;
+  third.tryAcquire = silence;
+  const quorum = redlock(servers);
+  const attempt = () => acquireLock(quorum, "k", { throwOnFail: false });
+  await acquireLock(second, "k", { ttl: 600 });
+  const learning = attempt();
+  await clock.advance(600);
+  assertEquals(await learning, null);
+  assertEquals(await Promise.race([attempt(), settle()]), null);
+  assertEquals((await inspectLock(first, "k")).held, false);
+
+  // Once it has answered, it is waited for again.
+  third.tryAcquire = (claim) =>
+    new Promise((go) => clock.setTimer(() => go(0), 50))
+      .then(() => tryAcquire.call(third, claim));
+  await withLock(quorum, "other", () => {});
+  await clock.advance(100);
+  const decided = attempt();
+  await clock.advance(100);
+  assert(await (await decided)?.release());
 });

@@ -1,0 +1,98 @@
+/** Counts the votes for a claim, and gives them back unless they are a majority. */
+
+import type {
+  Backend,
+  Claim,
+  Grant,
+  Refusal,
+} from "../../core/backend/backend.ts";
+import {
+  failureOf,
+  type Heard,
+  isFailure,
+  majorityOf,
+  type Question,
+} from "./quorum.ts";
+import { mayBeGranted, type Votes } from "./votes.ts";
+
+type Vote = Grant | Refusal;
+
+/** What differs between the kinds of attempts. */
+export interface Attempt {
+  readonly claim: Claim;
+  readonly ask: Question<Vote, Vote>["ask"];
+  /** The result, once a majority has granted it. */
+  readonly grant: (heard: Heard<Vote>) => Grant;
+}
+
+/** The question by which `members` vote on an attempt. */
+export function attempting(
+  members: readonly Backend[],
+  votes: Votes,
+  { claim, ask, grant }: Attempt,
+): Question<Vote, Vote> {
+  const majority = majorityOf(members.length);
+  const most = members.length - majority;
+  const open = votes.begin(claim);
+  let isCleaned = false;
+  const cleanUp = (heard: Heard<Vote>) => {
+    if (isCleaned) return;
+    isCleaned = true;
+    open.isWanted = false;
+    for (const [index, answer] of heard.entries()) {
+      // A server without an answer is told now, and again when it answers.
+      if (answer === undefined || mayBeGranted(answer)) {
+        members[index].discard(claim);
+      } else members[index].discardCopies?.(claim);
+    }
+  };
+  return {
+    ask,
+    onAnswer(answer, index) {
+      if (!isFailure(answer)) votes.failing.delete(index);
+      votes.receive(claim, open, answer, index);
+    },
+    decide(heard) {
+      let granted = 0;
+      let refused = 0;
+      let failed = 0;
+      let doubtful = 0;
+      for (let index = 0; index < heard.length; index++) {
+        const answer = heard[index];
+        if (answer === undefined) doubtful += Number(votes.failing.has(index));
+        else if (isFailure(answer)) {
+          failed++;
+          votes.failing.add(index);
+        } else if (answer.granted) granted++;
+        else refused++;
+      }
+      if (granted >= majority) return grant(heard);
+      const hasMajorityAnswered = granted + refused >= majority;
+      // Callers who kept split votes until a timeout would keep each other from a free lock:
+      // each vote that comes free goes to a new caller, who is refused the others.
+      const lost = refused + failed + (hasMajorityAnswered ? doubtful : 0);
+      if (lost > most) cleanUp(heard);
+      // Too few servers are up to know whether the lock is taken.
+      if (failed > most) throw failureOf("acquire", claim.key, heard);
+      // A majority answered, and refusals are what keeps the lock from us.
+      const isRefused = refused > most || hasMajorityAnswered && isCleaned;
+      return isRefused ? refusalOf(heard) : undefined;
+    },
+  };
+}
+
+/** A refusal that says after how long a majority could be free. */
+function refusalOf(heard: Heard<Vote>): Refusal {
+  const left = heard.map((answer) =>
+    // What was granted is given back at once; a missing answer may be a grant.
+    answer === undefined || !isFailure(answer) && answer.granted
+      ? 0
+      : isFailure(answer)
+      ? Infinity
+      : answer.retryAfterMs ?? Infinity
+  ).sort((a, b) => a - b);
+  const retryAfterMs = left[majorityOf(heard.length) - 1];
+  return retryAfterMs > 0 && retryAfterMs < Infinity
+    ? { granted: false, retryAfterMs }
+    : { granted: false };
+}
