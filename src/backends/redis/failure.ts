@@ -4,7 +4,11 @@ import type { Port } from "../../clients/port.ts";
 import { disconnection } from "../../core/backend/timeout.ts";
 import { isWrongType } from "../../core/common/checks.ts";
 import { derivedKey } from "./keys.ts";
-import { asLasting, LockBackendError } from "../../core/common/errors.ts";
+import {
+  asLasting,
+  asTransient,
+  LockBackendError,
+} from "../../core/common/errors.ts";
 
 /** The message of the ioredis Cluster when it gives up on redirections. */
 const REDIRECTED = /Too many Cluster redirections\. Last error: \w*Error: /;
@@ -16,12 +20,16 @@ const REDIRECTED = /Too many Cluster redirections\. Last error: \w*Error: /;
 const IN_SCRIPT =
   /^(?:ERR Error running script \(call to \w+\): )?(?:@\w+: ?\d+: )+-?/;
 
+/** The answer to a connection beyond `maxclients`, which clients take for that of a command. */
+const NO_ROOM = /^\w*: ERR max number of clients/;
+
 /** What is wrong if the text of an error hides it, or is that of another one. */
 const HIDDEN: readonly [text: RegExp, what: string][] = [
   [
     /subscriber mode|SUBSCRIBE .* allowed in this context/,
     "the client is subscribed to channels, and can't lock; use another one",
   ],
+  [NO_ROOM, "the server has no connection left"],
   // Hosted services.
   [/requests? limit exceeded/, "the server's limit of requests is exceeded"],
   [
@@ -97,6 +105,7 @@ export function failure(
       disconnection(port);
   const message = `Cannot ${action} "${key}": ${what}`;
   const error = new LockBackendError(key, message, cause, reply);
+  if (NO_ROOM.test(text)) return asTransient(error);
   return name === "UnexpectedReply" ? asLasting(error) : error;
 }
 

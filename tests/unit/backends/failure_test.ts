@@ -1,8 +1,9 @@
 /** Which word of the server an error has, however the server puts it. */
-import { assertEquals } from "@std/assert";
+import { assert, assertEquals } from "@std/assert";
 
 import { failure } from "../../../src/backends/redis/failure.ts";
 import type { Port } from "../../../src/clients/port.ts";
+import { isTransient } from "../../../src/core/common/errors.ts";
 import { test } from "../../support/test.ts";
 
 const AT = "ERR Error running script (call to f_9ab3): @user_script:5: ";
@@ -49,6 +50,16 @@ test("a node of a Cluster to which all others point is away", () => {
   const why =
     "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)";
   assertEquals([message, reply], [`Cannot acquire "k": ${why}`, "MOVED"]);
+});
+
+test("a server with too many clients is named, and worth waiting for", () => {
+  for (const what of ["clients", "clients + cluster connections"]) {
+    const cause = new Error(`ERR max number of ${what} reached`);
+    const error = failure("acquire", "k", cause, NO_PORT);
+    const why = "the server has no connection left";
+    assertEquals(error.message, `Cannot acquire "k": ${why}`);
+    assert(isTransient(error));
+  }
 });
 
 for (const [server, text, reply] of wordings) {
