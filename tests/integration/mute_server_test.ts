@@ -1,0 +1,67 @@
+/**
+ * A connection for notifications that is given up while it is opened keeps no process
+ * alive, though its server never says a word: as a full proxy, or a sentinel that hangs.
+ */
+import { Redis } from "ioredis";
+import { once } from "node:events";
+import { type AddressInfo, createServer, type Socket } from "node:net";
+import pg from "pg";
+
+import { ioredis } from "../../src/clients/ioredis.ts";
+import type { Listener } from "../../src/clients/port.ts";
+import { pgPool } from "../../src/clients/postgres/pg.ts";
+import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+const CHANNEL = "lock:inbox:0123456789abcdef";
+const ignore = () => {};
+const LISTENER: Listener = {
+  onMessage: ignore,
+  onReady: ignore,
+  onFail: ignore,
+  onCut: ignore,
+  onClosed: ignore,
+};
+
+async function startMute() {
+  const sockets: Socket[] = [];
+  const server = createServer({ allowHalfOpen: true }, (socket) => {
+    sockets.push(socket.on("error", ignore).resume());
+  }).listen(0, "127.0.0.1");
+  await once(server, "listening");
+  const { port } = server.address() as AddressInfo;
+  return {
+    address: { host: "127.0.0.1", port },
+    sockets,
+    [Symbol.dispose]() {
+      for (const socket of sockets) socket.destroy();
+      server.close();
+    },
+  };
+}
+
+test("pg: a connection that hangs at its login is destroyed", async () => {
+  using mute = await startMute();
+  const clients: pg.Client[] = [];
+  class Client extends pg.Client {
+    constructor(options?: pg.ClientConfig) {
+      super(options);
+      clients.push(this);
+    }
+  }
+  const pool = new pg.Pool({ ...mute.address, user: "lock", Client });
+  const end = pgPool(pool).listen!(CHANNEL, LISTENER);
+  await until("it logs in", () => mute.sockets[0]?.bytesRead > 0);
+  end();
+  await until("it is destroyed", () => clients[0].connection.stream.destroyed);
+});
+
+test("ioredis: a connection to a sentinel that hangs is ended", async () => {
+  using mute = await startMute();
+  const sentinels = [mute.address];
+  const client = new Redis({ sentinels, name: "locks", lazyConnect: true });
+  const end = ioredis(client).listen!(CHANNEL, LISTENER);
+  await until("it asks", () => mute.sockets[0]?.bytesRead > 0);
+  end();
+  await until("it has hung up", () => mute.sockets[0].readableEnded);
+}, { allowTimers: "ioredis waits for the sentinel to hang up, too" });
