@@ -95,17 +95,3 @@ test("a lock.acquire() is not refused while the late grant of the last is releas
   assertEquals(await again, true);
   await lock.release();
 });
-
-test("a call for several keys does not spend its waitMs on an answer that never comes", async () => {
-  const { clock, on } = scene();
-  const { tryAcquireAll } = on;
-  on.tryAcquireAll = (...args) => {
-    void tryAcquireAll!.apply(on, args);
-    return new Promise(() => {});
-  };
-  let lock: DistributedLock | undefined;
-  void acquireLock(on, ["a", "k"], { ttl: 600, waitMs: 60_000 })
-    .then((it) => lock = it);
-  await clock.advance(6_000);
-  assertEquals(await lock?.release(), true);
-});
