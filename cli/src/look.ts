@@ -8,6 +8,7 @@ import {
   listLocks,
   LockBackendError,
   type LockInfo,
+  releaseAll,
 } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
@@ -116,6 +117,8 @@ export async function free(
     servers,
     () => forceRelease(servers.on, key, { id: before.id }),
   );
+  // The waiters of a quorum may be on a server that has not answered yet.
+  if (freed) await releaseAll(servers.on);
   if (json) {
     print(jsonLine({ key, freed, label: before.label }));
   } else if (freed) print(`"${plain(key)}" taken from ${showHolder(before)}\n`);

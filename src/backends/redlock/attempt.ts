@@ -1,10 +1,11 @@
 /** Counts the votes for a claim, and gives them back unless they are a majority. */
 
-import type {
-  Backend,
-  Claim,
-  Grant,
-  Refusal,
+import {
+  type Backend,
+  type Claim,
+  clockOf,
+  type Grant,
+  type Refusal,
 } from "../../core/backend/backend.ts";
 import {
   failureOf,
@@ -23,6 +24,25 @@ export interface Attempt {
   readonly ask: Question<Vote, Vote>["ask"];
   /** The result, once a majority has granted it. */
   readonly grant: (heard: Heard<Vote>) => Grant;
+}
+
+/** For how long a failure counts if the server is not asked. */
+const REMEMBERED_MS = 10_000;
+
+/**
+ * The servers that have failed an attempt and answered none since, and when each was last
+ * asked in vain.
+ */
+const failedAt = new WeakMap<Backend, number>();
+
+/** Takes in that `server` has not answered yet. Returns whether it has failed lately. */
+function noteMissing(server: Backend): boolean {
+  const before = failedAt.get(server);
+  if (before === undefined) return false;
+  const now = clockOf(server).now();
+  if (now - before >= REMEMBERED_MS) return false;
+  failedAt.set(server, now);
+  return true;
 }
 
 /** The question by which `members` vote on an attempt. */
@@ -49,7 +69,7 @@ export function attempting(
   return {
     ask,
     onAnswer(answer, index) {
-      if (!isFailure(answer)) votes.failing.delete(index);
+      if (!isFailure(answer)) failedAt.delete(members[index]);
       votes.receive(claim, open, answer, index);
     },
     decide(heard) {
@@ -59,10 +79,11 @@ export function attempting(
       let doubtful = 0;
       for (let index = 0; index < heard.length; index++) {
         const answer = heard[index];
-        if (answer === undefined) doubtful += Number(votes.failing.has(index));
-        else if (isFailure(answer)) {
+        if (answer === undefined) {
+          if (noteMissing(members[index])) doubtful++;
+        } else if (isFailure(answer)) {
           failed++;
-          votes.failing.add(index);
+          failedAt.set(members[index], clockOf(members[index]).now());
         } else if (answer.granted) granted++;
         else refused++;
       }

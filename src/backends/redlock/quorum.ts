@@ -39,6 +39,9 @@ export function majorityOf(count: number): number {
   return Math.floor(count / 2) + 1;
 }
 
+/** When each server last answered any question. */
+const answeredAt = new WeakMap<Backend, number>();
+
 /** How many answers of a server one question may take at most. */
 const MOST_ANSWERS = 8;
 
@@ -104,10 +107,16 @@ export function askAll<Answer, Result>(
     const giveUp = () => {
       let nextMs = Infinity;
       const canWait = ++looks <= MOST_ANSWERS;
+      // Rather than fail, wait for servers that work off earlier questions.
+      const isShort = answersIn(heard).length < majorityOf(members.length);
       for (const [index, member] of members.entries()) {
         if (heard[index] !== undefined) continue;
-        const leftMs = canWait ? leftToAnswerMs(member, limitMs) : 0;
-        if (leftMs > 0) nextMs = Math.min(nextMs, leftMs);
+        const busyAt = isShort ? answeredAt.get(member) : undefined;
+        const leftMs = Math.max(
+          leftToAnswerMs(member, limitMs),
+          (busyAt ?? -Infinity) + limitMs - clock.now(),
+        );
+        if (canWait && leftMs > 0) nextMs = Math.min(nextMs, leftMs);
         else note(noAnswer(member, action, key, limitMs), index);
       }
       if (!isOver && nextMs < Infinity) {
@@ -119,7 +128,10 @@ export function askAll<Answer, Result>(
     for (let index = 0; index < members.length; index++) {
       try {
         question.ask(members[index], index).then(
-          (answer) => answered(answer, index),
+          (answer) => {
+            answeredAt.set(members[index], clock.now());
+            answered(answer, index);
+          },
           (cause) => failed(cause, index),
         );
       } catch (cause) {

@@ -5,6 +5,7 @@ import {
   acquireLock,
   type Backend,
   DistributedLock,
+  forceRelease,
   inspectLock,
   LockBackendError,
   redlock,
@@ -12,6 +13,8 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { wasSilent } from "../../../src/backends/redlock/presence.ts";
+import { pause } from "../../../src/core/common/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -205,20 +208,42 @@ test("a release by the owner, in another process, gives the turn to the next", a
 });
 
 for (const isSubscribed of [false, true]) {
-  test(`a first server that hangs costs a short lease one delay, not the lock (subscribed: ${isSubscribed})`, async () => {
+  /** A quorum whose first server hangs, and a call that takes a free lock there. */
+  const scene = (serverTimeoutMs?: number) => {
     const clock = new FakeClock();
     const servers = remote(clock);
     const [first] = servers;
     Object.defineProperty(first.queue, "isSubscribed", { value: isSubscribed });
     first.tryAcquire = first.inquire = first.queue!.enqueue = silence;
-    const quorum = redlock(servers);
-    const options = { ttl: 0.3, waitMs: 100 };
-    const call = () =>
-      withLock(quorum, "k", () => "done", options).catch(String);
-    const delayed = call();
+    const quorum = redlock(servers, { serverTimeoutMs });
+    const call = (ttl: number, waitMs: number) =>
+      withLock(quorum, "k", () => "done", { ttl, waitMs }).catch(String);
+    return { clock, first, call };
+  };
+  const whose = `a first server that hangs (subscribed: ${isSubscribed})`;
+
+  test(`${whose} fails no call with a short lease, or a long timeout`, async () => {
+    for (const [ttl, serverTimeoutMs] of [[0.3], [30, 10_000]]) {
+      const { clock, call } = scene(serverTimeoutMs);
+      const delayed = call(ttl, 100);
+      await clock.advance(20_000);
+      assertEquals(await delayed, "done");
+    }
+  });
+
+  test(`${whose} delays only the first of several calls`, async () => {
+    const { clock, call } = scene();
+    void call(30, 100);
     await clock.advance(1_000);
-    assertEquals(await delayed, "done");
-    assertEquals(await Promise.race([call(), settle()]), "done");
+    assertEquals(await Promise.race([call(30, 100), settle()]), "done");
+    await clock.advance(10_000);
+  });
+
+  test(`${whose} is not avoided for being too slow for one short lease`, async () => {
+    const { clock, first, call } = scene();
+    const delayed = call(0.3, 100);
+    await clock.advance(300);
+    assertEquals([await delayed, wasSilent(first)], ["done", false]);
     await clock.advance(10_000);
   });
 }
@@ -252,11 +277,72 @@ test("votes that are split are not kept for a server that was silent before", as
 
   // Once it has answered, it is waited for again.
   third.tryAcquire = (claim) =>
-    new Promise((go) => clock.setTimer(() => go(0), 50))
-      .then(() => tryAcquire.call(third, claim));
+    pause(clock, 50).then(() => tryAcquire.call(third, claim));
   await withLock(quorum, "other", () => {});
   await clock.advance(100);
   const decided = attempt();
   await clock.advance(100);
   assert(await (await decided)?.release());
+});
+
+test("a server that failed long ago is waited for again", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  const [, second, third] = servers;
+  const { tryAcquire } = third;
+  third.tryAcquire = silence;
+  const quorum = redlock(servers);
+  const attempt = () => acquireLock(quorum, "k", { throwOnFail: false });
+  await acquireLock(second, "k", { ttl: 600 });
+  void attempt();
+  await clock.advance(60_000);
+  third.tryAcquire = (claim) =>
+    pause(clock, 50).then(() => tryAcquire.call(third, claim));
+  const decided = attempt();
+  await clock.advance(100);
+  assert(await (await decided)?.release());
+});
+
+const FREEING: Record<
+  string,
+  (on: Backend, lock: DistributedLock) => Promise<unknown>
+> = {
+  "forceRelease() of a key": (on, { key }) => forceRelease(on, key),
+  "a release by the owner": (on, { key, owner }) =>
+    new DistributedLock(on, key, owner, 600).release(),
+};
+
+for (const [name, free] of Object.entries(FREEING)) {
+  test(`${name} frees the turn on the slowest server, and releaseAll() waits for that`, async () => {
+    const clock = new FakeClock();
+    const servers = remote(clock);
+    const [first] = servers;
+    const lock = await acquireLock(redlock(servers), "k", LONG);
+    const { forceRelease } = first;
+    first.forceRelease = (...args) =>
+      pause(clock, 20).then(() => forceRelease!.apply(first, args));
+    const quorum = redlock(servers);
+    const isKept = free(quorum, lock).then(() => releaseAll(quorum))
+      .then(async () => (await inspectLock(first, "k:turn")).held);
+    await clock.advance(100);
+    assertEquals(await isKept, false);
+  });
+}
+
+test("servers that work off a backlog of calls have not failed", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  for (const server of servers) {
+    const { tryAcquire } = server;
+    let before: Promise<unknown> = Promise.resolve();
+    server.tryAcquire = (claim) =>
+      (before = before.then(() => pause(clock, 100)))
+        .then(() => tryAcquire.call(server, claim));
+  }
+  const quorum = redlock(servers);
+  const all = Promise.allSettled(
+    Array.from({ length: 20 }, (_, i) => acquireLock(quorum, `k${i}`)),
+  );
+  await clock.advance(3_000);
+  assertEquals((await all).filter(({ status }) => status === "rejected"), []);
 });
