@@ -261,6 +261,11 @@ BEGIN
     RAISE EXCEPTION 'guard() needs a transaction: begin one, and pass it'
       USING ERRCODE = 'no_active_sql_transaction';
   END IF;
+  -- Its rows may be behind, and the primary does not see its advisory locks.
+  IF pg_is_in_recovery() THEN
+    RAISE EXCEPTION 'guard() needs the primary, and this server is a replica'
+      USING ERRCODE = 'read_only_sql_transaction';
+  END IF;
   -- Before the row is read: see is_bound().
   PERFORM pg_advisory_xact_lock_shared(dreamer_lock.binding(i, o));
   IF current_setting('transaction_isolation') = 'read committed' THEN
