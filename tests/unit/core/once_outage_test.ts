@@ -2,12 +2,15 @@
 import { assertEquals } from "@std/assert";
 
 import {
+  acquireLock,
   type Backend,
   LockBackendError,
   once,
   type OnceOptions,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { drawId } from "../../../src/core/backend/results.ts";
+import { pause } from "../../../src/core/common/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -73,4 +76,47 @@ test("waitMs and signal end a call whose server fails between the grant and the 
     await Promise.all(ends.map((end) => end())),
     ["LockBackendError", "AbortError"],
   );
+});
+
+/** Another process runs the function, while two callers here wait: the first for 1 s. */
+async function whileRunning() {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const lock = await acquireLock(on, "k");
+  const ends = [call({ waitMs: 1_000 }), call()];
+  await clock.advance(900);
+  const results = on.results!;
+  const { read } = results;
+  const finish = async () => {
+    const result = {
+      id: drawId(),
+      text: '"theirs"',
+      keepMs: 0,
+      spareMs: 60_000,
+    };
+    await results.write(lock, { ...result, before: undefined });
+    await lock.release();
+    results.read = read;
+  };
+  return { clock, results, read, finish, ends };
+}
+
+test("a run that ends while one caller gives up is not repeated for the next", async () => {
+  const { clock, results, read, finish, ends } = await whileRunning();
+  results.read = (key) => pause(clock, 50).then(() => read.call(results, key));
+  await clock.advance(120);
+  await finish();
+  await clock.advance(500);
+  assertEquals(
+    await Promise.all(ends.map((end) => end())),
+    ["LockNotAcquiredError", "theirs"],
+  );
+});
+
+test("a caller that has waited goes on through an outage after the first gave up", async () => {
+  const { clock, results, finish, ends } = await whileRunning();
+  results.read = (key) => Promise.reject(new LockBackendError(key, "cut"));
+  await clock.advance(8_000);
+  await finish();
+  await clock.advance(500);
+  assertEquals(await ends[1](), "theirs");
 });
