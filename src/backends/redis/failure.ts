@@ -21,7 +21,7 @@ const IN_SCRIPT =
   /^(?:ERR Error running script \(call to \w+\): )?(?:@\w+: ?\d+: )+-?/;
 
 /** The answer to a connection beyond `maxclients`, which clients take for that of a command. */
-const NO_ROOM = /^\w*: ERR max number of clients/;
+const NO_ROOM = /^\w*(?: \[\w+\])?: ERR max number of clients/;
 
 /** What is wrong if the text of an error hides it, or is that of another one. */
 const HIDDEN: readonly [text: RegExp, what: string][] = [
@@ -105,7 +105,10 @@ export function failure(
       disconnection(port);
   const message = `Cannot ${action} "${key}": ${what}`;
   const error = new LockBackendError(key, message, cause, reply);
-  if (NO_ROOM.test(text)) return asTransient(error);
+  // Bun's client takes it for a refused login, and stays closed.
+  if (NO_ROOM.test(text) && !text.includes("AUTHENTICATION_FAILED")) {
+    return asTransient(error);
+  }
   return name === "UnexpectedReply" ? asLasting(error) : error;
 }
 

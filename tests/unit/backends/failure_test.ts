@@ -60,6 +60,12 @@ test("a server with too many clients is named, and worth waiting for", () => {
     assertEquals(error.message, `Cannot acquire "k": ${why}`);
     assert(isTransient(error));
   }
+  // Bun's client is closed for good then.
+  const cause = new Error("ERR max number of clients reached");
+  cause.toString = () =>
+    `RedisError [ERR_REDIS_AUTHENTICATION_FAILED]: ${cause.message}`;
+  const error = failure("acquire", "k", cause, NO_PORT);
+  assert(error.message.endsWith("no connection left") && !isTransient(error));
 });
 
 for (const [server, text, reply] of wordings) {
