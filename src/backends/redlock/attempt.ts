@@ -21,6 +21,8 @@ type Vote = Grant | Refusal;
 /** What differs between the kinds of attempts. */
 export interface Attempt {
   readonly claim: Claim;
+  /** After how long a server counts as failed. */
+  readonly limitMs: number;
   readonly ask: Question<Vote, Vote>["ask"];
   /** The result, once a majority has granted it. */
   readonly grant: (heard: Heard<Vote>) => Grant;
@@ -30,7 +32,7 @@ export interface Attempt {
 const REMEMBERED_MS = 10_000;
 
 /**
- * The servers that have failed an attempt and answered none since, and when each was last
+ * The servers that have failed an attempt and answered none in time since, and when each was last
  * asked in vain.
  */
 const failedAt = new WeakMap<Backend, number>();
@@ -49,11 +51,13 @@ function noteMissing(server: Backend): boolean {
 export function attempting(
   members: readonly Backend[],
   votes: Votes,
-  { claim, ask, grant }: Attempt,
+  { claim, limitMs, ask, grant }: Attempt,
 ): Question<Vote, Vote> {
   const majority = majorityOf(members.length);
   const most = members.length - majority;
   const open = votes.begin(claim);
+  const clock = clockOf(members[0]);
+  const dueAt = clock.now() + limitMs;
   let isCleaned = false;
   const cleanUp = (heard: Heard<Vote>) => {
     if (isCleaned) return;
@@ -69,7 +73,9 @@ export function attempting(
   return {
     ask,
     onAnswer(answer, index) {
-      if (!isFailure(answer)) failedAt.delete(members[index]);
+      const now = clock.now();
+      if (now > dueAt) failedAt.set(members[index], now);
+      else if (!isFailure(answer)) failedAt.delete(members[index]);
       votes.receive(claim, open, answer, index);
     },
     decide(heard) {
@@ -83,7 +89,7 @@ export function attempting(
           if (noteMissing(members[index])) doubtful++;
         } else if (isFailure(answer)) {
           failed++;
-          failedAt.set(members[index], clockOf(members[index]).now());
+          failedAt.set(members[index], clock.now());
         } else if (answer.granted) granted++;
         else refused++;
       }

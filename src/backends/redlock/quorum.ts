@@ -39,7 +39,7 @@ export function majorityOf(count: number): number {
   return Math.floor(count / 2) + 1;
 }
 
-/** When each server last answered any question. */
+/** When each server last gave an answer that had taken long, as it does with a backlog. */
 const answeredAt = new WeakMap<Backend, number>();
 
 /** How many answers of a server one question may take at most. */
@@ -103,6 +103,7 @@ export function askAll<Answer, Result>(
     const failed = (cause: unknown, index: number) => {
       answered(toFailure(action, key, cause), index);
     };
+    const slowAt = clock.now() + limitMs / 2;
     let looks = 0;
     const giveUp = () => {
       let nextMs = Infinity;
@@ -129,7 +130,8 @@ export function askAll<Answer, Result>(
       try {
         question.ask(members[index], index).then(
           (answer) => {
-            answeredAt.set(members[index], clock.now());
+            const now = clock.now();
+            if (now > slowAt) answeredAt.set(members[index], now);
             answered(answer, index);
           },
           (cause) => failed(cause, index),

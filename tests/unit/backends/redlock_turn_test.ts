@@ -234,7 +234,7 @@ for (const isSubscribed of [false, true]) {
   test(`${whose} delays only the first of several calls`, async () => {
     const { clock, call } = scene();
     void call(30, 100);
-    await clock.advance(1_000);
+    await clock.advance(2_000);
     assertEquals(await Promise.race([call(30, 100), settle()]), "done");
     await clock.advance(10_000);
   });
@@ -346,3 +346,71 @@ test("servers that work off a backlog of calls have not failed", async () => {
   await clock.advance(3_000);
   assertEquals((await all).filter(({ status }) => status === "rejected"), []);
 });
+
+test("votes that are split are not kept for a server whose answers come too late", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  const [, second, third] = servers;
+  third.tryAcquire = () => pause(clock, 1_500).then(() => ({ granted: false }));
+  const quorum = redlock(servers);
+  const attempt = () => acquireLock(quorum, "k", { throwOnFail: false });
+  await acquireLock(second, "k", { ttl: 600 });
+  void attempt();
+  await clock.advance(2_000);
+  const next = await Promise.race([attempt(), settle()]);
+  await clock.advance(2_000);
+  assertEquals(next, null);
+});
+
+test("quick answers to other calls give a question that was lost no more time", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  const quorum = redlock(servers);
+  const lock = await acquireLock(quorum, "k");
+  servers[1].extend = servers[2].extend = silence;
+  const failing = lock.extend().catch((error) => error.code);
+  for (let i = 0; i < 6; i++) {
+    await withLock(quorum, "other", () => {});
+    await clock.advance(100);
+  }
+  const outcome = await Promise.race([failing, settle()]);
+  await clock.advance(5_000);
+  assertEquals(outcome, "LOCK_BACKEND");
+});
+
+test("a far server that needs several answers for a short wait is not avoided", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  const [first] = servers;
+  const queue = first.queue!;
+  const { enqueue } = queue;
+  await acquireLock(redlock(servers), "k", LONG);
+  Object.defineProperty(queue, "isSubscribed", { value: true });
+  const { tryAcquire } = first;
+  first.tryAcquire = (claim) =>
+    pause(clock, 900).then(() => tryAcquire.call(first, claim));
+  queue.enqueue = (requests) =>
+    pause(clock, 900).then(() => enqueue.call(queue, requests));
+  const refused = acquireLock(redlock(servers), "k", { waitMs: 100 })
+    .catch((error) => error.name);
+  await clock.advance(2_000);
+  assertEquals([await refused, wasSilent(first)], [
+    "LockNotAcquiredError",
+    false,
+  ]);
+});
+
+for (const [name, free] of Object.entries(FREEING)) {
+  test(`${name} frees the turn also if its answers come too late`, async () => {
+    const clock = new FakeClock();
+    const servers = remote(clock);
+    const lock = await acquireLock(redlock(servers), "k", LONG);
+    for (const server of servers.slice(1)) {
+      server.release = server.forceRelease = silence;
+    }
+    const failing = free(redlock(servers), lock).catch((error) => error.code);
+    await clock.advance(1_500);
+    assertEquals(await failing, "LOCK_BACKEND");
+    assertEquals((await inspectLock(servers[0], "k:turn")).held, false);
+  });
+}
