@@ -78,6 +78,15 @@ test("waitMs and signal end a call whose server fails between the grant and the 
   );
 });
 
+/** The result of a run in another process, which is not to be remembered. */
+const theirs = () => ({
+  id: drawId(),
+  text: '"theirs"',
+  keepMs: 0,
+  spareMs: 60_000,
+  before: undefined,
+});
+
 /** Another process runs the function, while two callers here wait: the first for 1 s. */
 async function whileRunning() {
   const { clock, on, call } = scene(Infinity, undefined);
@@ -87,13 +96,7 @@ async function whileRunning() {
   const results = on.results!;
   const { read } = results;
   const finish = async () => {
-    const result = {
-      id: drawId(),
-      text: '"theirs"',
-      keepMs: 0,
-      spareMs: 60_000,
-    };
-    await results.write(lock, { ...result, before: undefined });
+    await results.write(lock, theirs());
     await lock.release();
     results.read = read;
   };
@@ -119,4 +122,25 @@ test("a caller that has waited goes on through an outage after the first gave up
   await finish();
   await clock.advance(500);
   assertEquals(await ends[1](), "theirs");
+});
+
+test("a caller that comes after a run gets no result from callers that have all given up", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const lock = await acquireLock(on, "k");
+  void call({ waitMs: 1_000 });
+  void call({ waitMs: 3_000 });
+  await clock.advance(900);
+  const results = on.results!;
+  const { read } = results;
+  results.read = (key) =>
+    Promise.reject(new LockBackendError(key, "failed", undefined, "LOADING"));
+  await clock.advance(200);
+  await results.write(lock, theirs());
+  await lock.release();
+  await clock.advance(1_000);
+  const late = call();
+  await clock.advance(2_000);
+  results.read = read;
+  await clock.advance(500);
+  assertEquals(await late(), "ran");
 });
