@@ -39,8 +39,15 @@ export function majorityOf(count: number): number {
   return Math.floor(count / 2) + 1;
 }
 
-/** When each server last gave an answer that had taken long, as it does with a backlog. */
-const answeredAt = new WeakMap<Backend, number>();
+/** When each server gave its last answer, and how long that had taken. */
+const lastAnswers = new WeakMap<Backend, { at: number; tookMs: number }>();
+
+/** How much longer to wait for a server whose slow answers show that it has a backlog. */
+function leftForBacklogMs(server: Backend, limitMs: number): number {
+  const last = lastAnswers.get(server);
+  if (last === undefined || last.tookMs <= limitMs / 2) return 0;
+  return last.at + limitMs - clockOf(server).now();
+}
 
 /** How many answers of a server one question may take at most. */
 const MOST_ANSWERS = 8;
@@ -103,7 +110,7 @@ export function askAll<Answer, Result>(
     const failed = (cause: unknown, index: number) => {
       answered(toFailure(action, key, cause), index);
     };
-    const slowAt = clock.now() + limitMs / 2;
+    const askedAt = clock.now();
     let looks = 0;
     const giveUp = () => {
       let nextMs = Infinity;
@@ -112,10 +119,9 @@ export function askAll<Answer, Result>(
       const isShort = answersIn(heard).length < majorityOf(members.length);
       for (const [index, member] of members.entries()) {
         if (heard[index] !== undefined) continue;
-        const busyAt = isShort ? answeredAt.get(member) : undefined;
         const leftMs = Math.max(
           leftToAnswerMs(member, limitMs),
-          (busyAt ?? -Infinity) + limitMs - clock.now(),
+          isShort ? leftForBacklogMs(member, limitMs) : 0,
         );
         if (canWait && leftMs > 0) nextMs = Math.min(nextMs, leftMs);
         else note(noAnswer(member, action, key, limitMs), index);
@@ -130,8 +136,8 @@ export function askAll<Answer, Result>(
       try {
         question.ask(members[index], index).then(
           (answer) => {
-            const now = clock.now();
-            if (now > slowAt) answeredAt.set(members[index], now);
+            const at = clock.now();
+            lastAnswers.set(members[index], { at, tookMs: at - askedAt });
             answered(answer, index);
           },
           (cause) => failed(cause, index),

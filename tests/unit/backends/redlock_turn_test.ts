@@ -340,8 +340,13 @@ test("servers that work off a backlog of calls have not failed", async () => {
         .then(() => tryAcquire.call(server, claim));
   }
   const quorum = redlock(servers);
+  // The timeout of a short lease is over before any answer is slow for the others.
+  const ttlOf = (i: number) => i === 5 ? 1.3 : 30;
   const all = Promise.allSettled(
-    Array.from({ length: 20 }, (_, i) => acquireLock(quorum, `k${i}`)),
+    Array.from(
+      { length: 20 },
+      (_, i) => acquireLock(quorum, `k${i}`, { ttl: ttlOf(i) }),
+    ),
   );
   await clock.advance(3_000);
   assertEquals((await all).filter(({ status }) => status === "rejected"), []);
