@@ -97,8 +97,8 @@ export function attempting(
       const hasMajorityAnswered = granted + refused >= majority;
       // Callers who kept split votes until a timeout would keep each other from a free lock:
       // each vote that comes free goes to a new caller, who is refused the others.
-      const lost = refused + failed + (hasMajorityAnswered ? doubtful : 0);
-      if (lost > most) cleanUp(heard);
+      const against = refused + failed + (hasMajorityAnswered ? doubtful : 0);
+      if (against > most) cleanUp(heard);
       // Too few servers are up to know whether the lock is taken.
       if (failed > most) throw failureOf("acquire", claim.key, heard);
       // A majority answered, and refusals are what keeps the lock from us.

@@ -116,12 +116,13 @@ export function askAll<Answer, Result>(
       let nextMs = Infinity;
       const canWait = ++looks <= MOST_ANSWERS;
       // Rather than fail, wait for servers that work off earlier questions.
-      const isShort = answersIn(heard).length < majorityOf(members.length);
+      const lacksMajority =
+        answersIn(heard).length < majorityOf(members.length);
       for (const [index, member] of members.entries()) {
         if (heard[index] !== undefined) continue;
         const leftMs = Math.max(
           leftToAnswerMs(member, limitMs),
-          isShort ? leftForBacklogMs(member, limitMs) : 0,
+          lacksMajority ? leftForBacklogMs(member, limitMs) : 0,
         );
         if (canWait && leftMs > 0) nextMs = Math.min(nextMs, leftMs);
         else note(noAnswer(member, action, key, limitMs), index);
