@@ -108,6 +108,28 @@ test("lead() says so if every grant comes too late", async () => {
   assertInstanceOf(outcome, LockBackendError);
 });
 
+test("lead() pauses if its function finds a lock lost that is held", async () => {
+  const { clock, on } = start();
+  const begunAt: number[] = [];
+  const leading = lead(on, "k", () => {
+    if (begunAt.push(clock.now()) < 3) throw new LockLostError("k", "taken");
+  });
+  await clock.advance(5_000);
+  await leading;
+  assertEquals(begunAt, [0, 1_000, 2_000]);
+});
+
+test("lead() steps down without a pause", async () => {
+  const { clock, on } = start();
+  const end = new AbortController();
+  const leading = lead(on, "k", ({ signal }) => {
+    end.abort();
+    signal.throwIfAborted();
+  }, { signal: end.signal }).then(() => clock.now());
+  await clock.advance(5_000);
+  assertEquals(await leading, 0);
+});
+
 test("once() gives up on a server that was there before it began, and never since", async () => {
   const { clock, on } = start();
   await acquireLock(on, "other");
