@@ -366,6 +366,22 @@ testFew([
     }
   }],
 
+  ["free reaches the waiters of a quorum on its slowest server", async () => {
+    await using first = await startRedis();
+    await using second = await startRedis();
+    await using third = await startRedis();
+    await using slow = await startProxy(first.port);
+    slow.delayReplies(50);
+    for (const server of [first, second, third]) {
+      await server.command("SET", "q", "holder", "PX", 60_000);
+    }
+    await first.command("SET", "q:turn", "holder", "PX", 60_000);
+    const env = { REDIS_URL: [slow.url, second.url, third.url].join(" ") };
+    const { code, stderr } = await asked(["free", "q", "--yes"], { env });
+    assertEquals(code, 0, stderr);
+    assertEquals(await first.command("EXISTS", "q:turn"), 0);
+  }],
+
   ["three servers make a quorum, of which one may be away", async () => {
     const servers = await Promise.all([1, 2, 3].map(() => startRedis()));
     try {

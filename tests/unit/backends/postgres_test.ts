@@ -1,5 +1,5 @@
 /** What is sent to PostgreSQL, where each statement may take another connection. */
-import { assertEquals } from "@std/assert";
+import { assertEquals, assertMatch } from "@std/assert";
 
 import { PostgresBackend } from "../../../src/backends/postgres.ts";
 import { failure } from "../../../src/backends/postgres/failure.ts";
@@ -32,6 +32,13 @@ test("a statement that the server has cancelled may work soon", () => {
   const cause = Object.assign(new Error(), { code: "57014" });
   const error = failure("acquire", "k", cause, false);
   assertEquals([error.reply, isTransient(error)], ["57014", true]);
+});
+
+test("a row that stays locked may be held up by a standby", () => {
+  const cause = Object.assign(new Error(), { code: "55P03" });
+  const error = failure("acquire", "k", cause, false);
+  assertMatch(error.message, /a row .* is locked: .* or a standby/);
+  assertEquals([error.reply, isTransient(error)], ["55P03", true]);
 });
 
 test("what a pooler says itself is told", () => {

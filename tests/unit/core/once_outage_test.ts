@@ -51,6 +51,19 @@ test("a caller does not give up because the first one does", async () => {
   assertEquals([await first(), await second()], ["READONLY", "ran"]);
 });
 
+test("a call whose attempt fails after its waitMs makes no other", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  let attempts = 0;
+  on.tryAcquire = on.tryAcquireShared = async ({ key }) => {
+    attempts++;
+    await pause(clock, 1_000);
+    throw new LockBackendError(key, "failed", undefined, "LOADING");
+  };
+  const end = call({ waitMs: 500 });
+  await clock.advance(3_000);
+  assertEquals([await end(), attempts], ["LOADING", 1]);
+});
+
 test("the error of a run reaches all callers, also after the first one's waitMs", async () => {
   const { clock, on, call } = scene(Infinity, undefined);
   const fail = () => Promise.reject(new LockBackendError("other", "failed"));
