@@ -12,7 +12,7 @@ import { onAbort } from "../../core/common/aborts.ts";
 import { whenLate } from "../../core/common/clock.ts";
 import { isTransient, LockBackendError } from "../../core/common/errors.ts";
 import { noAnswer } from "../../core/backend/timeout.ts";
-import { leftToAnswerMs } from "./quorum.ts";
+import { leftToAnswerMs, noteAnswer } from "./quorum.ts";
 
 /** How often to ask a server on which somebody waits. */
 const PAUSE_MS = 1_000;
@@ -54,9 +54,12 @@ export async function answeredInTime<T>(
   limitMs: number,
   attempt: Promise<T>,
 ): Promise<T> {
+  const clock = clockOf(server);
+  const askedAt = clock.now();
+  // Votes may be behind the commands for turns.
+  attempt.then(() => noteAnswer(server, askedAt), () => {});
   let callOff = () => {};
   const silence = new Promise<never>((_, reject) => {
-    const clock = clockOf(server);
     const giveUp = () => reject(noAnswer(server, "wait for", key, limitMs));
     callOff = whenLate(clock, () => {
       // Only once: a server that falls behind goes on answering earlier questions.

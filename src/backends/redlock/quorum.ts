@@ -6,8 +6,13 @@ import {
   type Verdict,
 } from "../../core/backend/backend.ts";
 import { type Clock, whenLate } from "../../core/common/clock.ts";
-import { LockBackendError, toFailure } from "../../core/common/errors.ts";
-import { noAnswer } from "../../core/backend/timeout.ts";
+import {
+  asTransient,
+  isTransient,
+  LockBackendError,
+  toFailure,
+} from "../../core/common/errors.ts";
+import { noAnswer, STALL_MS } from "../../core/backend/timeout.ts";
 
 /**
  * The default timeout of one server: longer than a lost packet takes across an ocean,
@@ -41,6 +46,18 @@ export function majorityOf(count: number): number {
 
 /** When each server gave its last answer, and how long that had taken. */
 const lastAnswers = new WeakMap<Backend, { at: number; tookMs: number }>();
+
+/**
+ * Takes in an answer of `server` to what was asked at `askedAt`. A much quicker one does not
+ * replace a recent one, as it may have taken no round trip.
+ */
+export function noteAnswer(server: Backend, askedAt: number): void {
+  const at = clockOf(server).now();
+  const tookMs = at - askedAt;
+  const last = lastAnswers.get(server);
+  if (last && tookMs < last.tookMs / 2 && at - last.at < TIMEOUT_MS) return;
+  lastAnswers.set(server, { at, tookMs });
+}
 
 /** How much longer to wait for a server whose slow answers show that it has a backlog. */
 function leftForBacklogMs(server: Backend, limitMs: number): number {
@@ -115,6 +132,11 @@ export function askAll<Answer, Result>(
     const giveUp = () => {
       let nextMs = Infinity;
       const canWait = ++looks <= MOST_ANSWERS;
+      if (looks === 1 && clock.now() - askedAt > limitMs + STALL_MS) {
+        // The process was blocked, so its clients may have sent the question just now.
+        callOff = whenLate(clock, giveUp, limitMs);
+        return;
+      }
       // Rather than fail, wait for servers that work off earlier questions.
       const lacksMajority =
         answersIn(heard).length < majorityOf(members.length);
@@ -137,8 +159,7 @@ export function askAll<Answer, Result>(
       try {
         question.ask(members[index], index).then(
           (answer) => {
-            const at = clock.now();
-            lastAnswers.set(members[index], { at, tookMs: at - askedAt });
+            noteAnswer(members[index], askedAt);
             answered(answer, index);
           },
           (cause) => failed(cause, index),
@@ -203,12 +224,13 @@ export function failureOf(
   const message = `Cannot ${action} "${key}": ${who} of ${heard.length} failed`;
   const [{ reply }] = errors;
   const isCommon = errors.every((error) => error.reply === reply);
-  return new LockBackendError(
+  const failure = new LockBackendError(
     key,
     message,
     new AggregateError(errors, `${who} of ${heard.length} failed`),
     isCommon ? reply : undefined,
   );
+  return errors.every(isTransient) ? asTransient(failure) : failure;
 }
 
 /**

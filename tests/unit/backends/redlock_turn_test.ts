@@ -15,6 +15,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { wasSilent } from "../../../src/backends/redlock/presence.ts";
 import { pause } from "../../../src/core/common/clock.ts";
+import { asTransient } from "../../../src/core/common/errors.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -329,8 +330,8 @@ for (const [name, free] of Object.entries(FREEING)) {
   });
 }
 
-test("servers that work off a backlog of calls have not failed", async () => {
-  const clock = new FakeClock();
+/** Servers that make one attempt after the other, each in 100 ms. */
+function backlogged(clock: FakeClock): Backend[] {
   const servers = remote(clock);
   for (const server of servers) {
     const { tryAcquire } = server;
@@ -339,7 +340,12 @@ test("servers that work off a backlog of calls have not failed", async () => {
       (before = before.then(() => pause(clock, 100)))
         .then(() => tryAcquire.call(server, claim));
   }
-  const quorum = redlock(servers);
+  return servers;
+}
+
+test("servers that work off a backlog of calls have not failed", async () => {
+  const clock = new FakeClock();
+  const quorum = redlock(backlogged(clock));
   // The timeout of a short lease is over before any answer is slow for the others.
   const ttlOf = (i: number) => i === 5 ? 1.3 : 30;
   const all = Promise.allSettled(
@@ -350,6 +356,66 @@ test("servers that work off a backlog of calls have not failed", async () => {
   );
   await clock.advance(3_000);
   assertEquals((await all).filter(({ status }) => status === "rejected"), []);
+});
+
+test("answers that take no round trip do not hide a backlog", async () => {
+  const clock = new FakeClock();
+  const quorum = redlock(backlogged(clock));
+  const all = Promise.allSettled(
+    Array.from(
+      { length: 20 },
+      (_, i) => acquireLock(quorum, `k${i}`, { fencing: true }),
+    ),
+  );
+  await clock.advance(3_000);
+  assertEquals((await all).filter(({ status }) => status === "rejected"), []);
+});
+
+test("a server that works off a backlog of turns has not failed", async () => {
+  const clock = new FakeClock();
+  const servers = backlogged(clock);
+  servers[2].tryAcquire = silence;
+  const quorum = redlock(servers);
+  const all = Promise.allSettled(
+    Array.from({ length: 9 }, (_, i) => acquireLock(quorum, `k${i}`, LONG)),
+  );
+  await clock.advance(5_000);
+  assertEquals((await all).filter(({ status }) => status === "rejected"), []);
+});
+
+test("servers are not blamed for the time in which the process was blocked", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  for (const server of servers) {
+    const { tryAcquire } = server;
+    // The client sends in the next turn of the event loop.
+    server.tryAcquire = (claim) =>
+      pause(clock, 0).then(() => pause(clock, 5))
+        .then(() => tryAcquire.call(server, claim));
+  }
+  const acquiring = acquireLock(redlock(servers), "k")
+    .then((lock) => lock.isAcquired(), String);
+  clock.stall(600);
+  await clock.advance(100);
+  assertEquals(await acquiring, true);
+});
+
+test("a waiter outlasts servers that are not ready, whatever they answer", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  for (const server of servers) {
+    const { tryAcquire } = server;
+    server.tryAcquire = (claim) =>
+      clock.now() < 1_000 && claim.key === "k"
+        ? Promise.reject(
+          asTransient(new LockBackendError("k", "full", undefined, "ERR")),
+        )
+        : tryAcquire.call(server, claim);
+  }
+  const acquiring = acquireLock(redlock(servers), "k", LONG)
+    .then((lock) => lock.isAcquired(), String);
+  await clock.advance(4_000);
+  assertEquals(await acquiring, true);
 });
 
 test("votes that are split are not kept for a server whose answers come too late", async () => {
