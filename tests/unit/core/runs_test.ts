@@ -58,6 +58,17 @@ test("a job that does not stop delays the next one by half a lease", async () =>
   await first;
 });
 
+test("a job that never stops delays no job that comes half a lease after its loss", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const options = { ...WAIT, maxHoldMs: 10_000 };
+  void withLock(on, "k", () => new Promise(() => {}), options);
+  await clock.advance(60_000);
+  const next = withLock(on, "k", () => clock.now(), options).catch(String);
+  await clock.advance(20_000);
+  assertEquals(await next, 60_000);
+});
+
 // Bun does not tell at once who awaits a call, so there it takes half a lease.
 test("a job that lost its lock may acquire it again", async () => {
   const clock = new FakeClock();
