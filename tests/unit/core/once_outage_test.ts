@@ -4,9 +4,12 @@ import { assertEquals } from "@std/assert";
 import {
   acquireLock,
   type Backend,
+  forgetResult,
+  inspectLock,
   LockBackendError,
   once,
   type OnceOptions,
+  releaseAll,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { drawId } from "../../../src/core/backend/results.ts";
@@ -156,4 +159,82 @@ test("a caller that comes after a run gets no result from callers that have all 
   results.read = read;
   await clock.advance(500);
   assertEquals(await late(), "ran");
+});
+
+const never = () => new Promise<never>(() => {});
+
+test("a run that has lost its lock is not shared with later callers", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  void once(on, "k", never, { maxHoldMs: 1_000 });
+  await clock.advance(60_000);
+  const end = call();
+  await clock.advance(100);
+  assertEquals(await end(), "ran");
+});
+
+test("a refresh that has lost its lock keeps no other from beginning", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const options = { keep: 1, stale: Infinity, maxHoldMs: 1_000 };
+  await once(on, "k", () => "old", options);
+  await clock.advance(2_000);
+  await once(on, "k", never, options);
+  await clock.advance(60_000);
+  call(options);
+  await clock.advance(100);
+  assertEquals(await call(options)(), "ran");
+});
+
+test("a result that can't be stored ends the call, though its lock is renewed", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  on.results!.write = ({ key }) =>
+    Promise.reject(new LockBackendError(key, "cut"));
+  const end = call({ ttl: 6 });
+  await clock.advance(7_000);
+  assertEquals(await end(), "LockBackendError");
+  assertEquals((await inspectLock(on, "k")).held, false);
+});
+
+test("a caller after forgetResult() does not share a read from before it", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  await once(on, "k", () => "old", { keep: 60 });
+  const results = on.results!;
+  const { read } = results;
+  results.read = async (key) => {
+    const stored = await read.call(results, key);
+    await pause(clock, 50);
+    return stored;
+  };
+  const before = call();
+  await settle();
+  await forgetResult(on, "k");
+  const after = call();
+  await clock.advance(500);
+  assertEquals([await before(), await after()], ["old", "ran"]);
+});
+
+test("releaseAll() ends a call that waits for its server", async () => {
+  const { clock, on, call } = scene(0, "READONLY");
+  const end = call();
+  await clock.advance(1_000);
+  await releaseAll(on);
+  await clock.advance(300);
+  assertEquals(await end(), "LockBackendError");
+});
+
+test("a caller whose result is slow to arrive loses no lock", async () => {
+  const clock = new FakeClock();
+  const events: string[] = [];
+  const on = memory({ clock, onEvent: ({ type }) => events.push(type) });
+  const lock = await acquireLock(on, "k");
+  const waiting = once(on, "k", () => "ran", { graceMs: 5_000 });
+  await settle();
+  const results = on.results!;
+  const { read } = results;
+  results.read = (key) =>
+    pause(clock, 3_000).then(() => read.call(results, key));
+  on.extend = never;
+  await results.write(lock, theirs());
+  await lock.release();
+  await clock.advance(4_000);
+  assertEquals([await waiting, events.includes("lost")], ["theirs", false]);
 });
