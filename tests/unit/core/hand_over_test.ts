@@ -125,3 +125,15 @@ test("a quorum gives a lock back that got its new owner after resume() had faile
   await failing;
   assertEquals(await (await acquireLock(quorum, "k")).release(), true);
 });
+
+test("resume() outlasts a connection that breaks after the change of owner", async () => {
+  const here = memory();
+  const given = await acquireLock(here, "k");
+  const { inquire } = here;
+  here.inquire = ({ key }) => {
+    here.inquire = inquire;
+    return Promise.reject(new LockBackendError(key, "cut"));
+  };
+  const resumed = await DistributedLock.resume(here, given.toJSON());
+  assertEquals(await resumed.release(), true);
+});
