@@ -1,11 +1,14 @@
 /** What is sent to PostgreSQL, where each statement may take another connection. */
+import FakeTimers from "@sinonjs/fake-timers";
 import { assertEquals, assertMatch } from "@std/assert";
 
 import { PostgresBackend } from "../../../src/backends/postgres.ts";
 import { failure } from "../../../src/backends/postgres/failure.ts";
+import { extendAt } from "../../../src/backends/redlock/extensions.ts";
 import type { PostgresPort } from "../../../src/clients/postgres.ts";
 import { isTransient } from "../../../src/core/common/errors.ts";
 import { drawOwner } from "../../../src/core/common/keys.ts";
+import { settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
 test("an attempt that is discarded before it is sent counts as the earlier one", async () => {
@@ -65,4 +68,57 @@ test("a server without TLS is not called silent", async () => {
     message,
     'Cannot ask for "k": the client wants TLS, and the server has none',
   );
+});
+
+/** A backend whose calls are answered by `call`, and whose schema is there. */
+const answering = (call: PostgresPort["call"]) =>
+  new PostgresBackend({ call, run: () => Promise.resolve(undefined) });
+const claimOf = (key: string) => ({ key, owner: drawOwner(), ttlMs: 10_000 });
+
+test("each lock of a renewal that fails has an error with its own key", async () => {
+  const backend = answering(() => Promise.reject(new Error("ECONNREFUSED")));
+  const errors = await backend.extend([claimOf("a"), claimOf("b")], true);
+  assertEquals(errors.map((error) => Object(error).key), ["a", "b"]);
+  assertMatch(String(errors[1]), /Cannot extend "b"/);
+});
+
+test("a shortening that failed costs no later vote in a quorum", async () => {
+  let isDown = true;
+  const backend = answering(() =>
+    isDown
+      ? Promise.reject(new Error("ECONNREFUSED"))
+      : Promise.resolve('{"1": "done"}')
+  );
+  const claim = claimOf("k");
+  await extendAt(backend, [claim]).catch(() => {});
+  isDown = false;
+  assertEquals(await extendAt(backend, [{ ...claim }], true), ["done"]);
+});
+
+test("an installation that is never answered holds up no later call", async () => {
+  const clock = FakeTimers.install({ toFake: ["performance"] });
+  try {
+    let installations = 0;
+    const backend = new PostgresBackend({
+      call: (sql) =>
+        Promise.resolve(
+          /version\(\)::text/.test(sql)
+            ? "0"
+            : installations > 1
+            ? '{"verdict": "absent", "leftMs": 0}'
+            : null,
+        ),
+      run: () =>
+        ++installations > 1
+          ? Promise.resolve(undefined)
+          : new Promise(() => {}),
+    });
+    void backend.inquire(claimOf("a"));
+    await settle();
+    clock.tick(5_000);
+    const next = await Promise.race([backend.inquire(claimOf("b")), settle()]);
+    assertEquals(next?.verdict, "absent");
+  } finally {
+    clock.uninstall();
+  }
 });
