@@ -6,7 +6,7 @@ export interface Servers {
   /** One server, or the quorum of several. */
   readonly on: Backend;
   /** Their names, for messages. */
-  readonly names: string;
+  readonly names: readonly string[];
   /** Waits until all commands are answered, for a moment at most. */
   settle(): Promise<void>;
 }

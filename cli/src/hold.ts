@@ -81,7 +81,7 @@ export async function obtain(
     connecting.catch(() => {});
     return codeOf(servers);
   }
-  const { names } = servers;
+  const names = servers.names.join(", ");
   reporter.explain(`using ${names}`, { event: "connected", servers: names });
   let lock: DistributedLock;
   try {

@@ -31,6 +31,10 @@ import {
 /** How long to wait for an answer of the server. */
 const ANSWER_MS = 10_000;
 
+/** How often to look at a lock of a quorum whose state is unknown, and after what pause. */
+const MOST_LOOKS = 6;
+const LOOK_AGAIN_MS = 30;
+
 /** After how long `ls` says why it takes so long. */
 const HINT_MS = 5_000;
 
@@ -75,7 +79,7 @@ export async function show(
   key: string,
   { json }: Pick<View, "json">,
 ): Promise<number> {
-  const info = await ask(servers, () => inspectLock(servers.on, key));
+  const info = await stateOf(servers, key);
   if (json) print(jsonLine(info));
   else print(`${page(info).join("\n")}\n`);
   if (!info.held) await hintAt(servers, key);
@@ -100,7 +104,7 @@ export async function free(
   key: string,
   { json, yes }: { json: boolean; yes: boolean },
 ): Promise<number> {
-  const before = await ask(servers, () => inspectLock(servers.on, key));
+  const before = await stateOf(servers, key);
   if (before.held && !yes) {
     if (!isatty(0)) {
       misused("free asks before it does so: at a terminal, or say --yes");
@@ -165,6 +169,25 @@ export async function locksOf(
 export function after(ms: number): Promise<void> {
   return new Promise((done) => {
     if (ms < Infinity) setTimeout(done, Math.min(ms, FURTHEST_MS));
+  });
+}
+
+/**
+ * The state of one lock. With a server of a quorum away, that is unknown for a moment while
+ * the lock changes hands.
+ */
+export function stateOf(servers: Servers, key: string): Promise<LockInfo> {
+  const { on } = servers;
+  return ask(servers, async () => {
+    for (let looks = 1;; looks++) {
+      try {
+        return await inspectLock(on, key);
+      } catch (error) {
+        const mayPass = on.servers && error instanceof LockBackendError;
+        if (!mayPass || looks === MOST_LOOKS) throw error;
+      }
+      await after(LOOK_AGAIN_MS);
+    }
   });
 }
 

@@ -54,7 +54,7 @@ export async function acquire(
       ? jsonLine({ key, token, fencingToken, expiresAtMs })
       : `${token}\n`,
   );
-  if (wanted.places.length > 1) await servers.settle();
+  await reachAll(servers);
   return 0;
 }
 
@@ -78,6 +78,7 @@ export async function extend(
     if (answer instanceof LockBackendError) throw answer;
     return { verdict: answer, leftMs: ttlMs };
   });
+  await reachAll(servers);
   const expiresAtMs = askedAtMs + Math.min(ttlMs, leftMs);
   return conclude(verdict, key, json, { expiresAtMs });
 }
@@ -91,7 +92,13 @@ export async function release(
 ): Promise<number> {
   const owner = ownerOf(token);
   const verdict = await ask(servers, () => servers.on.release({ key, owner }));
+  await reachAll(servers);
   return conclude(verdict, key, json, { released: true });
+}
+
+/** A call on a quorum ends with a majority. The other servers have to get it, too. */
+async function reachAll(servers: Servers): Promise<void> {
+  if (servers.names.length > 1) await servers.settle();
 }
 
 function conclude(

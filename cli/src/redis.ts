@@ -28,6 +28,8 @@ export async function connectToRedis(
 ): Promise<Servers> {
   // Imported here, as it loads slowly, and `--help` does not need it.
   const { Redis } = await loadColourless(() => import("ioredis"));
+  /** The clients whose first connection has neither succeeded nor failed yet. */
+  const opening = new Set<Redis>();
   const clients = places.map((place) => {
     const { name: _, isSecure, ...where } = place;
     let wasUp = places.length > 1;
@@ -45,6 +47,10 @@ export async function connectToRedis(
         wasUp ? Math.min(25 * 2 ** times, RECONNECT_MOST_MS) : null,
     });
     client.once("ready", () => wasUp = true);
+    opening.add(client);
+    for (const end of ["ready", "close"]) {
+      client.once(end, () => opening.delete(client));
+    }
     return client;
   });
   const needed = places.length > 1 ? Math.floor(places.length / 2) + 1 : 1;
@@ -64,12 +70,13 @@ export async function connectToRedis(
     on: places.length === 1
       ? redis(clients[0], { onEvent })
       : redlock(clients, { onEvent }),
-    names: places.map(({ name }) => name).join(", "),
+    names: places.map(({ name }) => name),
     async settle() {
-      const last = clients.filter(({ status }) => status === "ready")
+      // A majority may be done before a farther server is connected.
+      const last = clients
+        .filter((client) => client.status === "ready" || opening.has(client))
         .map(async (client) => {
-          // A script that the server doesn't know is sent twice. And a grant under way
-          // can
+          // A script that the server doesn't know is sent twice. And a grant under way can
           // only be released after its answer.
           for (let i = 0; i < 3; i++) {
             await client.ping().catch(unlessForbidden);

@@ -55,8 +55,26 @@ export function unavailable(
   const why = error === undefined ? "no answer" : reasonOf(error);
   return new Failure(
     EXIT.unavailable,
-    `the server at ${names} can't be asked: ${why}`,
+    reasonsOfEach(names, error?.cause) ??
+      `the server at ${names.join(", ")} can't be asked: ${why}`,
   );
+}
+
+/** The servers of a quorum that failed, if `cause` has their errors. */
+function reasonsOfEach(
+  names: readonly string[],
+  cause: unknown,
+): string | undefined {
+  if (names.length === 1 || !(cause instanceof AggregateError)) {
+    return undefined;
+  }
+  // As in "servers 1 and 3 of 3 failed".
+  const numbers = cause.message.match(/\d+/g)?.slice(0, -1) ?? [];
+  if (numbers.length !== cause.errors.length) return undefined;
+  const reasons = numbers.map((number, i) =>
+    `${names[Number(number) - 1]}: ${reasonOf(cause.errors[i])}`
+  );
+  return `too few of the servers can be asked: ${reasons.join("; ")}`;
 }
 
 /** The right that is missing, as the library's message or that of the server names it. */

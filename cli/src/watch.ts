@@ -1,12 +1,12 @@
 /** The command `watch`. */
-import { inspectLock, type LockInfo } from "@dreamer/utils/lock";
+import type { LockInfo } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
 import {
-  ask,
   locksOf,
   page,
   print,
+  stateOf,
   tableOf,
   type View,
   widthOf,
@@ -35,7 +35,7 @@ export async function watch(
     : new Changes(view.json);
   const look = () =>
     isKey
-      ? ask(servers, async () => [await inspectLock(servers.on, pattern)])
+      ? stateOf(servers, pattern).then((info) => [info])
       : locksOf(servers, pattern, view);
   let wake = () => {};
   let ended: string | undefined;

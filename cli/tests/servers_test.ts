@@ -13,6 +13,7 @@ import {
 import { startProxy } from "../../tests/support/proxy.ts";
 import { startCluster } from "../../tests/support/redis_cluster.ts";
 import { after, before } from "../../tests/support/test.ts";
+import { until } from "../../tests/support/until.ts";
 import { certificateFor } from "./support/certificate.ts";
 import type { Outcome } from "./support/caller.ts";
 import { asked, lockCli, ran, scratchFile, testFew } from "./support/cli.ts";
@@ -381,6 +382,34 @@ testFew([
     assertEquals(code, 0, stderr);
     assertEquals(await first.command("EXISTS", "q:turn"), 0);
   }],
+
+  [
+    "release reaches a server of a quorum that takes longer to connect",
+    async () => {
+      await using first = await startRedis();
+      await using second = await startRedis();
+      await using third = await startRedis();
+      await using slow = await startProxy(third.port);
+      const on = (url: string) => ({
+        env: { REDIS_URL: [first.url, second.url, url].join(" ") },
+      });
+      const { stdout } = await asked(
+        ["acquire", "q", "--ttl", "1h"],
+        on(third.url),
+      );
+      await until(
+        "all have it",
+        () => third.command("EXISTS", "q").then(Boolean),
+      );
+      slow.delayReplies(50);
+      const { code, stderr } = await ran(
+        ["release", "q", stdout.trim()],
+        on(slow.url),
+      );
+      assertEquals(code, 0, stderr);
+      assertEquals(await third.command("EXISTS", "q"), 0);
+    },
+  ],
 
   ["three servers make a quorum, of which one may be away", async () => {
     const servers = await Promise.all([1, 2, 3].map(() => startRedis()));

@@ -1,9 +1,10 @@
 /** Why a server can't be used, in words. */
 import { assertEquals } from "@std/assert";
 
-import { LockBackendError } from "@dreamer/utils/lock";
+import { inspectLock, LockBackendError, redlock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
-import { reasonOf } from "../src/unavailable.ts";
+import { reasonOf, unavailable } from "../src/unavailable.ts";
 
 test("the reason is not taken from the name of a key", () => {
   for (const key of ["renew-certificate", "job:EXPORT", "invalid password"]) {
@@ -33,4 +34,20 @@ test("the reason is not taken from the path of a socket", () => {
     code: "ENOENT",
   });
   assertEquals(reasonOf(error), "there is no such socket (ENOENT)");
+});
+
+test("each server of a quorum that failed is named with its own reason", async () => {
+  const members = [memory(), memory(), memory()];
+  const failing = (reply: string) => (key: string) =>
+    Promise.reject(new LockBackendError(key, "failed", undefined, reply));
+  members[0].inspect = failing("LOADING");
+  members[2].inspect = failing("OOM");
+  const on = redlock(members);
+  const error = await inspectLock(on, "k").catch((error) => error);
+  const servers = { on, names: ["a", "b", "c"], settle: async () => {} };
+  assertEquals(
+    unavailable(servers, error).message,
+    "too few of the servers can be asked: " +
+      "a: it is still loading its data (LOADING); c: it is out of memory (OOM)",
+  );
 });

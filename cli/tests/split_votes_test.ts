@@ -1,0 +1,41 @@
+/** A quorum of which one server is away, while the votes of the others are split. */
+import { assertEquals, assertRejects } from "@std/assert";
+
+import {
+  acquireLock,
+  LockBackendError,
+  LockNotAcquiredError,
+  redlock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { test } from "../../tests/support/test.ts";
+import { stateOf } from "../src/look.ts";
+import { acquireOnce } from "../src/once.ts";
+
+const JOB = { key: "k", keepMs: 60_000, waitMs: 0 };
+
+/** Another host has the vote of one server, until that was looked at. */
+async function split() {
+  const members = [memory(), memory(), memory()];
+  const [, second, third] = members;
+  third.tryAcquire = third.inspect = () =>
+    Promise.reject(new LockBackendError("k", "away"));
+  const vote = await acquireLock(second, "k");
+  const { inspect } = second;
+  second.inspect = (key) =>
+    inspect!.call(second, key).finally(() => vote.release());
+  return redlock(members);
+}
+
+test("once takes split votes for no run of another host", async () => {
+  const on = await split();
+  const start = () => acquireOnce(on, JOB, () => acquireLock(on, "k"));
+  const lock = await start();
+  await assertRejects(start, LockNotAcquiredError);
+  assertEquals(await lock.release(), true);
+}, { allowTimers: "the server that is away is cleaned up" });
+
+test("a lock that changes hands is looked at again", async () => {
+  const servers = { on: await split(), names: [], settle: async () => {} };
+  assertEquals((await stateOf(servers, "k")).held, false);
+});
