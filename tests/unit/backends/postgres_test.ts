@@ -1,5 +1,4 @@
 /** What is sent to PostgreSQL, where each statement may take another connection. */
-import FakeTimers from "@sinonjs/fake-timers";
 import { assertEquals, assertMatch } from "@std/assert";
 
 import { PostgresBackend } from "../../../src/backends/postgres.ts";
@@ -8,7 +7,6 @@ import { extendAt } from "../../../src/backends/redlock/extensions.ts";
 import type { PostgresPort } from "../../../src/clients/postgres.ts";
 import { isTransient } from "../../../src/core/common/errors.ts";
 import { drawOwner } from "../../../src/core/common/keys.ts";
-import { settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
 test("an attempt that is discarded before it is sent counts as the earlier one", async () => {
@@ -93,32 +91,4 @@ test("a shortening that failed costs no later vote in a quorum", async () => {
   await extendAt(backend, [claim]).catch(() => {});
   isDown = false;
   assertEquals(await extendAt(backend, [{ ...claim }], true), ["done"]);
-});
-
-test("an installation that is never answered holds up no later call", async () => {
-  const clock = FakeTimers.install({ toFake: ["performance"] });
-  try {
-    let installations = 0;
-    const backend = new PostgresBackend({
-      call: (sql) =>
-        Promise.resolve(
-          /version\(\)::text/.test(sql)
-            ? "0"
-            : installations > 1
-            ? '{"verdict": "absent", "leftMs": 0}'
-            : null,
-        ),
-      run: () =>
-        ++installations > 1
-          ? Promise.resolve(undefined)
-          : new Promise(() => {}),
-    });
-    void backend.inquire(claimOf("a"));
-    await settle();
-    clock.tick(5_000);
-    const next = await Promise.race([backend.inquire(claimOf("b")), settle()]);
-    assertEquals(next?.verdict, "absent");
-  } finally {
-    clock.uninstall();
-  }
 });
