@@ -7,7 +7,10 @@ import {
 } from "../../core/backend/backend.ts";
 import { type Clock, whenLate } from "../../core/common/clock.ts";
 import {
+  asLasting,
   asTransient,
+  hasNoReply,
+  isLasting,
   isTransient,
   LockBackendError,
   toFailure,
@@ -132,11 +135,6 @@ export function askAll<Answer, Result>(
     const giveUp = () => {
       let nextMs = Infinity;
       const canWait = ++looks <= MOST_ANSWERS;
-      if (looks === 1 && clock.now() - askedAt > limitMs + STALL_MS) {
-        // The process was blocked, so its clients may have sent the question just now.
-        callOff = whenLate(clock, giveUp, limitMs);
-        return;
-      }
       // Rather than fail, wait for servers that work off earlier questions.
       const lacksMajority =
         answersIn(heard).length < majorityOf(members.length);
@@ -153,8 +151,14 @@ export function askAll<Answer, Result>(
         callOff = whenLate(clock, giveUp, nextMs);
       }
     };
+    const halfway = () => {
+      const passedMs = clock.now() - askedAt;
+      // The clients of a process that was blocked may have sent the question just now.
+      const wasBlocked = passedMs > limitMs / 2 + STALL_MS;
+      callOff = whenLate(clock, giveUp, limitMs - (wasBlocked ? 0 : passedMs));
+    };
     // One timer for all, as they are asked at the same moment.
-    if (limitMs < Infinity) callOff = whenLate(clock, giveUp, limitMs);
+    if (limitMs < Infinity) callOff = clock.setTimer(halfway, limitMs / 2);
     for (let index = 0; index < members.length; index++) {
       try {
         question.ask(members[index], index).then(
@@ -222,15 +226,20 @@ export function failureOf(
     ? `server ${last}`
     : `servers ${numbers.join(", ")} and ${last}`;
   const message = `Cannot ${action} "${key}": ${who} of ${heard.length} failed`;
+  const cause = new AggregateError(errors, `${who} of ${heard.length} failed`);
   const [{ reply }] = errors;
   const isCommon = errors.every((error) => error.reply === reply);
   const failure = new LockBackendError(
     key,
     message,
-    new AggregateError(errors, `${who} of ${heard.length} failed`),
+    cause,
     isCommon ? reply : undefined,
   );
-  return errors.every(isTransient) ? asTransient(failure) : failure;
+  if (errors.some(hasNoReply)) return failure;
+  const others = heard.length - count(errors, isLasting);
+  const mayPass = errors.some(isTransient) &&
+    others >= majorityOf(heard.length);
+  return mayPass ? asTransient(failure) : asLasting(failure);
 }
 
 /**

@@ -37,7 +37,7 @@ export function renaming(
       votes.receive(claim, open, isFailure(answer) ? answer : vote, index);
     },
     decide(heard) {
-      const verdict = verdictOf("resume", claim.key, heard);
+      const verdict = verdictOf("change the owner of", claim.key, heard);
       if (isFailure(verdict)) throw verdict;
       isRenamed = verdict === "done";
       heard.forEach(cleanUp);

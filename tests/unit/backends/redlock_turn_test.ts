@@ -383,22 +383,52 @@ test("a server that works off a backlog of turns has not failed", async () => {
   assertEquals((await all).filter(({ status }) => status === "rejected"), []);
 });
 
-test("servers are not blamed for the time in which the process was blocked", async () => {
-  const clock = new FakeClock();
-  const servers = remote(clock);
-  for (const server of servers) {
-    const { tryAcquire } = server;
-    // The client sends in the next turn of the event loop.
-    server.tryAcquire = (claim) =>
-      pause(clock, 0).then(() => pause(clock, 5))
-        .then(() => tryAcquire.call(server, claim));
-  }
-  const acquiring = acquireLock(redlock(servers), "k")
-    .then((lock) => lock.isAcquired(), String);
-  clock.stall(600);
-  await clock.advance(100);
-  assertEquals(await acquiring, true);
-});
+for (const blockedMs of [498, 520, 600]) {
+  test(`servers are not blamed for ${blockedMs} ms in which the process was blocked`, async () => {
+    const clock = new FakeClock();
+    const servers = remote(clock);
+    for (const server of servers) {
+      const { tryAcquire } = server;
+      // The client sends in the next turn of the event loop.
+      server.tryAcquire = (claim) =>
+        pause(clock, 0).then(() => pause(clock, 5))
+          .then(() => tryAcquire.call(server, claim));
+    }
+    const acquiring = acquireLock(redlock(servers), "k")
+      .then((lock) => lock.isAcquired(), String);
+    clock.stall(blockedMs);
+    await clock.advance(100);
+    assertEquals(await acquiring, true);
+  });
+}
+
+for (
+  const [replies, outcome] of [
+    [["WRONGTYPE", "NOPERM"], "LockBackendError"],
+    // A majority may work soon.
+    [["NOPERM", "READONLY"], "acquired"],
+  ] as const
+) {
+  test(`a waiter whose servers answer ${replies.join(" and ")}: ${outcome}`, async () => {
+    const clock = new FakeClock();
+    const servers = remote(clock);
+    const holder = await acquireLock(redlock(servers), "k", LONG);
+    const waiting = acquireLock(redlock(servers), "k", LONG)
+      .then(() => "acquired", (error) => error.name);
+    await clock.advance(100);
+    for (const [i, reply] of replies.entries()) {
+      const server = servers[i + 1];
+      const { tryAcquire } = server;
+      server.tryAcquire = (claim) =>
+        clock.now() < 1_000
+          ? Promise.reject(new LockBackendError("k", "no", undefined, reply))
+          : tryAcquire.call(server, claim);
+    }
+    await holder.release();
+    await clock.advance(4_000);
+    assertEquals(await waiting, outcome);
+  });
+}
 
 test("a waiter outlasts servers that are not ready, whatever they answer", async () => {
   const clock = new FakeClock();
