@@ -1,9 +1,15 @@
 /** Functions that run under a lock, after another one has lost it in this process. */
 import { assertEquals, assertInstanceOf, assertRejects } from "@std/assert";
 
-import { forceRelease, LockLostError, withLock } from "@dreamer/utils/lock";
+import {
+  forceRelease,
+  LockLostError,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock } from "../../support/fake_clock.ts";
+import { pause } from "../../../src/core/common/clock.ts";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { runtime } from "../../support/process.ts";
 import { test } from "../../support/test.ts";
 
@@ -38,7 +44,7 @@ async function freed(stopMs: number) {
   const second = job("second", 10);
   await clock.advance(1);
   assertEquals(await forceRelease(on, "k"), true);
-  return { clock, steps, first, second };
+  return { clock, on, steps, first, second };
 }
 
 test("after forceRelease() the next job of the process waits for the last one to stop", async () => {
@@ -67,6 +73,33 @@ test("a job that never stops delays no job that comes half a lease after its los
   const next = withLock(on, "k", () => clock.now(), options).catch(String);
   await clock.advance(20_000);
   assertEquals(await next, 60_000);
+});
+
+test("the time in which the process was blocked is no time to stop", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const steps: string[] = [];
+  const first = withLock(on, "k", async ({ signal }) => {
+    await new Promise((done) => signal.addEventListener("abort", done));
+    await pause(clock, 100);
+    steps.push("first ends");
+  }, WAIT).catch(() => {});
+  await clock.advance(1);
+  clock.stall(60_000);
+  const second = withLock(on, "k", () => steps.push("second begins"), WAIT);
+  await ended(clock, Promise.all([first, second]));
+  assertEquals(steps, ["first ends", "second begins"]);
+});
+
+test("releaseAll() ends a call that waits for the last job to stop", async () => {
+  const { clock, on, first, second } = await freed(3_600_000);
+  const outcome = second.catch((error) => error.name);
+  await clock.advance(1_000);
+  await releaseAll(on);
+  await clock.advance(1);
+  assertEquals(await Promise.race([outcome, settle()]), "LockLostError");
+  await clock.advance(3_600_000);
+  await first;
 });
 
 // Bun does not tell at once who awaits a call, so there it takes half a lease.
