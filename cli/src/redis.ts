@@ -128,7 +128,9 @@ function connectSome(
       const error = new Error("no answer");
       resolve(
         clients.flatMap((client, index) =>
-          reached.has(client) ? [] : [{ index, error }]
+          reached.has(client)
+            ? []
+            : unreached.find((one) => one.index === index) ?? { index, error }
         ),
       );
     }, CONNECT_MS + 500);

@@ -411,6 +411,19 @@ testFew([
     },
   ],
 
+  [
+    "a server that hangs does not hide why another can't be reached",
+    async () => {
+      await using silent = await startProxy(open.port);
+      silent.hold(true);
+      const gone = `127.0.0.1:${await freePort()}`;
+      const REDIS_URL = [open.url, silent.url, `redis://${gone}`].join(" ");
+      const said = await refusal(ran(["show", "key"], { env: { REDIS_URL } }));
+      assertStringIncludes(said, `${gone}: connection refused`);
+      assertStringIncludes(said, `:${silent.port}: no answer`);
+    },
+  ],
+
   ["three servers make a quorum, of which one may be away", async () => {
     const servers = await Promise.all([1, 2, 3].map(() => startRedis()));
     try {

@@ -12,7 +12,7 @@ import { test } from "../../tests/support/test.ts";
 import { stateOf } from "../src/look.ts";
 import { acquireOnce } from "../src/once.ts";
 
-const JOB = { key: "k", keepMs: 60_000, waitMs: 0 };
+const JOB = { key: "k", keepMs: 60_000 };
 
 /** Another host has the vote of one server, until that was looked at. */
 async function split() {
@@ -27,13 +27,20 @@ async function split() {
   return redlock(members);
 }
 
-test("once takes split votes for no run of another host", async () => {
-  const on = await split();
-  const start = () => acquireOnce(on, JOB, () => acquireLock(on, "k"));
-  const lock = await start();
-  await assertRejects(start, LockNotAcquiredError);
-  assertEquals(await lock.release(), true);
-}, { allowTimers: "the server that is away is cleaned up" });
+for (const waitMs of [0, 1]) {
+  test(
+    `once takes split votes for no run of another host, waiting ${waitMs} ms`,
+    async () => {
+      const on = await split();
+      const start = () =>
+        acquireOnce(on, { ...JOB, waitMs }, () => acquireLock(on, "k"));
+      const lock = await start();
+      await assertRejects(start, LockNotAcquiredError);
+      assertEquals(await lock.release(), true);
+    },
+    { allowTimers: "the server that is away is cleaned up" },
+  );
+}
 
 test("a lock that changes hands is looked at again", async () => {
   const servers = { on: await split(), names: [], settle: async () => {} };
