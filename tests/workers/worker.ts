@@ -7,6 +7,7 @@ import { Redis } from "@upstash/redis/cloudflare";
 import {
   type CommandFunction,
   type LockOptions,
+  once,
   redis,
   redlock,
   withLock,
@@ -47,14 +48,21 @@ export interface Job {
   key: string;
   workMs: number;
   options: LockOptions;
+  /** If given, the work is that of `once()`, and this is its result. */
+  result?: string;
 }
 
 export default {
   async fetch(request: Request): Promise<Response> {
     if (request.method !== "POST") return new Response(`${events} events`);
-    const { on, key, workMs, options } = await request.json() as Job;
+    const { on, key, workMs, options, result } = await request.json() as Job;
     try {
       const work = () => new Promise((done) => setTimeout(done, workMs));
+      if (result !== undefined) {
+        const run = () => work().then(() => result);
+        const kept = { keep: 0.001, stale: 60 };
+        return new Response(await once(targets[on], key, run, kept));
+      }
       await withLock(targets[on], key, work, options);
       return new Response("done");
     } catch (error) {

@@ -42,6 +42,13 @@ test(
       );
       assertEquals(await long, "done", `${on}: a lock is renewed`);
     }
+    const cached = (result: string) =>
+      request({ on: "client", key: "stale", workMs: 200, options: {}, result });
+    assertEquals(
+      [await cached("a"), await cached("b"), await cached("c")],
+      ["a", "a", "b"],
+      "a refresh does not end with its request",
+    );
     await Promise.all([...rest, ...servers].map((server) => server.stop()));
   },
   { timeoutMs: 120_000 },

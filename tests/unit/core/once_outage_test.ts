@@ -189,7 +189,9 @@ test("a result that can't be stored ends the call, though its lock is renewed", 
   on.results!.write = ({ key }) =>
     Promise.reject(new LockBackendError(key, "cut"));
   const end = call({ ttl: 6 });
-  await clock.advance(7_000);
+  await clock.advance(29_000);
+  assertEquals(await end(), "waits");
+  await clock.advance(2_000);
   assertEquals(await end(), "LockBackendError");
   assertEquals((await inspectLock(on, "k")).held, false);
 });
@@ -206,10 +208,22 @@ test("a caller after forgetResult() does not share a read from before it", async
   };
   const before = call();
   await settle();
-  await forgetResult(on, "k");
-  const after = call();
+  const after = forgetResult(on, "k").then(() => call());
   await clock.advance(500);
-  assertEquals([await before(), await after()], ["old", "ran"]);
+  assertEquals([await before(), await (await after)()], ["old", "ran"]);
+});
+
+test("callers after forgetResult() still share the run that is under way", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const fail = () =>
+    pause(clock, 100).then(() => Promise.reject(new RangeError()));
+  const first = once(on, "k", fail).catch(() => {});
+  await settle();
+  await forgetResult(on, "k");
+  const second = call();
+  await clock.advance(200);
+  await first;
+  assertEquals(await second(), "RangeError");
 });
 
 test("releaseAll() ends a call that waits for its server", async () => {
@@ -237,4 +251,24 @@ test("a caller whose result is slow to arrive loses no lock", async () => {
   await lock.release();
   await clock.advance(4_000);
   assertEquals([await waiting, events.includes("lost")], ["theirs", false]);
+});
+
+test("a caller waits for a result with a lease that outlasts its answers", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const lock = await acquireLock(on, "k");
+  const { tryAcquire } = on;
+  on.tryAcquire = (claim) =>
+    pause(clock, 2_200).then(() => tryAcquire.call(on, claim));
+  const { enqueue } = on.queue!;
+  const leases: number[] = [];
+  on.queue!.enqueue = (requests) => {
+    leases.push(...requests.map(({ ttlMs }) => ttlMs));
+    return enqueue.call(on.queue, requests);
+  };
+  const end = call();
+  await clock.advance(5_000);
+  await on.results!.write(lock, theirs());
+  await lock.release();
+  await clock.advance(3_000);
+  assertEquals([await end(), leases[0] > 4_400], ["theirs", true]);
 });
