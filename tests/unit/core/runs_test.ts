@@ -64,15 +64,31 @@ test("a job that does not stop delays the next one by half a lease", async () =>
   await first;
 });
 
-test("a job that never stops delays no job that comes half a lease after its loss", async () => {
+test("a job that never stops delays no job that comes half a lease after it was told", async () => {
+  const { clock, on, first, second } = await freed(3_600_000);
+  await ended(clock, second);
+  const calledAt = clock.now();
+  const third = withLock(on, "k", () => clock.now(), WAIT);
+  await clock.advance(3_600_000);
+  await first;
+  assertEquals(await third, calledAt);
+});
+
+test("a job that asks instead of listening has time to stop after a block", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
-  const options = { ...WAIT, maxHoldMs: 10_000 };
-  void withLock(on, "k", () => new Promise(() => {}), options);
-  await clock.advance(60_000);
-  const next = withLock(on, "k", () => clock.now(), options).catch(String);
-  await clock.advance(20_000);
-  assertEquals(await next, 60_000);
+  const steps: string[] = [];
+  const options = { ...WAIT, maxHoldMs: 20_000 };
+  const first = withLock(on, "k", async (lock) => {
+    while (lock.isAcquired()) await pause(clock, 10);
+    await pause(clock, 100);
+    steps.push("first ends");
+  }, options).catch(() => {});
+  await clock.advance(1);
+  clock.stall(60_000);
+  const second = withLock(on, "k", () => steps.push("second begins"), options);
+  await ended(clock, Promise.all([first, second]));
+  assertEquals(steps, ["first ends", "second begins"]);
 });
 
 test("the time in which the process was blocked is no time to stop", async () => {
