@@ -8,6 +8,7 @@ import {
   type LockInfo,
   LockLostError,
   LockNotAcquiredError,
+  releaseAll,
 } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
@@ -55,6 +56,8 @@ export interface Obtained {
 
 /** How long to wait for a release. */
 const RELEASE_MS = 2_000;
+/** The pause before a command is repeated that the server failed. */
+const RETRY_MS = 100;
 /**
  * How long to wait for the name of the holder, for a message. Longer than a quorum waits
  * for a server that is down.
@@ -207,7 +210,11 @@ async function refused(
     reporter.say(message, { event: "lost", keys: [key], reason });
     return EXIT.lost;
   }
-  if (error instanceof LockBackendError) throw unavailable(servers, error);
+  if (error instanceof LockBackendError) {
+    // The server may have granted it, and the program ends before the clean-up otherwise.
+    await releaseAll(servers.on);
+    throw unavailable(servers, error);
+  }
   throw error;
 }
 
@@ -259,4 +266,18 @@ export async function lossOf(
 /** The keys for a message, in quotes. */
 export function quoted(keys: readonly string[]): string {
   return keys.map((key) => `"${plain(key)}"`).join(", ");
+}
+
+/** Repeats `attempt` while the server fails, for as long as `lossOf()` waits. */
+export async function insist<T>(attempt: () => Promise<T>): Promise<T> {
+  const until = performance.now() + RELEASE_MS;
+  for (;;) {
+    try {
+      return await attempt();
+    } catch (error) {
+      const isOver = performance.now() + RETRY_MS >= until;
+      if (!(error instanceof LockBackendError) || isOver) throw error;
+    }
+    await new Promise((done) => setTimeout(done, RETRY_MS));
+  }
 }

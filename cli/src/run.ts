@@ -1,9 +1,14 @@
 /** The commands `run` and `once`. */
-import { type DistributedLock, LockLostError } from "@dreamer/utils/lock";
+import {
+  type DistributedLock,
+  LockLostError,
+  releaseAll,
+} from "@dreamer/utils/lock";
 
 import { codeOf, type Command, start } from "./command.ts";
 import { EXIT } from "./failure.ts";
 import {
+  insist,
   lossOf,
   obtain,
   type Obtained,
@@ -163,10 +168,14 @@ async function runUnder(
   const isDone = keepMs !== undefined && (code === 0 || errand.keepFailed);
   const isToBeKept = isDone && leftToKeepMs > 0;
   // Without it, other hosts that wait run the command again.
-  if (isDone) await lossOf(storeExitCode(on, lock, code, leftToKeepMs));
+  if (isDone) {
+    await lossOf(insist(() => storeExitCode(on, lock, code, leftToKeepMs)));
+  }
   const loss = isToBeKept
     ? await keep(lock, leftToKeepMs)
     : await release(lock);
+  // A release that has failed is repeated in the background.
+  if (!isToBeKept && on.servers === undefined) await releaseAll(on);
   if (loss !== undefined && !isTold) {
     const { reason } = loss;
     reporter.say(
@@ -252,7 +261,7 @@ async function keep(
   keepMs: number,
 ): Promise<LockLostError | undefined> {
   let isKept = false;
-  const kept = lock.extend(Math.ceil(keepMs) / 1_000).then(() => {
+  const kept = insist(() => lock.extend(Math.ceil(keepMs) / 1_000)).then(() => {
     isKept = true;
     // toJSON() ends the renewal without a release.
     void lock.toJSON();

@@ -11,8 +11,10 @@ import {
   serverUser,
   startPostgres,
 } from "../../tests/support/postgres_server.ts";
+import { startProxy } from "../../tests/support/proxy.ts";
 import { freePort } from "../../tests/support/redis_server.ts";
 import { after, before } from "../../tests/support/test.ts";
+import { until } from "../../tests/support/until.ts";
 import { certificateFor } from "./support/certificate.ts";
 import { asked, lockCli, ran, scratchFile, testFew } from "./support/cli.ts";
 import { holdOn } from "./support/on_server.ts";
@@ -80,6 +82,35 @@ testFew([
     await watching.says(/a free/);
     assertEquals(await other.end(), 0);
   }],
+
+  [
+    "a lock whose grant or release is cut off is not left to nobody",
+    async () => {
+      await using proxy = await startProxy(server.port);
+      const LOCK_SERVER = server.url.replace(
+        `:${server.port}`,
+        `:${proxy.port}`,
+      );
+      const holder = await holdOn({ LOCK_SERVER }, [
+        "run",
+        "cut",
+        "--ttl",
+        "1h",
+      ]);
+      proxy.refuse(true);
+      proxy.cut();
+      const ended = holder.end();
+      await until("its release has failed", () => proxy.refused > 0);
+      proxy.refuse(false);
+      assertEquals(await ended, 0, holder.stderr);
+      assertEquals((await ask("show", "cut")).code, 1);
+
+      void proxy.dropRepliesAfter("dreamer_lock.acquire");
+      const args = ["acquire", "cut", "--ttl", "1h", "-n"];
+      assertEquals((await ran(args, { env: { LOCK_SERVER } })).code, 69);
+      assertEquals((await ask("show", "cut")).code, 1);
+    },
+  ],
 
   ["a waiter that is interrupted leaves the queue", async () => {
     await using holder = await holdOn(env, ["run", "left"]);
