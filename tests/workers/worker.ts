@@ -60,7 +60,7 @@ export default {
       const work = () => new Promise((done) => setTimeout(done, workMs));
       if (result !== undefined) {
         const run = () => work().then(() => result);
-        const kept = { keep: 0.001, stale: 60 };
+        const kept = { ...options, keep: 0.001, stale: 60 };
         return new Response(await once(targets[on], key, run, kept));
       }
       await withLock(targets[on], key, work, options);

@@ -49,6 +49,8 @@ test(
       ["a", "a", "b"],
       "a refresh does not end with its request",
     );
+    const hung = { workMs: 3_600_000, options: { waitMs: 100 }, result: "d" };
+    assertEquals(await request({ on: "client", key: "stale", ...hung }), "c");
     await Promise.all([...rest, ...servers].map((server) => server.stop()));
   },
   { timeoutMs: 120_000 },
