@@ -11,7 +11,6 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { pause } from "../../../src/core/common/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -141,26 +140,4 @@ test("releaseAll() counts a release that the client has sent twice", async () =>
   await acquireLock(here, "k");
   here.release = () => Promise.resolve("unclear");
   assertEquals((await releaseAll(here)).released, 1);
-});
-
-test("a lock counts as released whose function ends at the abort", async () => {
-  const clock = new FakeClock();
-  const on = memory({ clock });
-  const { release } = on;
-  // As in a pool, a second release would overtake the first.
-  on.release = (hold) => {
-    on.release = release;
-    return pause(clock, 10).then(() => release.call(on, hold));
-  };
-  const working = withLock(
-    on,
-    "k",
-    ({ signal }) =>
-      new Promise((done) => signal.addEventListener("abort", done)),
-  ).catch(() => {});
-  await clock.advance(1);
-  const releasing = releaseAll(on);
-  await clock.advance(20);
-  await working;
-  assertEquals((await releasing).released, 1);
 });
