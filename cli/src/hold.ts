@@ -56,8 +56,6 @@ export interface Obtained {
 
 /** How long to wait for a release. */
 const RELEASE_MS = 2_000;
-/** The pause before a command is repeated that the server failed. */
-const RETRY_MS = 100;
 /**
  * How long to wait for the name of the holder, for a message. Longer than a quorum waits
  * for a server that is down.
@@ -266,18 +264,4 @@ export async function lossOf(
 /** The keys for a message, in quotes. */
 export function quoted(keys: readonly string[]): string {
   return keys.map((key) => `"${plain(key)}"`).join(", ");
-}
-
-/** Repeats `attempt` while the server fails, for as long as `lossOf()` waits. */
-export async function insist<T>(attempt: () => Promise<T>): Promise<T> {
-  const until = performance.now() + RELEASE_MS;
-  for (;;) {
-    try {
-      return await attempt();
-    } catch (error) {
-      const isOver = performance.now() + RETRY_MS >= until;
-      if (!(error instanceof LockBackendError) || isOver) throw error;
-    }
-    await new Promise((done) => setTimeout(done, RETRY_MS));
-  }
 }

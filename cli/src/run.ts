@@ -8,7 +8,6 @@ import {
 import { codeOf, type Command, start } from "./command.ts";
 import { EXIT } from "./failure.ts";
 import {
-  insist,
   lossOf,
   obtain,
   type Obtained,
@@ -168,9 +167,7 @@ async function runUnder(
   const isDone = keepMs !== undefined && (code === 0 || errand.keepFailed);
   const isToBeKept = isDone && leftToKeepMs > 0;
   // Without it, other hosts that wait run the command again.
-  if (isDone) {
-    await lossOf(insist(() => storeExitCode(on, lock, code, leftToKeepMs)));
-  }
+  if (isDone) await lossOf(storeExitCode(on, lock, code, leftToKeepMs));
   const loss = isToBeKept
     ? await keep(lock, leftToKeepMs)
     : await release(lock);
@@ -261,7 +258,7 @@ async function keep(
   keepMs: number,
 ): Promise<LockLostError | undefined> {
   let isKept = false;
-  const kept = insist(() => lock.extend(Math.ceil(keepMs) / 1_000)).then(() => {
+  const kept = lock.extend(Math.ceil(keepMs) / 1_000).then(() => {
     isKept = true;
     // toJSON() ends the renewal without a release.
     void lock.toJSON();

@@ -3,7 +3,7 @@ import { assert, assertEquals, assertMatch } from "@std/assert";
 import { existsSync, readFileSync } from "node:fs";
 import { createServer } from "node:net";
 
-import { freePort, startRedis } from "../../tests/support/redis_server.ts";
+import { startRedis } from "../../tests/support/redis_server.ts";
 import { until } from "../../tests/support/until.ts";
 import { scratchFile, testFew } from "./support/cli.ts";
 import { holdOn, onServer } from "./support/on_server.ts";
@@ -172,28 +172,6 @@ testFew([
     assertEquals(cli.stderr, `${text}\n`);
     own.thaw();
   }],
-
-  [
-    "a server that refuses writes for a moment does not end --keep",
-    async () => {
-      await using own = await startRedis();
-      const cli = await holdOn({ REDIS_URL: own.url }, [
-        "once",
-        "k",
-        "--keep",
-        "1h",
-      ]);
-      await own.command("REPLICAOF", "127.0.0.1", await freePort());
-      const ended = cli.end();
-      await until("it was refused", async () =>
-        /errorstat_(READONLY|ERR)/.test(
-          `${await own.command("INFO", "errorstats")}`,
-        ));
-      await own.command("REPLICAOF", "NO", "ONE");
-      assertEquals(await ended, 0, cli.stderr);
-      assert(Number(await own.command("PTTL", "k")) > 600_000);
-    },
-  ],
 
   ["nor where the command was to go on without the lock", async () => {
     const keep = ["--keep", "1h", "--on-lost", "ignore"];
