@@ -43,13 +43,23 @@ test(
       assertEquals(await long, "done", `${on}: a lock is renewed`);
     }
     const cached = (result: string) =>
-      request({ on: "client", key: "stale", workMs: 200, options: {}, result });
+      request({
+        on: "client",
+        key: "stale",
+        workMs: 200,
+        options: { waitMs: 0 },
+        result,
+      });
     assertEquals(
       [await cached("a"), await cached("b"), await cached("c")],
       ["a", "a", "b"],
       "a refresh does not end with its request",
     );
-    const hung = { workMs: 3_600_000, options: { waitMs: 100 }, result: "d" };
+    const hung = {
+      workMs: 3_600_000,
+      options: { maxHoldMs: 100 },
+      result: "d",
+    };
     assertEquals(await request({ on: "client", key: "stale", ...hung }), "c");
     await Promise.all([...rest, ...servers].map((server) => server.stop()));
   },
