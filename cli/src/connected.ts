@@ -10,3 +10,8 @@ export interface Servers {
   /** Waits until all commands are answered, for a moment at most. */
   settle(): Promise<void>;
 }
+
+/** A call on a quorum ends with a majority. The other servers have to get it, too. */
+export async function reachAll(servers: Servers): Promise<void> {
+  if (servers.names.length > 1) await servers.settle();
+}

@@ -11,7 +11,7 @@ import { EXIT, misused } from "./failure.ts";
 import { obtain, quoted, release as giveBack, type Wanted } from "./hold.ts";
 import { ask } from "./look.ts";
 import { Reporter, type Verbosity } from "./report.ts";
-import type { Servers } from "./connected.ts";
+import { reachAll, type Servers } from "./connected.ts";
 import { Signals } from "./signals.ts";
 import { stderr, stdout } from "./streams.ts";
 import { jsonLine } from "./text.ts";
@@ -94,11 +94,6 @@ export async function release(
   const verdict = await ask(servers, () => servers.on.release({ key, owner }));
   await reachAll(servers);
   return conclude(verdict, key, json, { released: true });
-}
-
-/** A call on a quorum ends with a majority. The other servers have to get it, too. */
-async function reachAll(servers: Servers): Promise<void> {
-  if (servers.names.length > 1) await servers.settle();
 }
 
 function conclude(

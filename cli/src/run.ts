@@ -6,6 +6,7 @@ import {
 } from "@dreamer/utils/lock";
 
 import { codeOf, type Command, start } from "./command.ts";
+import { reachAll } from "./connected.ts";
 import { EXIT } from "./failure.ts";
 import {
   lossOf,
@@ -54,8 +55,7 @@ export async function run(errand: Errand): Promise<number> {
   if (typeof obtained === "number") return obtained;
   const { servers } = obtained;
   const code = await runUnder(obtained, errand, signals, reporter);
-  // The release ends with a majority. The other servers have to get it, too.
-  if (errand.places.length > 1) await servers.settle();
+  await reachAll(servers);
   return code;
 }
 

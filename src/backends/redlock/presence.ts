@@ -56,7 +56,7 @@ export async function answeredInTime<T>(
 ): Promise<T> {
   const clock = clockOf(server);
   const askedAt = clock.now();
-  // Votes may be behind the commands for turns.
+  // A backlog of commands for turns delays the votes of this server, too.
   attempt.then(() => noteAnswer(server, askedAt), () => {});
   let callOff = () => {};
   const silence = new Promise<never>((_, reject) => {
