@@ -1,6 +1,7 @@
 /**
  * Brings what a machine with no more than Node and npm lacks. Each function
- * gives the path of the thing, and touches nothing when it is there already.
+ * gives the path of the thing, if it has one, and touches nothing when it is
+ * there already.
  */
 import { spawn } from "node:child_process";
 import { existsSync, statSync } from "node:fs";
@@ -61,6 +62,14 @@ export async function bringDeno() {
     await run(process.execPath, [join(deno, "install.cjs")]);
   }
   return await working(program);
+}
+
+/**
+ * Fills Deno's own cache of the npm packages. One import of any of them fetches
+ * them all, which every process that finds the cache empty would do again.
+ */
+export async function bringDenoPackages() {
+  await run(await bringDeno(), ["cache", "--frozen", "examples/cache.ts"]);
 }
 
 /** Bun, 1.3 or newer. */

@@ -21,7 +21,7 @@ export function testRun(runtime, files, scripts) {
 
 const runners = {
   deno: (files) => ({
-    needs: serversOf(files),
+    needs: [...serversOf(files), "denoPackages"],
     // The step "types" has checked them.
     prepare: () => ({
       args: ["test", "-A", "--no-check", entryOf(files)],

@@ -89,11 +89,16 @@ const CHECKS = [
       ...["check", "--doc", "examples", "demo", "bench", "faults", "tools"],
       ...inPackages("mod.ts", "src"),
     ],
+    needs: ["denoPackages"],
   },
   { name: "format", deno: ["fmt", "--check"] },
   { name: "lint", deno: ["lint"] },
-  { name: "doc-lint", deno: ["doc", "--lint", ...new Set(doors)] },
-  { name: "surface", node: ["tools/surface.mjs"], needs: ["deno"] },
+  {
+    name: "doc-lint",
+    deno: ["doc", "--lint", ...new Set(doors)],
+    needs: ["denoPackages"],
+  },
+  { name: "surface", node: ["tools/surface.mjs"], needs: ["denoPackages"] },
   // It would install them at the same time as the tests otherwise.
   { name: "page", node: ["tools/page.mjs", "--check"], needs: ["packages"] },
   // "types" has checked what these two run, and publish.
@@ -104,7 +109,7 @@ const CHECKS = [
       ...inPackages("mod.ts", "src", "README.md"),
       ...filesUnder("docs", ".md"),
     ],
-    needs: ["redis", "postgres"],
+    needs: ["redis", "postgres", "denoPackages"],
     count: countDeno,
   },
   {
@@ -116,6 +121,7 @@ const CHECKS = [
     name: "publish",
     deno: ["publish", "--dry-run", "--allow-dirty", "--no-check", "--config"],
     each: inPackages("deno.json"),
+    needs: ["denoPackages"],
   },
 ];
 

@@ -16,6 +16,7 @@ import {
   bringBrowser,
   bringBun,
   bringDeno,
+  bringDenoPackages,
   bringPackages,
   bringPostgres,
   bringRedis,
@@ -38,6 +39,7 @@ const SOURCES = {
   browser: bringBrowser,
   postgres: bringPostgres,
   packages: bringPackages,
+  denoPackages: bringDenoPackages,
   workerd: bringWorkerd,
 };
 const brought = {};
@@ -68,15 +70,30 @@ if (sum.passed + sum.failed + sum.skipped === 0) {
 console.log(`${sum.passed} passed, ${sum.failed} failed`);
 process.exitCode = sum.failed > 0 ? 1 : 0;
 
-/** Runs the processes of all `steps`, `AT_ONCE` at a time: those that are first, then the rest. */
+/**
+ * Runs the processes of all `steps`, `AT_ONCE` at a time: those that are first,
+ * then the rest. One that waits for a download lets the others pass.
+ */
 async function runAll(steps) {
   const queue = steps.flatMap((step) => {
     const tally = { name: step.name, left: step.runs.length, ms: 0, passed: 0 };
-    return step.runs.map((run) => ({ run, step: tally }));
+    return step.runs.map((run) => jobOf(run, tally));
   }).sort((a, b) => !a.run.isFirst - !b.run.isFirst);
   await Promise.all(Array.from({ length: AT_ONCE }, async () => {
-    while (queue.length > 0) await take(queue.shift());
+    while (queue.length > 0) {
+      const next = queue.findIndex((job) => job.isReady);
+      if (next >= 0) await take(queue.splice(next, 1)[0]);
+      else await Promise.race(queue.map((job) => job.ready));
+    }
   }));
+}
+
+/** A process in the queue. It is ready once all that it needs is there, or can't be had. */
+function jobOf(run, step) {
+  const job = { run, step, isReady: false };
+  job.ready = Promise.allSettled([run.program, ...run.needs ?? []].map(bring))
+    .then(() => job.isReady = true);
+  return job;
 }
 
 /** Runs one process, and tells how its step went if that was the last of it. */
