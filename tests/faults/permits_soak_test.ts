@@ -46,7 +46,8 @@ test(
         assertEquals(strange, [], `seed ${seed}`);
       }
       const served = Number(await ledger.command("GET", "served"));
-      assert(served > 50, `only ${served}, seed ${seed}`);
+      const leastServed = others.length * CLIENTS * 2;
+      assert(served >= leastServed, `only ${served}, seed ${seed}`);
       if (process.env.SOAK_SECONDS) console.log(`${served} were served`);
       // What the dead held and wanted ends by itself.
       await until("only the fence and notes are left", async () => {

@@ -61,7 +61,8 @@ async function hold(kind: string, lock: DistributedLock): Promise<void> {
 }
 
 async function live(): Promise<void> {
-  while (performance.now() < endsAt) {
+  // Twice at least, however slow the machine is.
+  for (let served = 0; served < 2 || performance.now() < endsAt;) {
     const kind = Object.keys(KINDS)[Math.floor(random() * 3)];
     const end = new AbortController();
     const timer = random() < 0.2
@@ -75,6 +76,7 @@ async function live(): Promise<void> {
         throwOnFail: true,
       });
       await hold(kind, lock);
+      served++;
       // Forgotten at times: then its lease has to end.
       if (random() > 0.001) await lock.release();
     } catch (error) {
@@ -84,6 +86,7 @@ async function live(): Promise<void> {
           ? `${kind}: not served in 30 s`
           : String(error),
       );
+      return;
     } finally {
       clearTimeout(timer);
     }

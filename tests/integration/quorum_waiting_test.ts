@@ -3,6 +3,7 @@
  * which is killed; words that are lost, and what an undisturbed lock costs.
  */
 import { assert, assertEquals } from "@std/assert";
+import process from "node:process";
 
 import {
   acquireLock,
@@ -14,7 +15,7 @@ import {
   type RedlockOptions,
 } from "@dreamer/utils/lock";
 import { clients, type OpenClient } from "../support/clients.ts";
-import { ledgerHere, overlap } from "../support/overlap.ts";
+import { ledgerHere, overlap, randomBy } from "../support/overlap.ts";
 import { spawnScript } from "../support/process.ts";
 import { startProxy } from "../support/proxy.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
@@ -267,6 +268,7 @@ test("a lock over a quorum that nobody else wants costs two commands a server, a
 
 test("overlapping sets over a quorum never meet, nor wait for each other", async () => {
   await using processes = new Processes("sets");
+  const seed = Number(process.env.SOAK_SEED ?? Math.random() * 1e6 | 0);
   const outcome = await overlap({
     on: [await processes.open(), await processes.open(clients[1])],
     clients: 30,
@@ -274,10 +276,10 @@ test("overlapping sets over a quorum never meet, nor wait for each other", async
     prefix: "sets",
     waitMs: 25_000,
     ttl: 30,
-    random: Math.random,
+    random: randomBy(seed),
     ledger: ledgerHere(),
   });
-  assertEquals(outcome.strange, []);
+  assertEquals(outcome.strange, [], `seed ${seed}`);
   assert(outcome.served >= 30, `${outcome.served} served`);
 });
 

@@ -6,6 +6,7 @@ import {
   assertRejects,
   assertStringIncludes,
 } from "@std/assert";
+import process from "node:process";
 import { Buffer } from "node:buffer";
 
 import {
@@ -20,7 +21,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { clients, type OpenClient } from "../support/clients.ts";
 import { clusterClients } from "../support/cluster_clients.ts";
-import { ledgerHere, overlap } from "../support/overlap.ts";
+import { ledgerHere, overlap, randomBy } from "../support/overlap.ts";
 import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
@@ -257,6 +258,7 @@ function neverMeet(
   test(`${name}: several keys: overlapping sets never meet, and never wait for each other`, async () => {
     const opened = await Promise.all([1, 2, 3, 4].map(open));
     const prefix = `overlap:${name}`;
+    const seed = Number(process.env.SOAK_SEED ?? Math.random() * 1e6 | 0);
     const { served, strange } = await overlap({
       on: opened.map(({ client }) => client),
       clients: 100,
@@ -264,10 +266,10 @@ function neverMeet(
       prefix,
       waitMs: 25_000,
       ttl: 30,
-      random: Math.random,
+      random: randomBy(seed),
       ledger: ledgerHere(),
     });
-    assertEquals(strange, []);
+    assertEquals(strange, [], `seed ${seed}`);
     assert(served >= 100, `${served} served`);
     const left = await command("KEYS", `*${prefix}*`) as unknown[];
     assertEquals(left.flat(), []);
