@@ -167,9 +167,10 @@ async function runUnder(
   const isDone = keepMs !== undefined && (code === 0 || errand.keepFailed);
   const isToBeKept = isDone && leftToKeepMs > 0;
   // Without it, other hosts that wait run the command again.
-  if (isDone) await lossOf(storeExitCode(on, lock, code, leftToKeepMs));
+  const store = () => lossOf(storeExitCode(on, lock, code, leftToKeepMs));
+  if (isDone && !isToBeKept) await store();
   const loss = isToBeKept
-    ? await keep(lock, leftToKeepMs)
+    ? await keep(lock, leftToKeepMs, store)
     : await release(lock);
   // A release that has failed is repeated in the background.
   if (!isToBeKept && on.servers === undefined) await releaseAll(on);
@@ -252,11 +253,20 @@ function watch(
   return end;
 }
 
-/** Makes the lock last longer than this program. Returns the error if that failed. */
+/**
+ * Makes the lock last longer than this program. Returns the error if that failed.
+ *
+ * @param store Stores the exit code, while the lease is the longer of the two: a short one
+ * may end before, and tells other hosts that the next run is due.
+ */
 async function keep(
   lock: DistributedLock,
   keepMs: number,
+  store: () => Promise<unknown>,
 ): Promise<LockLostError | undefined> {
+  const endsAt = performance.now() + keepMs;
+  const isLonger = keepMs > lock.remainingMs;
+  if (!isLonger) await store();
   let isKept = false;
   const kept = lock.extend(Math.ceil(keepMs) / 1_000).then(() => {
     isKept = true;
@@ -264,6 +274,9 @@ async function keep(
     void lock.toJSON();
   });
   const loss = await lossOf(kept);
-  if (isKept || loss !== undefined) return loss;
-  return new LockLostError(lock.key, "unreachable");
+  if (isLonger) await store();
+  if (loss?.reason === "deleted" || loss?.reason === "taken") return loss;
+  // The answer may take longer than what was left to keep.
+  if (isKept || !isLonger && performance.now() >= endsAt) return undefined;
+  return loss ?? new LockLostError(lock.key, "unreachable");
 }

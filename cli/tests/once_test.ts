@@ -3,6 +3,7 @@ import { assert, assertEquals, assertMatch } from "@std/assert";
 import { existsSync, readFileSync } from "node:fs";
 import { createServer } from "node:net";
 
+import { startProxy } from "../../tests/support/proxy.ts";
 import { startRedis } from "../../tests/support/redis_server.ts";
 import { until } from "../../tests/support/until.ts";
 import { scratchFile, testFew } from "./support/cli.ts";
@@ -62,6 +63,32 @@ testFew([
     const { waitedMs } = said.find(({ event }) => event === "acquired");
     // As if it had begun in time, or each run would be later than the last one.
     assert(leftMs <= 4_000 - waitedMs + 5, `${leftMs} ms after ${waitedMs}`);
+  }],
+
+  ["a run that has just ended does not look like the last one", async () => {
+    await using own = await startRedis();
+    await using wire = await startProxy(own.port);
+    const args = ["once", "job", "--keep", "1h"];
+    await using first = await holdOn({ REDIS_URL: wire.url }, args);
+    wire.delayReplies(300);
+    const ended = first.end();
+    await until("its exit code is stored", async () => {
+      const keys = await own.command("KEYS", "*result*") as string[];
+      return keys.length > 0;
+    });
+    // With less, another host would wait for the end of --keep, and run it.
+    const leftMs = Number(await own.command("PTTL", "job"));
+    assert(leftMs > 3_000_000, `${leftMs} ms`);
+    assertEquals(await ended, 0, first.stderr);
+  }],
+
+  ["a command may end within a round trip of --keep", async () => {
+    await using own = await startRedis();
+    await using wire = await startProxy(own.port);
+    wire.delayReplies(150);
+    const args = ["job", "--keep", "140ms", "--server", wire.url];
+    const outcome = await call("once", ...args, "--", "true");
+    assertEquals(outcome, { code: 0, stdout: "", stderr: "" });
   }],
 
   ["a run that is skipped long after the last one is reported", async () => {
