@@ -8,7 +8,7 @@ import type {
 import { withHeldLock } from "./held_lock.ts";
 import { InjectLock } from "./inject.ts";
 import { callDue, cronOptionsOf } from "./schedule.ts";
-import { isRefusal } from "./shutdown.ts";
+import { isRefusal, isShuttingDown } from "./shutdown.ts";
 import { lastTick } from "./tick.ts";
 
 /**
@@ -32,12 +32,12 @@ const KEEP_MS = 600_000;
  * - If the method throws, NestJS logs the error, and it runs again when it is next due.
  * - A run that takes longer than the time to the next one overlaps with it, as without
  *   this decorator. {@linkcode WithLock} prevents that.
- * - When the application shuts down, it waits for the end of the run.
+ * - When the application shuts down, it waits for the end of the run, and begins no other.
  *
  * A call from other code just runs the method.
  *
  * @param lock The name that the lock is registered under. Its connection is used. Its
- * adapter has to return a `RedisMutex`.
+ * adapter has to return a `RedisMutex`, which is not on a quorum.
  * @param schedule `Cron()` of `@nestjs/schedule`, with a `name` that no other job on this
  * server has.
  * @returns The decorator, for a method without a result.
@@ -80,6 +80,8 @@ export function OncePerTick(
       if (typeof mutex.once !== "function") {
         fail(method, `the adapter of "${lock}" must return a RedisMutex`);
       }
+      // The scheduler may still tick, but the client may be closed before the end of a run.
+      if (isShuttingDown(mutex)) return;
       const { cronTime, name } = cronOptionsOf(run)!;
       const tick = new Date(lastTick(cronTime, Date.now())).toISOString();
       let failure: { error: unknown } | undefined;

@@ -186,6 +186,40 @@ test("an application that closes finishes its job, and others do not repeat it",
   assertEquals(errors, []);
 });
 
+test("an application that closes leaves the next job to the others", async () => {
+  let finish = () => {};
+  const finished = new Promise<void>((done) => finish = done);
+  class Leaving {
+    runs: string[] = [];
+    isClosing = false;
+    async first(): Promise<void> {
+      this.runs.push("first");
+      await finished;
+    }
+    next(): void {
+      this.runs.push("next");
+    }
+    onModuleDestroy(): void {
+      this.isClosing = true;
+    }
+  }
+  decorate(Leaving, "first", OncePerTick("redis", later("first")));
+  decorate(Leaving, "next", OncePerTick("redis", later("next")));
+  const errors = await onTwo(Leaving, async ([one, other], due, [app]) => {
+    const running = due("first", 0);
+    await until("it runs", () => one.runs.length === 1);
+    const next = app.get(SchedulerRegistry).getCronJob("next");
+    const closing = app.close();
+    await until("it closes", () => one.isClosing);
+    await new Promise((done) => setTimeout(done));
+    await next.fireOnTick();
+    finish();
+    await Promise.all([running, closing, due("next", 1)]);
+    assertEquals([one.runs, other.runs], [["first"], ["next"]]);
+  });
+  assertEquals(errors, []);
+});
+
 test("WithLock() skips a due method whose lock is taken, and refuses other callers", async () => {
   let finish = () => {};
   const finished = new Promise<void>((done) => finish = done);
