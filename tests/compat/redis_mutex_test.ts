@@ -620,6 +620,25 @@ test("a URL will do, as text or as such, and a class that is handed in", async (
   assertEquals(opened, [server.url]);
 });
 
+test(
+  "its own connection leaves a server that has become a replica",
+  async () => {
+    await using old = await startRedis();
+    await using wire = await startProxy(old.port);
+    const mutex = new RedisMutex({ client: wire.url, lockPrefix: "moved" });
+    const options = { retryOptions: { retries: 4 } };
+    try {
+      await mutex.withLock("before", () => {}, options);
+      await old.command("REPLICAOF", server.host, server.port);
+      wire.moveTo(server.port);
+      assertEquals(await mutex.withLock("after", () => 7, options), 7);
+    } finally {
+      await mutex.close();
+    }
+  },
+  { allowTimers: "an attempt is looked after for a moment" },
+);
+
 test("close() ends the connection, and a use after it is refused", async () => {
   const own = async () =>
     String(await server.command("CLIENT", "LIST")).split("name=mutex-").length;
