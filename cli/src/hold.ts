@@ -75,7 +75,7 @@ export async function obtain(
   const connecting = connectTo(
     wanted.places,
     wanted.cacert,
-    (event) => waiting.hear(event),
+    { onEvent: (event) => waiting.hear(event), isRenewed: wanted.isRenewed },
   );
   const servers = await Promise.race([connecting, signals.next()]);
   if (typeof servers === "string") {
@@ -211,7 +211,12 @@ async function refused(
   if (error instanceof LockBackendError) {
     // The server may have granted it, and the program ends before the clean-up otherwise.
     await releaseAll(servers.on);
-    throw unavailable(servers, error);
+    const failure = unavailable(servers, error);
+    // Without an answer, that may have failed, too. Other locks expire soon.
+    if (!wanted.isRenewed && error.reply === undefined) {
+      failure.message += "; it may have granted the lock: see lock-cli show";
+    }
+    throw failure;
   }
   throw error;
 }

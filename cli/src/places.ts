@@ -39,6 +39,8 @@ const VARIABLES = ["LOCK_SERVER", "REDIS_URL"];
 /** Blanks, or a comma before the next URL, as passwords may contain commas. */
 const BETWEEN_URLS = /,?\s+|,(?=\w+:\/\/)/;
 
+const ONE_HOST = "name one host, such as the address that follows the primary";
+
 /** The servers that the command line or the environment names. */
 export function readPlaces(given: readonly GivenURL[]): Place[] {
   if (given.length === 0) {
@@ -132,8 +134,16 @@ function readPlace(url: string, source: string): Place {
 
 /** The client reads the URL again, with all parameters. */
 function readPostgres(given: string, source: string): PostgresPlace {
-  // A URL with a user needs a host, but the parameter `host` counts.
-  const url = given.replace(/^([^/]*\/\/[^/@]*@)(?=\/)/, "$1localhost");
+  const { PGHOST, PGPORT } = process.env;
+  const defaultHost = PGHOST || "localhost";
+  // The client can't read a URL with a user and no host. The parameter `host` comes first.
+  const url = given.replace(
+    /^[^/]*\/\/[^/@]*@(?=\/)/,
+    (login) => login + encodeURIComponent(defaultHost),
+  );
+  if (/^[^/]*\/\/(?:[^/]*@)?[^/@?]*,[^/@?]*(?:[/?][^@]*)?$/.test(url)) {
+    misused(`${source}: ${ONE_HOST}`);
+  }
   let parsed: URL;
   try {
     parsed = new URL(url);
@@ -146,8 +156,16 @@ function readPostgres(given: string, source: string): PostgresPlace {
   const { searchParams } = parsed;
   readLogin(username, password, source);
   const host = searchParams.get("host") ??
-    (decode(hostname, source) || "localhost");
-  const port = searchParams.get("port") ?? (parsed.port || "5432");
+    (decode(hostname, source) || defaultHost);
+  if (host.includes(",")) misused(`${source}: ${ONE_HOST}`);
+  // The client would ignore them, and lock on another server.
+  const ignored = ["hostaddr", "service"].find((name) =>
+    searchParams.has(name)
+  );
+  if (ignored !== undefined) {
+    misused(`${source}: the parameter ${ignored} is not supported; use host`);
+  }
+  const port = searchParams.get("port") ?? (parsed.port || PGPORT || "5432");
   const where = host.startsWith("/") ? host : `${host}:${port}`;
   return { name: plain(where + decode(pathname, source)), url };
 }

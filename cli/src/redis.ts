@@ -1,11 +1,11 @@
 /** Connects to Redis servers. */
 import type { Redis } from "ioredis";
 
-import { type LockEvent, redis, redlock } from "@dreamer/utils/lock";
+import { redis, redlock } from "@dreamer/utils/lock";
 
 import { EXIT, Failure } from "./failure.ts";
 import type { RedisPlace } from "./places.ts";
-import type { Servers } from "./connected.ts";
+import type { Servers, Use } from "./connected.ts";
 import { loadColourless } from "./streams.ts";
 import { reasonOf, wordOf } from "./unavailable.ts";
 
@@ -15,6 +15,13 @@ const CONNECT_MS = 5_000;
 const SETTLE_MS = 1_000;
 const SETTLE_STEP_MS = 5;
 const RECONNECT_MOST_MS = 500;
+/** How often to look for the new primary behind the same address. */
+const PRIMARY_MS = 1_000;
+/** After how long without an answer a connection is replaced. */
+const SILENT_MS = 10_000;
+
+/** The replies to a PING of a server that may be used, at least soon. */
+const ANSWERS = ["NOPERM", "LOADING", "MASTERDOWN", "MISCONF", "BUSY"];
 
 /**
  * Connects to all servers, or to at least a majority.
@@ -24,7 +31,7 @@ const RECONNECT_MOST_MS = 500;
 export async function connectToRedis(
   places: readonly RedisPlace[],
   ca: string | undefined,
-  onEvent: ((event: LockEvent) => void) | undefined,
+  { onEvent, isRenewed }: Use,
 ): Promise<Servers> {
   // Imported here, as it loads slowly, and `--help` does not need it.
   const { Redis } = await loadColourless(() => import("ioredis"));
@@ -33,6 +40,7 @@ export async function connectToRedis(
   const clients = places.map((place) => {
     const { name: _, isSecure, ...where } = place;
     let wasUp = places.length > 1;
+    let leaveAt = 0;
     const client = new Redis({
       ...where,
       ...isSecure && { tls: ca === undefined ? {} : { ca } },
@@ -45,6 +53,15 @@ export async function connectToRedis(
       // A first connection that fails is reported at once. A lost one is restored.
       retryStrategy: (times) =>
         wasUp ? Math.min(25 * 2 ** times, RECONNECT_MOST_MS) : null,
+      // After a planned failover, the connection may stay open at the old primary.
+      reconnectOnError({ message }) {
+        const now = performance.now();
+        if (!message.includes("READONLY") || now < leaveAt) return false;
+        leaveAt = now + PRIMARY_MS;
+        return true;
+      },
+      // Not for a long lease: its clean-up has to follow it on the same connection.
+      ...isRenewed && { socketTimeout: SILENT_MS },
     });
     client.once("ready", () => wasUp = true);
     opening.add(client);
@@ -79,7 +96,7 @@ export async function connectToRedis(
           // A script that the server doesn't know is sent twice. And a grant under way can
           // only be released after its answer.
           for (let i = 0; i < 3; i++) {
-            await client.ping().catch(unlessForbidden);
+            await client.ping().catch(unlessAnswer);
             await new Promise((done) => setTimeout(done, SETTLE_STEP_MS));
           }
         });
@@ -99,9 +116,9 @@ function withAdvice(reason: string, { isSecure }: RedisPlace): string {
     : reason;
 }
 
-/** A server that refuses a PING to this user has answered. */
-function unlessForbidden(error: unknown): void {
-  if (wordOf(error) !== "NOPERM") throw error;
+/** Throws the error of a PING, unless it shows that the server was reached. */
+function unlessAnswer(error: unknown): void {
+  if (!ANSWERS.includes(wordOf(error) ?? "")) throw error;
 }
 
 interface Unreached {
@@ -142,7 +159,7 @@ function connectSome(
       // The client selects the database by itself, but does not report errors.
       const greet = async (): Promise<void> => {
         if (db > 0) await client.select(db);
-        else await client.ping().catch(unlessForbidden);
+        else await client.ping().catch(unlessAnswer);
       };
       client.connect().then(greet).then(
         () => reached.add(client),

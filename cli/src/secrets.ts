@@ -41,5 +41,5 @@ function isHidden(): boolean {
 
 /** Whether there is a URL in `text` with a user or a password. */
 export function hasPassword(text: string): boolean {
-  return /:\/\/[^\0]*(?:@|[?&]password=)/.test(text);
+  return /:\/\/[^\0]*@|[?&]\w*password=/.test(text);
 }

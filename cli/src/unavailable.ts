@@ -25,6 +25,7 @@ const REASONS: Record<string, string> = {
   WRONGPASS: "it refuses this user and password",
   NOPERM: "this user may not do that",
   LOADING: "it is still loading its data",
+  MASTERDOWN: "it is a replica, and has lost its primary",
   MOVED: "it is a node of a Cluster, which this program doesn't speak with",
   CLUSTERDOWN: "its Cluster is down",
   READONLY: "it is a replica, where nothing can be locked",
@@ -126,6 +127,7 @@ export function reasonOf(error: unknown): string {
     return "it refuses this user and password";
   }
   if (/timed? ?out|no answer/i.test(message)) return "no answer";
+  if (/max number of clients/.test(message)) return REASONS["53300"];
   if (/db index|invalid db/i.test(message)) return "it has no such database";
   const inner = cause ?? (error as Partial<AggregateError>).errors?.[0];
   return inner === undefined ? "the connection was closed" : reasonOf(inner);

@@ -2,7 +2,9 @@
 import type { LockInfo } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
+import { Failure } from "./failure.ts";
 import {
+  after,
   locksOf,
   page,
   print,
@@ -19,6 +21,9 @@ import { cut, FURTHEST_MS, jsonLine, plain, safe, showSince } from "./text.ts";
 
 /** How many waiters are named in a line. */
 const MOST_NAMED = 5;
+/** For how long to ask a server that fails, and after what pause. */
+const OUTAGE_MS = 5_000;
+const RETRY_MS = 250;
 
 /** Shows held locks and updates them, until a signal ends it. */
 export async function watch(
@@ -37,6 +42,7 @@ export async function watch(
     isKey
       ? stateOf(servers, pattern).then((info) => [info])
       : locksOf(servers, pattern, view);
+  let isFirst = true;
   let wake = () => {};
   let ended: string | undefined;
   let end = (): void => {};
@@ -55,7 +61,8 @@ export async function watch(
   try {
     while (ended === undefined) {
       // A signal ends the program at once, even if the server does not answer.
-      const looking = look();
+      const looking = isFirst ? look() : insist(look);
+      isFirst = false;
       // A new promise each time, as a lasting one would keep all results of its races.
       const isOver = new Promise<void>((resolve) => end = resolve);
       const locks = await Promise.race([looking, isOver]);
@@ -74,6 +81,21 @@ export async function watch(
     screen.end();
   }
   return ended === "SIGINT" ? 0 : codeOf(ended ?? "");
+}
+
+/** Repeats `look` for a moment while the server can't be asked, as during a restart. */
+async function insist<T>(look: () => Promise<T>): Promise<T> {
+  const until = performance.now() + OUTAGE_MS;
+  for (;;) {
+    try {
+      return await look();
+    } catch (error) {
+      if (!(error instanceof Failure) || performance.now() >= until) {
+        throw error;
+      }
+    }
+    await after(RETRY_MS);
+  }
 }
 
 /** The lines for some locks, of at most `width` columns. */

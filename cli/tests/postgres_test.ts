@@ -112,6 +112,27 @@ testFew([
     },
   ],
 
+  ["watch goes on after a moment without the server", async () => {
+    await using proxy = await startProxy(server.port);
+    const { port } = proxy;
+    const LOCK_SERVER = "postgres://lock@/lock";
+    const moved = { LOCK_SERVER, PGHOST: "127.0.0.1", PGPORT: `${port}` };
+    const args = ["run", "-v", "watched"];
+    await using holder = await holdOn(moved, args);
+    assertStringIncludes(holder.stderr, `using 127.0.0.1:${port}/lock\n`);
+    await using wire = await startProxy(server.port);
+    await using watching = lockCli(["watch", "watched", "--every", "100ms"], {
+      env: { ...moved, PGPORT: `${wire.port}` },
+    });
+    await watching.says(/watched held/);
+    wire.refuse(true);
+    wire.cut();
+    await until("it has failed", () => wire.refused > 0);
+    wire.refuse(false);
+    assertEquals(await holder.end(), 0);
+    await watching.says(/watched free/);
+  }],
+
   ["a waiter that is interrupted leaves the queue", async () => {
     await using holder = await holdOn(env, ["run", "left"]);
     await using waiter = lockCli(["run", "-v", "left", "--", "true"], { env });
@@ -201,6 +222,11 @@ testFew([
       [`lock@127.0.0.1:${plain}/x?sslmode=prefer`, 69, "?sslmode=disable"],
       [`lock:hunter2/x@${here}/lock`, 64, "is no URL of a server"],
       [`lock:2/hunter2@${here}/lock`, 64, "is no URL of a server"],
+      [`lock@${here},${here}/lock`, 64, "name one host"],
+      [`lock@localhost,127.0.0.1:${port}/lock`, 64, "name one host"],
+      [`/lock?host=localhost,127.0.0.1&port=${port}`, 64, "name one host"],
+      [`lock@${here}/lock?hostaddr=127.0.0.1`, 64, "hostaddr is not"],
+      [`lock@${here}/lock?service=app`, 64, "service is not"],
       [`lock@${here}/lock?sslrootcert=/none`, 64, "cannot read /none"],
       [`/lock?host=127.0.0.1&port=${port}&user=lock&password=hunter2`, 1, ""],
       [`lock:hunter2@/lock?host=127.0.0.1&port=${port}`, 1, ""],

@@ -14,6 +14,7 @@ import { startProxy } from "../../tests/support/proxy.ts";
 import { startCluster } from "../../tests/support/redis_cluster.ts";
 import { after, before } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
+import { hasPassword } from "../src/secrets.ts";
 import { certificateFor } from "./support/certificate.ts";
 import type { Outcome } from "./support/caller.ts";
 import { asked, lockCli, ran, scratchFile, testFew } from "./support/cli.ts";
@@ -105,6 +106,16 @@ testFew([
     },
   ],
 
+  ["a server with too many clients says so", async () => {
+    await using full = await startRedis();
+    await full.command("CONFIG", "SET", "maxclients", 1);
+    assertEquals(
+      await refusal(run(full.url)),
+      `cannot reach the server at 127.0.0.1:${full.port}: ` +
+        "it has no connection left",
+    );
+  }],
+
   ["a server that says nothing is given up on", async () => {
     await using frozen = await startRedis();
     frozen.freeze();
@@ -188,6 +199,8 @@ testFew([
       ]);
       assertStringIncludes(`${list}`, "lock-cli");
       assertNoSecret(`${list}`);
+      assert(hasPassword("/run/redis.sock?password=hunter2"));
+      assert(hasPassword("postgres://db/app?sslkey=k&sslpassword=hunter2"));
       assertNoSecret(readFileSync(`/proc/${cli.pid}/cmdline`, "utf8"));
       cli.kill("SIGTERM");
       await cli.exited;
