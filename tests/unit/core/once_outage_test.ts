@@ -172,6 +172,17 @@ test("a run that has lost its lock is not shared with later callers", async () =
   assertEquals(await end(), "ran");
 });
 
+test("what a run returns after its lock was lost is not remembered", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const stopped = once(on, "k", async ({ signal }) => {
+    await new Promise((done) => signal.addEventListener("abort", done));
+    return "half of it";
+  }, { maxHoldMs: 1_000, keep: 600 }).catch((error) => error.name);
+  await clock.advance(1_000);
+  assertEquals(await stopped, "LockLostError");
+  assertEquals(await call({ keep: 600 })(), "ran");
+});
+
 test("a refresh that has lost its lock keeps no other from beginning", async () => {
   const { clock, on, call } = scene(Infinity, undefined);
   const options = { keep: 1, stale: Infinity, maxHoldMs: 1_000 };
