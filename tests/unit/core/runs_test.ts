@@ -2,6 +2,7 @@
 import { assertEquals, assertInstanceOf, assertRejects } from "@std/assert";
 
 import {
+  acquireLock,
   forceRelease,
   LockLostError,
   releaseAll,
@@ -130,4 +131,23 @@ test("a job that lost its lock may acquire it again", async () => {
   }).catch((error) => error);
   await clock.advance(runtime === "bun" ? 15_000 : 0);
   assertInstanceOf(await again, LockLostError);
+});
+
+test("a call whose first key was deleted while it waited leaves that to its new holder", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const other = await acquireLock(on, "b", WAIT);
+  // One key after the other, as in a Cluster.
+  on.tryAcquireAll = undefined;
+  const stale = withLock(on, ["a", "b"], () => "ran", WAIT)
+    .catch((error) => error);
+  await clock.advance(20);
+  const { owner } = await on.inspect!("a");
+  assertEquals(await on.release({ key: "a", owner: owner! }), "done");
+  await withLock(on, "a", async ({ signal }) => {
+    await other.release();
+    await ended(clock, stale);
+    assertEquals(signal.aborted, false);
+  }, { ttl: 600 });
+  assertInstanceOf(await stale, LockLostError);
 });
