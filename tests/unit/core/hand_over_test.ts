@@ -137,3 +137,14 @@ test("resume() outlasts a connection that breaks after the change of owner", asy
   const resumed = await DistributedLock.resume(here, given.toJSON());
   assertEquals(await resumed.release(), true);
 });
+
+test("withLock() asks no more whether a lock was resumed once it has ended", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const giving = withLock(on, "k", (lock) => void lock.toJSON(), { ttl: 600 });
+  const rejected = assertRejects(() => giving, LockError, "nobody resumed");
+  on.inquire = () => Promise.reject(new LockBackendError("k", "closed"));
+  await clock.advance(5_000);
+  await rejected;
+  assertEquals(clock.pending, 0);
+});
