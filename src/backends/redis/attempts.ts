@@ -147,6 +147,13 @@ export class Attempts {
     this.#lateCopies.end(hold.owner + hold.key);
   }
 
+  /** Keeps clean-ups from overtaking the release of `hold`. Returns that. */
+  yieldTo<T>({ owner, key }: Hold, releasing: Promise<T>): Promise<T> {
+    const copies = this.#lateCopies;
+    if (!copies.isEmpty) copies.pauseFor(owner + key, releasing);
+    return releasing;
+  }
+
   /** As `discard()` of a backend. */
   discard(claim: Claim, asking?: Promise<unknown>): void {
     this.end(claim);

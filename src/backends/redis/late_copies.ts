@@ -23,6 +23,8 @@ interface Expected {
   callOff: (() => void) | undefined;
   /** The last release, until it is answered. */
   underWay: Promise<unknown> | undefined;
+  /** How many releases by its holder have no answer yet. */
+  releases: number;
 }
 
 /** The requests of one client that may arrive again. */
@@ -54,7 +56,7 @@ export class LateCopies {
       this.#expected.delete(first);
     }
     const callOff = undefined;
-    this.#expected.set(name, { release, callOff, underWay });
+    this.#expected.set(name, { release, callOff, underWay, releases: 0 });
   }
 
   /** The hold is over: what comes from here on acquires the lock for nobody. */
@@ -70,6 +72,7 @@ export class LateCopies {
       if (this.#port.isClosed?.() || times++ === TIMES) {
         return void this.#expected.delete(name);
       }
+      if (expected.releases > 0) return wait();
       const done = () => {
         if (expected.underWay === underWay) expected.underWay = undefined;
       };
@@ -78,6 +81,15 @@ export class LateCopies {
       wait();
     };
     wait();
+  }
+
+  /** Sends nothing until `releasing` is over: it would find the lock gone, and call it lost. */
+  pauseFor(name: string, releasing: Promise<unknown>): void {
+    const expected = this.#expected.get(name);
+    if (expected === undefined) return;
+    const done = () => void expected.releases--;
+    expected.releases++;
+    releasing.then(done, done);
   }
 
   /**
