@@ -148,3 +148,14 @@ test("withLock() asks no more whether a lock was resumed once it has ended", asy
   await rejected;
   assertEquals(clock.pending, 0);
 });
+
+test("withLock() does not say that nobody resumed a lock if it can't know", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const giving = withLock(on, "k", (lock) => void lock.toJSON(), { ttl: 600 })
+    .catch((error) => error.reason);
+  on.inquire = on.release = () =>
+    Promise.reject(new LockBackendError("k", "away"));
+  await clock.advance(5_000);
+  assertEquals(await giving, "unreachable");
+});

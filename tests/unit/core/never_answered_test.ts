@@ -6,6 +6,7 @@ import {
   type Backend,
   DistributedLock,
   inspectLock,
+  withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
@@ -94,4 +95,23 @@ test("a lock.acquire() is not refused while the late grant of the last is releas
   while (again === undefined) await settle();
   assertEquals(await again, true);
   await lock.release();
+});
+
+test("a release that its own clean-up has overtaken is no loss", async () => {
+  const { clock, on, types } = scene();
+  const { release } = on;
+  let arrive = () => {};
+  const done = withLock(on, "k", () => {
+    on.release = (hold) => {
+      on.release = release;
+      return new Promise<void>((go) => arrive = go).then(() =>
+        on.release(hold)
+      );
+    };
+  }, { ttl: 600 });
+  await clock.advance(6_000);
+  await done;
+  arrive();
+  await settle();
+  assertEquals(types, ["acquired", "released"]);
 });

@@ -49,3 +49,23 @@ test("a RedisMutex acquires several resources again after one was taken for a wh
   await other.unlock();
   assertEquals(await extend(), "held");
 });
+
+test("acquire() keeps a lock that is uncertain as the wall clock was set", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, "k");
+  const next = acquireLock(on, "k", { waitMs: 60_000 });
+  await clock.advance(100);
+  clock.stepWall(3_600_000);
+  assertEquals(await lock.acquire(), true);
+  assertEquals(await lock.release(), true);
+  await (await next).release();
+});
+
+test("a Lock of @upstash/lock is extended after the wall clock was set", async () => {
+  const clock = new FakeClock();
+  const lock = new Lock({ id: "k", redis: memory({ clock }) });
+  assert(await lock.acquire());
+  clock.stepWall(3_600_000);
+  assertEquals(await lock.extend(1_000), true);
+});
