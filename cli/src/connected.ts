@@ -1,13 +1,5 @@
 /** What a call has of the servers, of whatever kind they are. */
-import type { Backend, LockEvent } from "@dreamer/utils/lock";
-
-/** What a call does with the servers. */
-export interface Use {
-  /** The observer of its lock. */
-  readonly onEvent?: (event: LockEvent) => void;
-  /** Whether it holds a lock that it renews, and that soon expires without it. */
-  readonly isRenewed?: boolean;
-}
+import type { Backend } from "@dreamer/utils/lock";
 
 /** The connected servers of one call. */
 export interface Servers {

@@ -75,7 +75,7 @@ export async function obtain(
   const connecting = connectTo(
     wanted.places,
     wanted.cacert,
-    { onEvent: (event) => waiting.hear(event), isRenewed: wanted.isRenewed },
+    (event) => waiting.hear(event),
   );
   const servers = await Promise.race([connecting, signals.next()]);
   if (typeof servers === "string") {

@@ -158,12 +158,14 @@ function readPostgres(given: string, source: string): PostgresPlace {
   const host = searchParams.get("host") ??
     (decode(hostname, source) || defaultHost);
   if (host.includes(",")) misused(`${source}: ${ONE_HOST}`);
-  // The client would ignore them, and lock on another server.
-  const ignored = ["hostaddr", "service"].find((name) =>
+  // The client would ignore them, and lock on another server or database.
+  const ignored = ["hostaddr", "service", "dbname"].find((name) =>
     searchParams.has(name)
   );
   if (ignored !== undefined) {
-    misused(`${source}: the parameter ${ignored} is not supported; use host`);
+    misused(
+      `${source}: the parameter ${ignored} is not supported: write postgres://host/database`,
+    );
   }
   const port = searchParams.get("port") ?? (parsed.port || PGPORT || "5432");
   const where = host.startsWith("/") ? host : `${host}:${port}`;

@@ -1,11 +1,11 @@
 /** Connects to Redis servers. */
 import type { Redis } from "ioredis";
 
-import { redis, redlock } from "@dreamer/utils/lock";
+import { type LockEvent, redis, redlock } from "@dreamer/utils/lock";
 
 import { EXIT, Failure } from "./failure.ts";
 import type { RedisPlace } from "./places.ts";
-import type { Servers, Use } from "./connected.ts";
+import type { Servers } from "./connected.ts";
 import { loadColourless } from "./streams.ts";
 import { reasonOf, wordOf } from "./unavailable.ts";
 
@@ -17,11 +17,6 @@ const SETTLE_STEP_MS = 5;
 const RECONNECT_MOST_MS = 500;
 /** How often to look for the new primary behind the same address. */
 const PRIMARY_MS = 1_000;
-/** After how long without an answer a connection is replaced. */
-const SILENT_MS = 10_000;
-
-/** The replies to a PING of a server that may be used, at least soon. */
-const ANSWERS = ["NOPERM", "LOADING", "MASTERDOWN", "MISCONF", "BUSY"];
 
 /**
  * Connects to all servers, or to at least a majority.
@@ -31,7 +26,7 @@ const ANSWERS = ["NOPERM", "LOADING", "MASTERDOWN", "MISCONF", "BUSY"];
 export async function connectToRedis(
   places: readonly RedisPlace[],
   ca: string | undefined,
-  { onEvent, isRenewed }: Use,
+  onEvent: ((event: LockEvent) => void) | undefined,
 ): Promise<Servers> {
   // Imported here, as it loads slowly, and `--help` does not need it.
   const { Redis } = await loadColourless(() => import("ioredis"));
@@ -41,6 +36,7 @@ export async function connectToRedis(
     const { name: _, isSecure, ...where } = place;
     let wasUp = places.length > 1;
     let leaveAt = 0;
+    let wasRefused = false;
     const client = new Redis({
       ...where,
       ...isSecure && { tls: ca === undefined ? {} : { ca } },
@@ -51,8 +47,11 @@ export async function connectToRedis(
       disableClientInfo: true,
       maxRetriesPerRequest: null,
       // A first connection that fails is reported at once. A lost one is restored.
-      retryStrategy: (times) =>
-        wasUp ? Math.min(25 * 2 ** times, RECONNECT_MOST_MS) : null,
+      retryStrategy(times) {
+        const ms = wasRefused ? Infinity : 25 * 2 ** times;
+        wasRefused = false;
+        return wasUp ? Math.min(ms, RECONNECT_MOST_MS) : null;
+      },
       // After a planned failover, the connection may stay open at the old primary.
       reconnectOnError({ message }) {
         const now = performance.now();
@@ -60,10 +59,14 @@ export async function connectToRedis(
         leaveAt = now + PRIMARY_MS;
         return true;
       },
-      // Not for a long lease: its clean-up has to follow it on the same connection.
-      ...isRenewed && { socketTimeout: SILENT_MS },
     });
     client.once("ready", () => wasUp = true);
+    client.on("error", (error) => {
+      if (!isAboutDatabase(error)) return;
+      // It would go on in database 0, where the lock is free.
+      wasRefused = true;
+      client.disconnect(true);
+    });
     opening.add(client);
     for (const end of ["ready", "close"]) {
       client.once(end, () => opening.delete(client));
@@ -96,7 +99,7 @@ export async function connectToRedis(
           // A script that the server doesn't know is sent twice. And a grant under way can
           // only be released after its answer.
           for (let i = 0; i < 3; i++) {
-            await client.ping().catch(unlessAnswer);
+            await client.ping().catch(unlessForbidden);
             await new Promise((done) => setTimeout(done, SETTLE_STEP_MS));
           }
         });
@@ -116,9 +119,14 @@ function withAdvice(reason: string, { isSecure }: RedisPlace): string {
     : reason;
 }
 
-/** Throws the error of a PING, unless it shows that the server was reached. */
-function unlessAnswer(error: unknown): void {
-  if (!ANSWERS.includes(wordOf(error) ?? "")) throw error;
+/** Whether the server has refused the database of the URL. */
+function isAboutDatabase(error: unknown): boolean {
+  return (error as { command?: { name: string } }).command?.name === "select";
+}
+
+/** A server that refuses a PING to this user has answered. */
+function unlessForbidden(error: unknown): void {
+  if (wordOf(error) !== "NOPERM") throw error;
 }
 
 interface Unreached {
@@ -154,14 +162,19 @@ function connectSome(
     for (const [index, client] of clients.entries()) {
       // The event has the reason. The promise only says that the connection is closed.
       let last: unknown;
-      client.on("error", (error: unknown) => last ??= error);
-      const { db = 0 } = client.options;
-      // The client selects the database by itself, but does not report errors.
-      const greet = async (): Promise<void> => {
-        if (db > 0) await client.select(db);
-        else await client.ping().catch(unlessAnswer);
-      };
-      client.connect().then(greet).then(
+      const refused = new Promise((_, reject) =>
+        client.on("error", (error: unknown) => {
+          last ??= error;
+          if (isAboutDatabase(error)) reject(error);
+        })
+      );
+      const greet = () =>
+        client.ping().catch((error) => {
+          // A call that may wait does so. Of a quorum, other servers may be ready sooner.
+          const isSoon = clients.length === 1 && wordOf(error) === "LOADING";
+          if (!isSoon) unlessForbidden(error);
+        });
+      Promise.race([refused, client.connect().then(greet)]).then(
         () => reached.add(client),
         (error: unknown) => {
           // An error reply of the server is in the rejection.

@@ -268,13 +268,18 @@ async function keep(
   const isLonger = keepMs > lock.remainingMs;
   if (!isLonger) await store();
   let isKept = false;
-  const kept = lock.extend(Math.ceil(keepMs) / 1_000).then(() => {
+  const extend = () => lock.extend(Math.ceil(keepMs) / 1_000);
+  const kept = extend().catch((error) => {
+    // The client has left a former primary by now. A second try can't shorten a lease.
+    if (isLonger && error.reply === "READONLY") return extend();
+    throw error;
+  }).then(() => {
     isKept = true;
     // toJSON() ends the renewal without a release.
     void lock.toJSON();
   });
   const loss = await lossOf(kept);
-  if (isLonger) await store();
+  if (isLonger && isKept) await store();
   if (loss?.reason === "deleted" || loss?.reason === "taken") return loss;
   // The answer may take longer than what was left to keep.
   if (isKept || !isLonger && performance.now() >= endsAt) return undefined;

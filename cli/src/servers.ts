@@ -1,7 +1,9 @@
 /** Connects to the servers that the user named, of whatever kind they are. */
 import { readFileSync } from "node:fs";
 
-import type { Servers, Use } from "./connected.ts";
+import type { LockEvent } from "@dreamer/utils/lock";
+
+import type { Servers } from "./connected.ts";
 import { misused } from "./failure.ts";
 import type { Place, PostgresPlace, RedisPlace } from "./places.ts";
 import { connectToRedis } from "./redis.ts";
@@ -11,7 +13,7 @@ import { redact } from "./text.ts";
 export async function connectTo(
   places: readonly Place[],
   cacert: string | undefined,
-  use: Use = {},
+  onEvent?: (event: LockEvent) => void,
 ): Promise<Servers> {
   const [place] = places;
   if (places.length > 1 && places.some(isPostgres)) {
@@ -29,9 +31,9 @@ export async function connectTo(
   if (isPostgres(place)) {
     // Imported here, as those who use Redis do not need it.
     const { connectToPostgres } = await import("./postgres.ts");
-    return await connectToPostgres(place, cacert, use.onEvent);
+    return await connectToPostgres(place, cacert, onEvent);
   }
-  return await connectToRedis(places as RedisPlace[], ca, use);
+  return await connectToRedis(places as RedisPlace[], ca, onEvent);
 }
 
 function isPostgres(place: Place): place is PostgresPlace {

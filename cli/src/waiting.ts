@@ -20,7 +20,8 @@ const SHORTEST_KEY = 8;
 /** The state of a wait, for its line. */
 export interface Wait {
   readonly key: string;
-  readonly holder: string;
+  /** Unknown if the server refuses locks, or does not answer. */
+  readonly holder: string | undefined;
   /** For how long the holder has held the lock. */
   readonly heldMs?: number | undefined;
   /** The position in the queue, from 1. Unknown on a quorum. */
@@ -36,6 +37,12 @@ export function waitingLine(wait: Wait, columns: number): string {
   const { key, holder, heldMs, position, waitedMs } = wait;
   const waited = showDuration(Math.floor(waitedMs / 1_000) * 1_000)
     .replace("0ms", "0s");
+  if (holder === undefined) {
+    return cut(
+      `lock-cli: waiting ${waited} for the server to grant "${key}"`,
+      columns,
+    );
+  }
   const held = heldMs === undefined ? "" : ` for ${showDuration(heldMs)}`;
   const tail = (position === undefined ? "" : `, position ${position}`) +
     `, waiting ${waited}`;
@@ -133,10 +140,12 @@ export class Waiting {
   #sayOnce(): void {
     // With `--verbose` it was reported before.
     if (this.#reporter.isVerbose) return;
-    const { key, position } = this.#wait();
+    const { key, holder, position } = this.#wait();
     const where = position === undefined ? "" : `, position ${position}`;
     this.#reporter.say(
-      `waiting for "${key}", held by ${showHolder(this.#info)}${where}`,
+      holder === undefined
+        ? `waiting for the server to grant "${key}"`
+        : `waiting for "${key}", held by ${showHolder(this.#info)}${where}`,
       { event: "waiting", key, place: position },
     );
   }
@@ -145,7 +154,11 @@ export class Waiting {
     const info = this.#info;
     return {
       key: plain(info?.key ?? this.#key ?? this.#keys[0]),
-      holder: info?.held ? nameOf(info) : "somebody",
+      holder: info?.held
+        ? nameOf(info)
+        : this.#position === undefined
+        ? undefined
+        : "somebody",
       heldMs: info?.heldMs,
       position: this.#position,
       waitedMs: this.ms,

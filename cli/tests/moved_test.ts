@@ -1,27 +1,44 @@
 /** The server moves, or is not ready, while the program needs it. */
-import { assertEquals, assertStringIncludes } from "@std/assert";
+import { assert, assertEquals, assertStringIncludes } from "@std/assert";
+import { type AddressInfo, createServer } from "node:net";
 
+import { Closing } from "../../tests/support/closing.ts";
 import { startProxy } from "../../tests/support/proxy.ts";
 import { freePort, startRedis } from "../../tests/support/redis_server.ts";
 import { until } from "../../tests/support/until.ts";
 import { lockCli, ran, testFew } from "./support/cli.ts";
 import { holdOn } from "./support/on_server.ts";
 
+/** A primary and its replica behind one address. */
+async function startMoving() {
+  const closing = new Closing();
+  const args = ["--repl-diskless-sync-delay", "0"];
+  const old = closing.use(await startRedis({ args }));
+  const next = closing.use(await startRedis());
+  await next.command("REPLICAOF", old.host, old.port);
+  const wire = closing.use(await startProxy(old.port));
+  return {
+    env: { REDIS_URL: wire.url },
+    next,
+    /** Fails over once the replica has `key`. Connections stay open at the old primary. */
+    async move(key: string) {
+      await until("it is replicated", () => next.command("EXISTS", key));
+      await next.command("REPLICAOF", "NO", "ONE");
+      await old.command("REPLICAOF", next.host, next.port);
+      wire.moveTo(next.port);
+    },
+    [Symbol.asyncDispose]: () => closing[Symbol.asyncDispose](),
+  };
+}
+
 testFew([
   ["holder and waiter leave a server that has become a replica", async () => {
-    const args = ["--repl-diskless-sync-delay", "0"];
-    await using old = await startRedis({ args });
-    await using next = await startRedis();
-    await next.command("REPLICAOF", old.host, old.port);
-    await using wire = await startProxy(old.port);
-    const env = { REDIS_URL: wire.url };
+    await using moving = await startMoving();
+    const { env, next } = moving;
     await using holder = await holdOn(env, ["run", "k", "--ttl", "12s"]);
     await using waiter = lockCli(["run", "-v", "k", "--", "true"], { env });
     await waiter.says(/waiting for "k"/);
-    await until("it is replicated", () => next.command("EXISTS", "{k}:line"));
-    await next.command("REPLICAOF", "NO", "ONE");
-    await old.command("REPLICAOF", next.host, next.port);
-    wire.moveTo(next.port);
+    await moving.move("{k}:line");
     const endOf = async () =>
       Date.now() + Number(await next.command("PTTL", "k"));
     const endsAt = await endOf();
@@ -30,31 +47,90 @@ testFew([
     assertEquals(await waiter.exited, 0, waiter.stderr);
   }],
 
-  ["a waiter replaces a connection that has fallen silent", async () => {
+  [
+    "once keeps its lock if the server has moved during its command",
+    async () => {
+      await using moving = await startMoving();
+      const { env, next } = moving;
+      const args = ["once", "k", "--keep", "1h", "--ttl", "2m"];
+      await using holder = await holdOn(env, args);
+      await moving.move("k");
+      assertEquals(await holder.end(), 0, holder.stderr);
+      assert(Number(await next.command("PTTL", "k")) > 3_000_000);
+    },
+  ],
+
+  [
+    "a waiter stays in its database if SELECT fails after a reconnect",
+    async () => {
+      await using server = await startRedis();
+      await using wire = await startProxy(server.port);
+      await using holder = await holdOn({ REDIS_URL: `${server.url}/2` }, [
+        "run",
+        "k",
+      ]);
+      const env = { REDIS_URL: `${wire.url}/2` };
+      await using waiter = lockCli(["run", "-v", "k", "--", "echo", "ran"], {
+        env,
+      });
+      await waiter.says(/waiting for "k"/);
+      // As it does while somebody's script is BUSY.
+      await server.command("ACL", "SETUSER", "default", "-select");
+      const selects = () => wire.seen.split("select").length;
+      const before = selects();
+      wire.cut();
+      await until(
+        "it tries again",
+        () => selects() > before + 3 || waiter.stdout,
+      );
+      assertEquals([await server.command("DBSIZE"), waiter.stdout], [0, ""]);
+      await server.command("ACL", "SETUSER", "default", "+select");
+      assertEquals(await holder.end(), 0, holder.stderr);
+      assertEquals(await waiter.exited, 0, waiter.stderr);
+    },
+  ],
+
+  ["a server that is loading its data at the start is waited for", async () => {
     await using server = await startRedis();
-    await using wire = await startProxy(server.port);
-    await server.command("SET", "k", "another");
+    let isLoading = true;
+    const loading = createServer((socket) =>
+      socket.on("error", () => {}).on("data", (bytes) => {
+        if (!isLoading) return void socket.destroy();
+        const names = `${bytes}`.matchAll(/^\*\d+\r\n\$\d+\r\n(\w+)/gm);
+        for (const [, name] of names) {
+          const isHello = name === "hello";
+          socket.write(isHello ? "-NOPROTO old\r\n" : "-LOADING wait\r\n");
+        }
+      })
+    );
+    await new Promise<void>((done) => loading.listen(0, "127.0.0.1", done));
+    await using wire = await startProxy(
+      (loading.address() as AddressInfo).port,
+    );
     const env = { REDIS_URL: wire.url };
-    const args = ["run", "-v", "--wait", "40s", "k", "--", "true"];
-    await using waiter = lockCli(args, { env });
-    await waiter.says(/waiting for "k"/);
-    wire.freeze();
-    await server.command("DEL", "k");
-    assertEquals(await waiter.exited, 0, waiter.stderr);
+    const hurried = await ran(["run", "-n", "k", "--", "true"], { env });
+    assertEquals(hurried.code, 69, hurried.stderr);
+    assertStringIncludes(hurried.stderr, "it is still loading its data");
+    await using patient = lockCli(["run", "-v", "k", "--", "true"], { env });
+    await patient.says(/using /);
+    wire.moveTo(server.port);
+    isLoading = false;
+    loading.close();
+    assertEquals(await patient.exited, 0, patient.stderr);
   }],
 
-  ["a server that is not ready at the start is waited for", async () => {
+  ["one that has lost its primary is not, as that may last", async () => {
     await using server = await startRedis({
       args: ["--replica-serve-stale-data", "no"],
     });
     await server.command("REPLICAOF", server.host, await freePort());
     const env = { REDIS_URL: server.url };
-    const hurried = await ran(["run", "-n", "k", "--", "true"], { env });
-    assertEquals(hurried.code, 69, hurried.stderr);
-    await using patient = lockCli(["run", "-v", "k", "--", "true"], { env });
-    await patient.says(/using /);
-    await server.command("REPLICAOF", "NO", "ONE");
-    assertEquals(await patient.exited, 0, patient.stderr);
+    const { code, stderr } = await ran(["run", "-w", 9, "k", "--", "true"], {
+      env,
+    });
+    assertEquals(code, 69, stderr);
+    assertStringIncludes(stderr, "cannot reach the server");
+    assertStringIncludes(stderr, "has lost its primary");
   }],
 
   ["acquire says if the server may have granted its lock", async () => {

@@ -226,6 +226,7 @@ testFew([
       [`lock@localhost,127.0.0.1:${port}/lock`, 64, "name one host"],
       [`/lock?host=localhost,127.0.0.1&port=${port}`, 64, "name one host"],
       [`lock@${here}/lock?hostaddr=127.0.0.1`, 64, "hostaddr is not"],
+      [`lock@${here}/?dbname=private`, 64, "dbname is not"],
       [`lock@${here}/lock?service=app`, 64, "service is not"],
       [`lock@${here}/lock?sslrootcert=/none`, 64, "cannot read /none"],
       [`/lock?host=127.0.0.1&port=${port}&user=lock&password=hunter2`, 1, ""],
