@@ -11,6 +11,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../../src/core/common/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -156,6 +157,27 @@ test("withLock() does not say that nobody resumed a lock if it can't know", asyn
     .catch((error) => error.reason);
   on.inquire = on.release = () =>
     Promise.reject(new LockBackendError("k", "away"));
+  await clock.advance(5_000);
+  assertEquals(await giving, "unreachable");
+});
+
+test("withLock() does not take an expiry for a resume if the answer is slow", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const { inquire } = on;
+  on.inquire = (hold) => pause(clock, 4_000).then(() => inquire.call(on, hold));
+  const giving = withLock(on, "k", (lock) => void lock.toJSON(), { ttl: 3 });
+  const rejected = assertRejects(() => giving, LockError, "may not have been");
+  await clock.advance(5_000);
+  await rejected;
+});
+
+test("withLock() does not say that nobody resumed a lock if its release is unclear", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const giving = withLock(on, "k", (lock) => void lock.toJSON(), { ttl: 600 })
+    .catch((error) => error.reason);
+  on.release = () => Promise.resolve("unclear");
   await clock.advance(5_000);
   assertEquals(await giving, "unreachable");
 });
