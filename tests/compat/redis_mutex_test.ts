@@ -639,6 +639,46 @@ test(
   { allowTimers: "an attempt is looked after for a moment" },
 );
 
+test(
+  "its own connection stays in its database if SELECT meets a script",
+  async () => {
+    let isBusy = true;
+    class Refused extends Redis {
+      override select(...args: unknown[]) {
+        if (!isBusy) return super.select(...args as [number]);
+        isBusy = false;
+        const command = { name: "select" };
+        return Promise.reject(
+          Object.assign(new Error("BUSY a script"), { command }),
+        );
+      }
+    }
+    const client = `${server.url}/3`;
+    await using mutex = new RedisMutex({
+      client,
+      lockPrefix: "db",
+      Redis: Refused,
+    });
+    await mutex.withLock("k", async () => {
+      assertEquals([isBusy, await server.command("EXISTS", "db:lock-k")], [
+        false,
+        0,
+      ]);
+    });
+  },
+  { allowTimers: "an attempt is looked after for a moment" },
+);
+
+test("its own connection stays open at a replica if it would not reconnect", async () => {
+  await using own = await startRedis();
+  const client = { port: own.port, retryStrategy: () => null };
+  await using mutex = new RedisMutex({ client, retryOptions: { retries: 0 } });
+  await own.command("REPLICAOF", server.host, server.port);
+  await assertRejects(() => mutex.lock("k"), Error, "READONLY");
+  await own.command("REPLICAOF", "NO", "ONE");
+  assertEquals(await mutex.withLock("k", () => 7), 7);
+});
+
 test("close() ends the connection, and a use after it is refused", async () => {
   const own = async () =>
     String(await server.command("CLIENT", "LIST")).split("name=mutex-").length;
