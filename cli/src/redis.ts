@@ -168,12 +168,15 @@ function connectSome(
           if (isAboutDatabase(error)) reject(error);
         })
       );
-      const greet = () =>
-        client.ping().catch((error) => {
+      const { db = 0 } = client.options;
+      const greet = async (): Promise<void> => {
+        if (db > 0) return void await client.select(db);
+        await client.ping().catch((error) => {
           // A call that may wait does so. Of a quorum, other servers may be ready sooner.
           const isSoon = clients.length === 1 && wordOf(error) === "LOADING";
           if (!isSoon) unlessForbidden(error);
         });
+      };
       Promise.race([refused, client.connect().then(greet)]).then(
         () => reached.add(client),
         (error: unknown) => {

@@ -167,7 +167,8 @@ async function runUnder(
   const isDone = keepMs !== undefined && (code === 0 || errand.keepFailed);
   const isToBeKept = isDone && leftToKeepMs > 0;
   // Without it, other hosts that wait run the command again.
-  const store = () => lossOf(storeExitCode(on, lock, code, leftToKeepMs));
+  const store = () =>
+    lossOf(atPrimary(() => storeExitCode(on, lock, code, leftToKeepMs)));
   if (isDone && !isToBeKept) await store();
   const loss = isToBeKept
     ? await keep(lock, leftToKeepMs, store)
@@ -269,11 +270,8 @@ async function keep(
   if (!isLonger) await store();
   let isKept = false;
   const extend = () => lock.extend(Math.ceil(keepMs) / 1_000);
-  const kept = extend().catch((error) => {
-    // The client has left a former primary by now. A second try can't shorten a lease.
-    if (isLonger && error.reply === "READONLY") return extend();
-    throw error;
-  }).then(() => {
+  // A second try can't shorten a lease.
+  const kept = (isLonger ? atPrimary(extend) : extend()).then(() => {
     isKept = true;
     // toJSON() ends the renewal without a release.
     void lock.toJSON();
@@ -284,4 +282,12 @@ async function keep(
   // The answer may take longer than what was left to keep.
   if (isKept || !isLonger && performance.now() >= endsAt) return undefined;
   return loss ?? new LockLostError(lock.key, "unreachable");
+}
+
+/** Asks again if a former primary has answered: the client has left it by then. */
+function atPrimary(ask: () => Promise<void>): Promise<void> {
+  return ask().catch((error) => {
+    if (error.reply === "READONLY") return ask();
+    throw error;
+  });
 }

@@ -128,7 +128,9 @@ export function reasonOf(error: unknown): string {
   }
   if (/timed? ?out|no answer/i.test(message)) return "no answer";
   if (/max number of clients/.test(message)) return REASONS["53300"];
-  if (/db index|invalid db/i.test(message)) return "it has no such database";
+  if (/db index|invalid db|^ERR .*\bselect\b/i.test(message)) {
+    return "it has no such database";
+  }
   const inner = cause ?? (error as Partial<AggregateError>).errors?.[0];
   return inner === undefined ? "the connection was closed" : reasonOf(inner);
 }

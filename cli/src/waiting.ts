@@ -104,7 +104,11 @@ export class Waiting {
     const look = async () => {
       // The job may be moved to the foreground at any time.
       if (this.#reporter.isWatched) {
-        this.#info = await findHeld(this.#keys, servers);
+        // Keys are acquired in sorted order, so the first held one may be ours.
+        const keys = this.#key === undefined
+          ? [...this.#keys].sort().reverse()
+          : [this.#key];
+        this.#info = await findHeld(keys, servers);
         if (this.#endedAt !== undefined) return;
         if (canRedraw()) {
           this.#reporter.live((columns) => waitingLine(this.#wait(), columns));

@@ -2,6 +2,7 @@
 import { assertEquals, assertMatch, assertStringIncludes } from "@std/assert";
 import { execFileSync } from "node:child_process";
 import { chmodSync, readFileSync, writeFileSync } from "node:fs";
+import { createServer } from "node:net";
 import { join } from "node:path";
 import process from "node:process";
 
@@ -19,6 +20,25 @@ async function works(program: string) {
   assertEquals(await cli.exited, 3, cli.stderr);
   assertEquals([cli.stdout, cli.stderr], ["built\n", ""]);
   await inherits([program], server.url);
+  await outlivesEndedConnection(program);
+}
+
+/** PostgreSQL ends a connection as it becomes ready. Node reads both messages at once. */
+async function outlivesEndedConnection(program: string) {
+  const fatal = "SFATAL\0C57P01\0Mterminating connection\0\0";
+  const [isIn, isReady] = ["R\0\0\0\x08\0\0\0\0", "Z\0\0\0\x05I"];
+  const length = String.fromCharCode(0, 0, 0, fatal.length + 4);
+  const ending = createServer((socket) =>
+    socket.on("error", () => {})
+      .once("data", () => socket.end(`${isIn}${isReady}E${length}${fatal}`))
+  );
+  await new Promise<void>((done) => ending.listen(0, "127.0.0.1", done));
+  const { port } = ending.address() as { port: number };
+  const LOCK_SERVER = `postgres://lock@127.0.0.1:${port}/lock`;
+  const cli = launch(program, ["show", "k"], { env: { LOCK_SERVER } });
+  const code = await cli.exited;
+  ending.close();
+  assertEquals(code, 69, cli.stderr);
 }
 
 /** What each runtime would keep from a command in its own way. */

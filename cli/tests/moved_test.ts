@@ -61,6 +61,19 @@ testFew([
   ],
 
   [
+    "and stores its exit code, also if there is nothing left to keep",
+    async () => {
+      await using moving = await startMoving();
+      const { env, next } = moving;
+      const args = ["once", "k", "--keep", "1ms", "--ttl", "2m"];
+      await using holder = await holdOn(env, args);
+      await moving.move("k");
+      assertEquals(await holder.end(), 0, holder.stderr);
+      assertEquals(await next.command("EXISTS", "{k}:result"), 1);
+    },
+  ],
+
+  [
     "a waiter stays in its database if SELECT fails after a reconnect",
     async () => {
       await using server = await startRedis();

@@ -463,6 +463,15 @@ else {
       assertEquals(terminal.lines, ["done"]);
     }],
 
+    ["of several keys, it names the one that somebody else has", async () => {
+      await using holder = await hold("two:b", "--label", "web-3");
+      const line = `${program} run --label me two:a two:b -- true`;
+      await using terminal = openTerminal(line, { env });
+      await terminal.shows(/^lock-cli: "two:b" held by web-3 /);
+      await holder.end();
+      assertEquals(await terminal.exited, 0);
+    }],
+
     ["Ctrl-C at a terminal while waiting leaves nothing behind", async () => {
       await using _ = await hold("leave");
       await using terminal = openTerminal(`${program} run leave -- true`, {

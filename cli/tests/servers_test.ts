@@ -368,6 +368,10 @@ testFew([
       ),
     );
     assertEquals(home.filter(Boolean).length, 1);
+    assertStringIncludes(
+      await refusal(at(`${cluster.urls[0]}/2`)),
+      "no such database",
+    );
     for (const [i, url] of cluster.urls.entries()) {
       if (home[i]) assertEquals(await at(url), free);
       else {
