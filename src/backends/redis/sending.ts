@@ -28,7 +28,7 @@ function connectionsOf(port: Port): number {
 /** How things stand as a command is given to the client, for `wasSentOnce()`. */
 export function sendingOf(port: Port): unknown {
   if (port.connection === undefined) return port.resent?.();
-  return port.onReady !== undefined && port.disconnected?.() !== undefined
+  return port.tellsEachConnection && port.disconnected?.() !== undefined
     ? new Unsent(connectionsOf(port) + 1)
     : port.connection();
 }
