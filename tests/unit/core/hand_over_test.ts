@@ -181,3 +181,21 @@ test("withLock() does not say that nobody resumed a lock if its release is uncle
   await clock.advance(5_000);
   assertEquals(await giving, "unreachable");
 });
+
+test("withLock() sees a late resume through a distant server", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const { inquire } = on;
+  let json = "";
+  const giving = withLock(on, "k", (lock) => {
+    json = JSON.stringify(lock);
+    on.inquire = (hold) =>
+      inquire.call(on, hold).finally(() => pause(clock, 110));
+    return "given";
+  }, { ttl: 3 }).catch((error) => error.message);
+  await clock.advance(2_600);
+  const resuming = DistributedLock.resume(on, json);
+  await clock.advance(1_000);
+  assertEquals(await giving, "given");
+  await (await resuming).release();
+});
