@@ -625,7 +625,8 @@ test(
   async () => {
     await using old = await startRedis();
     await using wire = await startProxy(old.port);
-    const mutex = new RedisMutex({ client: wire.url, lockPrefix: "moved" });
+    const client = { port: wire.port, retryStrategy: undefined };
+    const mutex = new RedisMutex({ client, lockPrefix: "moved" });
     const options = { retryOptions: { retries: 4 } };
     try {
       await mutex.withLock("before", () => {}, options);
