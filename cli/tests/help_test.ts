@@ -158,6 +158,13 @@ test("a line for who waits fits, and keeps holder, position and time", () => {
   }
 });
 
+test("the waiting line names no holder if none is known", () => {
+  assertEquals(
+    waitingLine({ key: "k", holder: undefined, waitedMs: 7_000 }, 80),
+    'lock-cli: waiting 7s for the server to grant "k"',
+  );
+});
+
 test("a table fits a terminal, whatever is in it", () => {
   const rows = [["KEY", "HOLDER", "HELD"], [
     "注文".repeat(9),

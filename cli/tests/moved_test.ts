@@ -61,7 +61,7 @@ testFew([
   ],
 
   [
-    "and stores its exit code, also if there is nothing left to keep",
+    "once stores its exit code after a failover, with nothing left to keep",
     async () => {
       await using moving = await startMoving();
       const { env, next } = moving;
@@ -132,19 +132,22 @@ testFew([
     assertEquals(await patient.exited, 0, patient.stderr);
   }],
 
-  ["one that has lost its primary is not, as that may last", async () => {
-    await using server = await startRedis({
-      args: ["--replica-serve-stale-data", "no"],
-    });
-    await server.command("REPLICAOF", server.host, await freePort());
-    const env = { REDIS_URL: server.url };
-    const { code, stderr } = await ran(["run", "-w", 9, "k", "--", "true"], {
-      env,
-    });
-    assertEquals(code, 69, stderr);
-    assertStringIncludes(stderr, "cannot reach the server");
-    assertStringIncludes(stderr, "has lost its primary");
-  }],
+  [
+    "a replica that has lost its primary is not waited for at the start",
+    async () => {
+      await using server = await startRedis({
+        args: ["--replica-serve-stale-data", "no"],
+      });
+      await server.command("REPLICAOF", server.host, await freePort());
+      const env = { REDIS_URL: server.url };
+      const { code, stderr } = await ran(["run", "-w", 9, "k", "--", "true"], {
+        env,
+      });
+      assertEquals(code, 69, stderr);
+      assertStringIncludes(stderr, "cannot reach the server");
+      assertStringIncludes(stderr, "has lost its primary");
+    },
+  ],
 
   ["acquire says if the server may have granted its lock", async () => {
     await using server = await startRedis();

@@ -25,19 +25,21 @@ function connectionsOf(port: Port): number {
   return counter.count;
 }
 
+/** A value that changes when the client may have sent its commands again. */
+function epochOf(port: Port): unknown {
+  return port.connection === undefined ? port.resent?.() : port.connection();
+}
+
 /** How things stand as a command is given to the client, for `wasSentOnce()`. */
 export function sendingOf(port: Port): unknown {
-  if (port.connection === undefined) return port.resent?.();
   return port.tellsEachConnection && port.disconnected?.() !== undefined
     ? new Unsent(connectionsOf(port) + 1)
-    : port.connection();
+    : epochOf(port);
 }
 
 /** Whether a command that was just answered is sure to have been sent only once. */
 export function wasSentOnce(port: Port, sending: unknown): boolean {
-  if (sending instanceof Unsent) {
-    return sending.connection === connectionsOf(port);
-  }
-  return sending ===
-    (port.connection === undefined ? port.resent?.() : port.connection());
+  return sending instanceof Unsent
+    ? sending.connection === connectionsOf(port)
+    : sending === epochOf(port);
 }
