@@ -7,13 +7,12 @@
  * it on to the processes that have left the group.
  */
 import { type ChildProcess, spawn } from "node:child_process";
-import { randomUUID } from "node:crypto";
 import { constants } from "node:os";
 
 import { EXIT } from "./failure.ts";
 import { Guard } from "./guard.ts";
 import { ignoredSignals, inheritedStdio } from "./inherited.ts";
-import { Job, MARK } from "./job.ts";
+import { drawMark, Job, MARK } from "./job.ts";
 import process from "./process.ts";
 import {
   type Delivery,
@@ -120,7 +119,7 @@ export async function start(
   const isAtTerminal = hasTerminal();
   const leadsGroup = !isAtTerminal && !windows;
   const [file, args] = launched(words);
-  const mark = randomUUID();
+  const mark = drawMark();
   let child: ChildProcess;
   try {
     child = spawn(file, args, {

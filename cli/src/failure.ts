@@ -8,6 +8,8 @@ export const EXIT = {
   usage: 64,
   /** The server can't be reached. */
   unavailable: 69,
+  /** The token of a lock can't be printed. */
+  unwritten: 74,
   /** The lock is taken. */
   taken: 75,
   /** The lock was lost while the command ran. */

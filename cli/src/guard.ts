@@ -35,7 +35,11 @@ all() {
       }
     }'
 }
-tell() { for one in $them; do kill -s "$1" "$one"; done; }
+tell() {
+  status=1
+  for one in $them; do kill -s "$1" "$one" && status=0; done
+  return $status
+}
 while read -r _; do set -- "$1" "" "" "$4"; done
 them=$(all "$@")
 tell TERM

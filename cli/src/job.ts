@@ -6,6 +6,9 @@
  * inherit. Where the environment of others can't be read, as on macOS, a process is found
  * by its parent and its group.
  */
+import { randomUUID } from "node:crypto";
+
+import process from "./process.ts";
 import {
   type Delivery,
   isRunning,
@@ -16,6 +19,15 @@ import {
 
 /** The variable. Its value is different for each run. */
 export const MARK = "LOCK_JOB";
+
+/**
+ * A value of `MARK`: that of an outer `lock-cli`, which has to find the processes, too,
+ * and then `PID-UUID:`.
+ */
+export function drawMark(): string {
+  const [outer = ""] = /^[\w:-]+:$/.exec(process.env[MARK] ?? "") ?? [];
+  return `${outer}${process.pid}-${randomUUID()}:`;
+}
 
 /** Signals that another `lock-cli` among the processes passes on to its own command. */
 const PASSED_ON = /^SIG(INT|QUIT|TERM|HUP|USR1|USR2|TSTP)$/;
@@ -51,12 +63,22 @@ export class Job {
   ): Delivery {
     // Listing all processes takes time, in which the lease may end.
     if (signal === "SIGKILL") this.tellFound(signal);
-    const isInner = ({ mark }: Process) =>
-      mark !== undefined && mark !== this.#mark && PASSED_ON.test(signal);
+    const all = this.find();
+    const isPassedOn = (one: Process) =>
+      PASSED_ON.test(signal) && this.#hasInner(one, all);
     return this.#send(
       signal,
-      this.find().filter((one) => !isTold(one) && !isInner(one)),
+      all.filter((one) => !isTold(one) && !isPassedOn(one)),
     );
+  }
+
+  /** Whether a process belongs to another `lock-cli` that is still among `all`. */
+  #hasInner({ mark }: Process, all: readonly Process[]): boolean {
+    if (mark === undefined) return false;
+    // An earlier version replaces the mark.
+    if (!mark.startsWith(this.#mark)) return true;
+    const inner = mark.slice(this.#mark.length).split(":");
+    return all.some(({ pid }) => inner.some((it) => it.startsWith(`${pid}-`)));
   }
 
   /** Sends a signal to the processes that were found last, or only looks, with 0. */
@@ -110,7 +132,7 @@ export class Job {
 
   #isOwn({ pid, group, session, start, mark }: Process): boolean {
     const root = this.#root;
-    return mark === this.#mark ||
+    return mark?.startsWith(this.#mark) ||
       this.#leadsGroup && (group === root || session === root) ||
       (this.#found === undefined
         ? pid === root

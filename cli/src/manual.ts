@@ -7,7 +7,7 @@ import { Buffer } from "node:buffer";
 import { LockBackendError, type Verdict } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
-import { EXIT, misused } from "./failure.ts";
+import { EXIT, Failure, misused } from "./failure.ts";
 import { obtain, quoted, release as giveBack, type Wanted } from "./hold.ts";
 import { ask } from "./look.ts";
 import { Reporter, type Verbosity } from "./report.ts";
@@ -48,14 +48,29 @@ export async function acquire(
   const { key, fencingToken, remainingMs } = lock;
   const expiresAtMs = Date.now() + Math.floor(remainingMs);
   // toJSON() gives the lock up, so that it is not released when this program ends.
-  const token = tokenOf(lock.toJSON().owner);
-  stdout.write(
+  const { owner } = lock.toJSON();
+  const token = tokenOf(owner);
+  const error = await print(
     wanted.json
       ? jsonLine({ key, token, fencingToken, expiresAtMs })
       : `${token}\n`,
   );
+  // Without the token, nobody could release it.
+  if (error) await ask(servers, () => servers.on.release({ key, owner }));
   await reachAll(servers);
-  return 0;
+  if (!error) return 0;
+  throw new Failure(
+    EXIT.unwritten,
+    `cannot print the token (${error.code ?? error.name}): ` +
+      `${quoted([key])} is released again`,
+  );
+}
+
+/** Writes to stdout. Resolves with the error if that fails. */
+function print(
+  text: string,
+): Promise<NodeJS.ErrnoException | null | undefined> {
+  return new Promise((done) => stdout.write(text, done));
 }
 
 /** Makes a lock last `ttlMs` from now. */

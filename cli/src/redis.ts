@@ -1,4 +1,7 @@
 /** Connects to Redis servers. */
+import { isIP } from "node:net";
+import type { ConnectionOptions } from "node:tls";
+
 import type { Redis } from "ioredis";
 
 import { type LockEvent, redis, redlock } from "@dreamer/utils/lock";
@@ -39,7 +42,7 @@ export async function connectToRedis(
     let wasRefused = false;
     const client = new Redis({
       ...where,
-      ...isSecure && { tls: ca === undefined ? {} : { ca } },
+      ...isSecure && { tls: tlsFor(place, ca) },
       lazyConnect: true,
       connectTimeout: CONNECT_MS,
       // The ready check uses INFO, and prints a warning if that is forbidden.
@@ -106,6 +109,17 @@ export async function connectToRedis(
       const limit = new Promise((done) => setTimeout(done, SETTLE_MS));
       await Promise.race([Promise.allSettled(last), limit]);
     },
+  };
+}
+
+/** With the name of the host, by which a proxy for many servers chooses one. */
+function tlsFor(
+  { host }: RedisPlace,
+  ca: string | undefined,
+): ConnectionOptions {
+  return {
+    ...ca !== undefined && { ca },
+    ...host !== undefined && isIP(host) === 0 && { servername: host },
   };
 }
 

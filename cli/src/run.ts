@@ -36,6 +36,10 @@ export interface Errand extends Wanted {
 
 /** How long before the end of the lease the last SIGKILL is sent, as it may be late. */
 const SPARE_MS = 500;
+/** A timer that is later than this shows that this program was suspended. */
+const LATE_MS = 100;
+/** How long a renewal gets to be answered after that. */
+const RENEWAL_MS = 500;
 /** How long to wait for the release of a lost lock, as the server may be down. */
 const LAST_MS = 250;
 
@@ -224,6 +228,11 @@ function watch(
 ): () => void {
   let timer: ReturnType<typeof setTimeout>;
   let isOver = false;
+  let lookAt = Infinity;
+  const lookIn = (ms: number) => {
+    lookAt = performance.now() + ms;
+    timer = setTimeout(look, ms);
+  };
   const end = () => {
     isOver = true;
     clearTimeout(timer);
@@ -241,13 +250,15 @@ function watch(
       return then(reason);
     }
     // The state is uncertain, and the server is being asked.
-    if (leftMs === 0) timer = setTimeout(look, UNCERTAIN_MS);
-    else if (leftMs > neededMs) {
-      timer = setTimeout(look, Math.min(leftMs - neededMs, FURTHEST_MS));
-    } else if (neededMs > 0) {
-      end();
-      then("unreachable");
+    if (leftMs === 0) return lookIn(UNCERTAIN_MS);
+    if (leftMs > neededMs) {
+      return lookIn(Math.min(leftMs - neededMs, FURTHEST_MS));
     }
+    // If this timer is late, so is that of the renewal.
+    const isLate = performance.now() - lookAt > LATE_MS;
+    if (isLate && leftMs > RENEWAL_MS + SPARE_MS) return lookIn(RENEWAL_MS);
+    end();
+    then("unreachable");
   };
   lock.signal.addEventListener("abort", look);
   look();

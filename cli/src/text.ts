@@ -90,7 +90,7 @@ export function jsonLine(value: unknown): string {
 function hide(text: string): string {
   // Up to the last `@`, as a password may contain blanks and slashes.
   return text.replace(/(\w:\/\/).*@/gs, "$1***@")
-    .replace(/(\w:\/\/.*[?&]password=)[^&]*/gs, "$1***");
+    .replace(/([?&]\w*password=)[^&]*/gs, "$1***");
 }
 
 /** The same for each word of `text`. */

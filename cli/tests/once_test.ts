@@ -65,6 +65,17 @@ testFew([
     assert(leftMs <= 4_000 - waitedMs + 5, `${leftMs} ms after ${waitedMs}`);
   }],
 
+  ["a run is known after the server has forgotten its token", async () => {
+    const args = ["weekly", "--keep", "1w", "--keep-failed", "-c", "exit 7"];
+    assertEquals((await once(...args)).code, 7);
+    const [fence] = await redis("KEYS", "*weekly*fenc*") as string[];
+    // As after a day.
+    assertEquals(await redis("DEL", fence), 1);
+    assertEquals((await once("--wait", "1s", ...args)).code, 7);
+    await redis("PEXPIRE", "weekly", 1_500);
+    assertEquals((await call("once", ...args)).code, 7, "the next run is due");
+  }],
+
   ["a run that has just ended does not look like the last one", async () => {
     await using own = await startRedis();
     await using wire = await startProxy(own.port);

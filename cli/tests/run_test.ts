@@ -356,6 +356,18 @@ testFew([
     },
   ],
 
+  ["kill -9 leaves the command its grace", async () => {
+    const book = scratchFile("tidied");
+    // Whichever of the processes is looked at last, it has ended at once.
+    const shell = `trap 'sleep 0.5; touch ${book}; exit' TERM; ` +
+      "for i in 1 2 3 4 5 6 7 8 9; do sleep 60 & done; echo up $$; wait";
+    await using cli = await holdOn(env, ["run", "tidy"], shell);
+    await until("it is guarded", () => isGuarded(cli.pid));
+    cli.kill("SIGKILL");
+    await until("the command is gone", () => !isAlive(cli.command));
+    assert(existsSync(book));
+  }],
+
   ["kill -9 lets the command be with --on-lost ignore", async () => {
     const args = ["run", "--ttl", "1s", "--on-lost", "ignore", "orphan"];
     await using cli = await holdOn(env, args, WAITER);

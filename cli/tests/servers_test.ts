@@ -321,6 +321,8 @@ testFew([
         ["ls", "--cacert", url],
         ["watch", "--every", url],
         [url],
+        ["show", "x", "/no/such.sock?password=hunter2"],
+        ["show", "x", "postgres://localhost/db?sslpassword=hunter2"],
       ]
     ) {
       const misplaced = await asked(args);
@@ -334,7 +336,9 @@ testFew([
     const { key, cert } = certificateFor("localhost");
     const cacert = scratchFile("ca.pem");
     writeFileSync(cacert, cert);
+    const names: unknown[] = [];
     const proxy = createServer({ key, cert }, (socket) => {
+      names.push(socket.servername);
       const inner = connectTcp(open.port, "127.0.0.1");
       socket.on("error", () => inner.destroy());
       inner.on("error", () => socket.destroy());
@@ -346,6 +350,7 @@ testFew([
       const { port } = proxy.address() as { port: number };
       const url = `rediss://localhost:${port}`;
       assertEquals(await at(url, "--cacert", cacert), free);
+      assertEquals(names, ["localhost"]);
       assertEquals(
         await refusal(at(url)),
         `cannot reach the server at localhost:${port}: ` +

@@ -30,6 +30,23 @@ testFew([
     assertEquals(await redis("EXISTS", "step"), 0);
   }],
 
+  ["a lock whose token can't be printed is released", async () => {
+    const words = [
+      process.execPath,
+      ...START,
+      "acquire",
+      "full",
+      "--ttl",
+      "1h",
+    ];
+    // Open for reading only.
+    const line = `${words.map(word).join(" ")} 1</dev/null`;
+    await using cli = launch("sh", ["-c", line], { env });
+    assertEquals(await cli.exited, 74, cli.stderr);
+    assertMatch(cli.stderr, /cannot print the token .*"full" is released/);
+    assertEquals(await redis("EXISTS", "full"), 0);
+  }],
+
   ["a shorter lease that arrives again shortens no later one", async () => {
     const { stdout } = await ask("acquire", "again", "--ttl", "10m");
     const extend = ["extend", "again", stdout.trim(), "--ttl"];

@@ -47,8 +47,9 @@ process.exit();
 function listenTo(stream: Output): () => string {
   const { write } = stream;
   let said = "";
-  stream.write = (text: string | Uint8Array) => {
+  stream.write = (text: string | Uint8Array, done?: unknown) => {
     said += text;
+    if (typeof done === "function") done();
     return true;
   };
   return () => {
