@@ -13,6 +13,7 @@ import {
   assertStringIncludes,
   assertThrows,
 } from "@std/assert";
+import { getEventListeners } from "node:events";
 import { inspect } from "node:util";
 import { Redis, type RedisOptions } from "ioredis";
 import { Redis as Redis5 } from "ioredis5";
@@ -608,6 +609,7 @@ test("a URL will do, as text or as such, and a class that is handed in", async (
       { client: server.url },
       { client: new URL(server.url) },
       { client: { url: server.url } },
+      { client: server.url.replace("redis:", "valkey:") },
       { client: { socket: { port: server.port }, database: 0 } },
       { client: server.url, Redis: Own },
     ]
@@ -1075,6 +1077,27 @@ test("what is left on the server expires, and after an unlock nothing is", async
   await held.unlock();
   await (await next).unlock();
   assertEquals(await own.command("KEYS", "*"), []);
+});
+
+test("a signal is listened to while the call waits, and no longer", async () => {
+  await using lock = new RedisMutex({ client: server.url });
+  const name = newName();
+  const held = await lock.lock(name);
+  const controller = new AbortController();
+  const { signal } = controller;
+  const listeners = () => getEventListeners(signal, "abort").length;
+  await lock.withLock(newName(), () => {}, { signal });
+  assertEquals(listeners(), 0);
+  const calls = [
+    lock.lock(name, { signal }),
+    lock.withLock(name, () => {}, { signal }),
+    lock.once(name, () => {}, { signal }),
+  ].map((call) => assertRejects(() => call, Error, "no more"));
+  // Without one, Node 20 may collect the signal of a timeout.
+  await until("it has a listener", () => listeners() === 1);
+  controller.abort(new Error("no more"));
+  await Promise.all(calls);
+  await held.unlock();
 });
 
 test("a URL that can't be read is refused without its password", async () => {

@@ -62,3 +62,35 @@ export function unlessAborted<T>(
     );
   });
 }
+
+/**
+ * Calls `call` with a signal that aborts as soon as `one` or `other` does.
+ *
+ * Not by `AbortSignal.any()`: Node 20 keeps something of each for as long as its sources
+ * live, and lets that of `AbortSignal.timeout()` be collected before its time.
+ */
+export async function withEither<T>(
+  one: AbortSignal,
+  other: AbortSignal,
+  call: (signal: AbortSignal) => Promise<T>,
+): Promise<T> {
+  const either = new AbortController();
+  const ignores = [one, other].map((signal) => {
+    const abort = () => either.abort(signal.reason);
+    if (signal.aborted) abort();
+    return onAbort(signal, abort);
+  });
+  try {
+    return await call(either.signal);
+  } finally {
+    for (const ignore of ignores) ignore();
+  }
+}
+
+/** By shape: signals of another realm, and polyfills, are signals too. */
+export function isAbortSignal(value: unknown): value is AbortSignal {
+  const signal = value as Partial<AbortSignal> | null;
+  return typeof signal === "object" && signal !== null &&
+    typeof signal.aborted === "boolean" &&
+    typeof signal.addEventListener === "function";
+}
