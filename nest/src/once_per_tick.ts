@@ -8,7 +8,7 @@ import type {
 import { withHeldLock } from "./held_lock.ts";
 import { InjectLock } from "./inject.ts";
 import { callDue, cronOptionsOf } from "./schedule.ts";
-import { isRefusal, isShuttingDown } from "./shutdown.ts";
+import { isRefusal, isShuttingDown, LeftToOthers } from "./shutdown.ts";
 import { lastTick } from "./tick.ts";
 
 /**
@@ -91,6 +91,7 @@ export function OncePerTick(
           const methods = this as Record<string | symbol, unknown>;
           await callDue(this, methods[method] as ScheduledMethod, args);
         } catch (error) {
+          if (error instanceof LeftToOthers) throw error;
           // Not thrown, as every other instance would run the method and fail, too.
           failure = { error };
         }

@@ -32,12 +32,17 @@ export function callDue<T>(
   }
 }
 
+/** Whether `method`, which has to ask at once, is called by {@linkcode callDue}. */
+export function isTick(method: object): boolean {
+  return due === method;
+}
+
 /**
  * Whether `method`, which has to ask at once, is called because it is due, and not by other
  * code. `@nestjs/schedule` does not say so, but its file is in the stack then. In a bundle
  * that renames it, the answer is `false`.
  */
 export function isDue(method: object): boolean {
-  return due === method || metadata.hasMetadata("SCHEDULER_TYPE", method) &&
+  return isTick(method) || metadata.hasMetadata("SCHEDULER_TYPE", method) &&
       (new Error().stack?.includes("schedule.explorer") ?? false);
 }

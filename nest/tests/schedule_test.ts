@@ -220,6 +220,32 @@ test("an application that closes leaves the next job to the others", async () =>
   assertEquals(errors, []);
 });
 
+test("an application that closes leaves a job that waits for its lock to the others", async () => {
+  class Queued {
+    runs = 0;
+    job(): Promise<void> {
+      this.runs++;
+      return Promise.resolve();
+    }
+  }
+  const locked = WithLock("redis", "report", { waitMs: 60_000 });
+  decorate(Queued, "job", OncePerTick("redis", later("job")), locked);
+  const key = "Queued:lock-report";
+  await server.command("SET", key, "other", "PX", "60000");
+  const errors = await onTwo(Queued, async ([one, other], due, [app]) => {
+    const waiting = due("job", 0);
+    await until(
+      "it waits",
+      async () => await server.command("EXISTS", `{${key}}:line`) === 1,
+    );
+    await Promise.all([waiting, app.close()]);
+    await server.command("DEL", key);
+    await due("job", 1);
+    assertEquals([one.runs, other.runs], [0, 1]);
+  });
+  assertEquals(errors, []);
+});
+
 test("WithLock() skips a due method whose lock is taken, and refuses other callers", async () => {
   let finish = () => {};
   const finished = new Promise<void>((done) => finish = done);

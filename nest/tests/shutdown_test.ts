@@ -8,6 +8,7 @@ import {
 } from "@nestjs/common";
 
 import { inspectLock } from "@dreamer/utils/lock";
+import type { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { NestFactory } from "@nestjs/core";
 import { Redis } from "ioredis";
 import {
@@ -141,4 +142,56 @@ test("close() also withdraws those who wait through a client that was passed", a
   await waiting;
   await client.quit();
   assertEquals(await hasFirst(), 0);
+});
+
+/** An application without a server, and its lock. */
+async function startWith(lockPrefix: string) {
+  class AppModule {}
+  Module({
+    imports: [
+      DistributedLockModule.register({
+        config: { client: server.url, lockPrefix },
+        adapter: redisMutexLockAdapter,
+      }),
+    ],
+  })(AppModule);
+  const app = await NestFactory.createApplicationContext(AppModule, {
+    logger: false,
+  });
+  return { app, lock: app.get<RedisMutex>(getLockToken()) };
+}
+
+test("the signal of a caller cancels its wait", async () => {
+  const { app, lock } = await startWith("signal");
+  try {
+    const held = await lock.lock("a");
+    const options = {
+      signal: AbortSignal.timeout(50),
+      retryOptions: { retries: 2 },
+    };
+    const calls: Promise<unknown>[] = [
+      lock.lock("a", options),
+      lock.withLock("a", () => {}, options),
+      lock.once("a", () => {}, options),
+    ];
+    const errors = await Promise.all(
+      calls.map((it) => it.catch((e) => e.name)),
+    );
+    assertEquals(errors, Array(3).fill("TimeoutError"));
+    await held.unlock();
+  } finally {
+    await app.close();
+  }
+});
+
+test("close() lets a call have a free lock that it has just asked for", async () => {
+  const { app, lock } = await startWith("free");
+  await lock.checkLock("a");
+  let asking: Promise<number> | undefined;
+  await lock.once("job", async () => {
+    asking = lock.withLock("a", () => 7);
+    app.get(DistributedLockModule).onModuleDestroy();
+    await asking;
+  }).finally(() => app.close());
+  assertEquals(await asking, 7);
 });
