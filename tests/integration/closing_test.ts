@@ -72,7 +72,7 @@ test("releaseAll(client) releases what was acquired through redis(client), too",
     cancelled: 0,
   });
   assertEquals(await server.command("EXISTS", "all:0", "all:1", "all:2"), 0);
-  for (const one of on) {
+  for (const one of [...on, redis(client)]) {
     await assertRejects(() => acquireLock(one, "all:3"), LockBackendError);
   }
 });

@@ -181,6 +181,21 @@ test("several keys: a fencing token for each, and all go to another process", as
   assert(await acquireLock(on, ["a", "b"], { throwOnFail: false }));
 });
 
+test("several keys: of two who resume them at once, one gets all", async () => {
+  const on = memory();
+  const json = JSON.stringify(await acquireLock(on, ["a", "b"]));
+  const rename = on.rename!.bind(on);
+  let calls = 0;
+  // As in a pool, the second request is overtaken.
+  on.rename = async (...args) => {
+    if (++calls === 2) await new Promise((done) => setTimeout(done));
+    return await rename(...args);
+  };
+  const resume = () => DistributedLock.resume(on, json).catch(() => {});
+  const [one, other] = await Promise.all([resume(), resume()]);
+  assertEquals([await one?.release(), other], [true, undefined]);
+});
+
 test("several keys: acquired again, all or none", async () => {
   const on = memory();
   const lock = await acquireLock(on, ["a", "b"]);

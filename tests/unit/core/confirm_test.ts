@@ -142,3 +142,19 @@ test("a client that is closed ends a call while replicas are asked", async () =>
   assertEquals(await calling, 'Cannot acquire "k": the client is closed');
   assertEquals(server.questions, 1);
 });
+
+test("a lock that is acquired again is not held before its replicas have it", async () => {
+  const { clock, on, server } = start();
+  const acquiring = acquireLock(on, "k", { replicas: 1 });
+  await clock.advance(100);
+  const lock = await acquiring;
+  await lock.release();
+  server.replicas = 0;
+  const attempt = () => lock.acquire().catch((error) => error.name);
+  const first = attempt();
+  await clock.advance(100);
+  assertEquals(lock.isAcquired(), false);
+  const both = Promise.all([first, attempt()]);
+  await clock.advance(2_000);
+  assertEquals(await both, Array(2).fill("LockReplicationError"));
+});

@@ -1,15 +1,19 @@
 /** What was true of one hold does not reach the next. */
-import { assert, assertEquals } from "@std/assert";
+import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
   DistributedLock,
+  forceRelease,
   inspectLock,
+  lead,
+  once,
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Lock } from "@dreamer/utils/lock/upstash";
+import { pause } from "../../../src/core/common/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -68,4 +72,72 @@ test("a Lock of @upstash/lock is extended after the wall clock was set", async (
   assert(await lock.acquire());
   clock.stepWall(3_600_000);
   assertEquals(await lock.extend(1_000), true);
+});
+
+/** A backend that takes 10 ms for each attempt. */
+function distant() {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const tryAcquire = on.tryAcquire.bind(on);
+  on.tryAcquire = (claim) => pause(clock, 10).then(() => tryAcquire(claim));
+  return { clock, on };
+}
+
+for (const fails of [false, true]) {
+  test(`withLock() releases what its function is acquiring as it ${fails ? "fails" : "ends"}`, async () => {
+    const { clock, on } = distant();
+    const ended = withLock(on, "k", async (lock) => {
+      await lock.release();
+      void lock.acquire();
+      if (fails) throw new Error("a fault");
+    }).then(() => false, () => true);
+    await clock.advance(100);
+    assertEquals(await ended, fails);
+    assertEquals((await inspectLock(on, "k")).held, false);
+  });
+}
+
+test("the signal of several keys is that of the new hold, also if it was read before", async () => {
+  const { clock, on } = distant();
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 1 });
+  await clock.advance(2_000);
+  const acquiring = lock.acquire();
+  await clock.advance(15);
+  assert(lock.signal.aborted, "the second key is still missing");
+  await clock.advance(15);
+  assertEquals([await acquiring, lock.signal.aborted], [true, false]);
+  await lock.release();
+});
+
+test("a leader that has acquired its lock again steps down", async () => {
+  for (const abortsFirst of [false, true]) {
+    const shutdown = new AbortController();
+    const on = memory({ clock: new FakeClock() });
+    const wasTold = await lead(on, "k", async (lock) => {
+      await lock.release();
+      if (abortsFirst) shutdown.abort();
+      assert(await lock.acquire());
+      shutdown.abort();
+      return lock.signal.aborted;
+    }, { signal: shutdown.signal });
+    assertEquals(wasTold, true);
+  }
+});
+
+test("once() does not let callers wait for a run that has lost its second hold", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const first = assertRejects(() =>
+    once(on, "k", async (lock) => {
+      await lock.release();
+      await lock.acquire();
+      await forceRelease(on, "k");
+      await pause(clock, 5_000);
+    }, { ttl: 1 })
+  );
+  await clock.advance(2_000);
+  const second = once(on, "k", () => "ran", { ttl: 1 });
+  await clock.advance(4_000);
+  await first;
+  assertEquals(await second, "ran");
 });

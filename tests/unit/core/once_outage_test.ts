@@ -283,3 +283,22 @@ test("a caller waits for a result with a lease that outlasts its answers", async
   await clock.advance(3_000);
   assertEquals([await end(), leases[0] > 4_400], ["theirs", true]);
 });
+
+test("a result is stored after an outage in which the wall clock was set", async () => {
+  const { clock, on } = scene(Infinity, undefined);
+  const results = on.results!;
+  const { write } = results;
+  const fail = () =>
+    Promise.reject(new LockBackendError("k", "failed", undefined, "READONLY"));
+  const { extend, inquire } = on;
+  const ending = once(on, "k", () => {
+    results.write = on.extend = on.inquire = fail;
+    clock.stepWall(3_600_000);
+    return "ran";
+  }).catch((error) => error.reply);
+  await clock.advance(500);
+  Object.assign(on, { extend, inquire });
+  results.write = write;
+  await clock.advance(1_000);
+  assertEquals(await ending, "ran");
+});

@@ -108,6 +108,25 @@ test("lead() says so if every grant comes too late", async () => {
   assertInstanceOf(outcome, LockBackendError);
 });
 
+test("lead() goes on if its server has refused it, and is away then", async () => {
+  const { clock, on } = start();
+  const { tryAcquire, queue } = on;
+  const { enqueue } = queue!;
+  let calls = 0;
+  on.tryAcquire = queue!.enqueue = () => {
+    const reply = calls++ === 0 ? "READONLY" : undefined;
+    return Promise.reject(
+      new LockBackendError("k", "failed", undefined, reply),
+    );
+  };
+  const leading = lead(on, "k", () => "led").catch(String);
+  await clock.advance(3_000);
+  on.tryAcquire = tryAcquire;
+  queue!.enqueue = enqueue;
+  await clock.advance(10_000);
+  assertEquals(await leading, "led");
+});
+
 test("lead() pauses if its function finds a lock lost that is held", async () => {
   const { clock, on } = start();
   const begunAt: number[] = [];
