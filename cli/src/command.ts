@@ -82,6 +82,8 @@ const LOOK_MS = 20;
 const LOOK_MOST_MS = 500;
 /** How long to wait for killed processes to end. */
 const KILLED_MS = 1_000;
+/** How long to wait until an inner `lock-cli` has stopped itself. */
+const INNER_MS = 1_000;
 /** How long to wait for the last processes before that is reported. */
 const REPORT_MS = 1_000;
 
@@ -200,6 +202,9 @@ export async function start(
       if (!leadsGroup) {
         tell("SIGTSTP");
         await waitUntil(() => hasEnded || isStopped(pid));
+        // If we stopped one first, it would stop itself after `fg`.
+        const inner = job.findInner().map(({ pid }) => pid);
+        await waitUntil(() => inner.every(isStopped), INNER_MS);
       }
       if (hasEnded && !wasFinishing) return;
       // Also those in a session of their own, which SIGTSTP does not stop.

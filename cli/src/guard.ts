@@ -12,6 +12,7 @@ import process from "./process.ts";
  *
  * `$1` is the time from SIGTERM to SIGKILL, in tenths of a second. `$2` is the process of
  * the command, `$3` its group, if it leads one, and `$4` the mark of all its processes.
+ * Where one of the tools is missing, only `$2` and `$3` are ended.
  */
 const GUARD = `
 trap '' HUP INT QUIT TERM USR1 USR2 TSTP
@@ -37,11 +38,12 @@ all() {
 }
 tell() {
   status=1
-  for one in $them; do kill -s "$1" "$one" && status=0; done
+  for one in $them; do kill -s "$1" -- "$one" && status=0; done
   return $status
 }
 while read -r _; do set -- "$1" "" "" "$4"; done
 them=$(all "$@")
+[ -n "$them" ] || them="$2 \${3:+-$3}"
 tell TERM
 tell CONT
 i=0

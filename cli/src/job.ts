@@ -77,8 +77,21 @@ export class Job {
     if (mark === undefined) return false;
     // An earlier version replaces the mark.
     if (!mark.startsWith(this.#mark)) return true;
-    const inner = mark.slice(this.#mark.length).split(":");
-    return all.some(({ pid }) => inner.some((it) => it.startsWith(`${pid}-`)));
+    const inner = this.#innerIn(mark);
+    return all.some(({ pid }) => inner.includes(pid));
+  }
+
+  /** The other `lock-cli`s among the processes that run a command. */
+  findInner(): Process[] {
+    const all = this.find();
+    const inner = all.flatMap(({ mark }) => this.#innerIn(mark));
+    return all.filter(({ pid }) => inner.includes(pid));
+  }
+
+  /** The processes that have added to our mark. */
+  #innerIn(mark = ""): number[] {
+    if (!mark.startsWith(this.#mark)) return [];
+    return mark.slice(this.#mark.length).split(":").map((it) => parseInt(it));
   }
 
   /** Sends a signal to the processes that were found last, or only looks, with 0. */

@@ -2,6 +2,9 @@
  * stdout and stderr, without changing them for others. Node and Bun make inherited pipes
  * non-blocking as soon as a program reads `process.stdout` or `process.stderr`. That holds
  * for all processes that share the pipe. Most of them fail then if its reader is slow.
+ *
+ * And without blocking this program, as the runtime's own streams do after Ctrl-S, and in
+ * Deno at a full pipe: it could neither renew the lock nor stop the command then.
  */
 import { write } from "node:fs";
 import { Writable } from "node:stream";
@@ -9,18 +12,31 @@ import { isatty, type WriteStream } from "node:tty";
 
 import process from "./process.ts";
 
-const isDeno = "Deno" in globalThis;
+/** Its `node:fs` blocks in writes to these. */
+const { Deno: deno } = globalThis as {
+  Deno?: Record<
+    "stdout" | "stderr",
+    { write(bytes: Uint8Array): Promise<number> }
+  >;
+};
 const isBun = "Bun" in globalThis;
 /** How soon to try again if another program has made the pipe non-blocking. */
 const AGAIN_MS = 10;
 
 /** Writes to a descriptor, and leaves it as it is. */
 class Plain extends Writable {
-  readonly #fd: number;
+  readonly #fd: 1 | 2;
+  readonly isTTY: boolean;
 
-  constructor(fd: number) {
+  constructor(fd: 1 | 2) {
     super();
     this.#fd = fd;
+    this.isTTY = isatty(fd);
+  }
+
+  /** The width of the terminal; 0 without one. */
+  get columns(): number {
+    return this.isTTY ? process[nameOf(this.#fd)].columns : 0;
   }
 
   override _write(
@@ -29,13 +45,26 @@ class Plain extends Writable {
     done: (error?: Error | null) => void,
   ): void {
     if (bytes.length === 0) return done();
-    write(this.#fd, bytes, (error, count) => {
-      if (error?.code === "EAGAIN") {
+    writeSome(this.#fd, bytes).then(
+      (count) => this._write(bytes.subarray(count), encoding, done),
+      (error) => {
+        if (error.code !== "EAGAIN") return done(error);
         setTimeout(() => this._write(bytes, encoding, done), AGAIN_MS);
-      } else if (error) done(error);
-      else this._write(bytes.subarray(count), encoding, done);
-    });
+      },
+    );
   }
+}
+
+function nameOf(fd: 1 | 2): "stdout" | "stderr" {
+  return fd === 1 ? "stdout" : "stderr";
+}
+
+/** Resolves with how many of `bytes` were written. */
+function writeSome(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
+  return deno?.[nameOf(fd)].write(bytes) ??
+    new Promise((resolve, reject) =>
+      write(fd, bytes, (error, count) => error ? reject(error) : resolve(count))
+    );
 }
 
 /** What this program uses of a stream. The size is only known of a terminal. */
@@ -43,20 +72,27 @@ export type Output =
   & Pick<Writable, "write" | "on">
   & Partial<Pick<WriteStream, "isTTY" | "columns" | "rows">>;
 
-/** Deno leaves pipes as they are, and nobody else writes to a terminal at length. */
 function open(fd: 1 | 2): Output {
-  if (isDeno || isatty(fd)) return fd === 1 ? process.stdout : process.stderr;
+  // Nothing is written there while a lock is renewed.
+  if (fd === 1 && isatty(fd)) return process.stdout;
   const stream = new Plain(fd);
-  if (!isBun) {
+  if (!stream.isTTY && !isBun && deno === undefined) {
     // Parts of Node itself read these, too.
-    const name = fd === 1 ? "stdout" : "stderr";
-    Object.defineProperty(process, name, { value: stream, configurable: true });
+    Object.defineProperty(process, nameOf(fd), {
+      value: stream,
+      configurable: true,
+    });
   }
   return stream;
 }
 
 export const stdout: Output = open(1);
 export const stderr: Output = open(2);
+
+/** Resolves when all is written that `stream` was given. */
+export function flush(stream: Output): Promise<unknown> {
+  return new Promise((done) => stream.write("", done));
+}
 
 /** Loads a module that looks for colours on stderr, as the package `debug` does. */
 export async function loadColourless<T>(load: () => Promise<T>): Promise<T> {

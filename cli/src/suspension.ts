@@ -13,6 +13,9 @@ import { windows } from "./processes.ts";
 /** How soon to check a lock of uncertain state again. */
 export const UNCERTAIN_MS = 25;
 
+/** The last two stop a job in the background that uses the terminal. */
+const STOPPING = ["SIGTSTP", "SIGTTIN", "SIGTTOU"] as const;
+
 /** Handles these signals until `end()`. */
 export class Suspension {
   readonly #lock: DistributedLock;
@@ -26,7 +29,7 @@ export class Suspension {
     this.#lock = lock;
     this.#onLost = onLost;
     if (windows || ignoredSignals.has("SIGTSTP")) return;
-    process.on("SIGTSTP", this.#listener);
+    for (const signal of STOPPING) process.on(signal, this.#listener);
   }
 
   /** Called when the command runs. Handles a signal that came during its start. */
@@ -36,7 +39,7 @@ export class Suspension {
   }
 
   end(): void {
-    process.off("SIGTSTP", this.#listener);
+    for (const signal of STOPPING) process.off(signal, this.#listener);
   }
 
   async #suspend(): Promise<void> {

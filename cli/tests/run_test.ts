@@ -27,6 +27,7 @@ import {
   isAlive,
   isGuarded,
   launch,
+  lockCli,
   ran,
   ROOT,
   scratchFile,
@@ -366,6 +367,18 @@ testFew([
     cli.kill("SIGKILL");
     await until("the command is gone", () => !isAlive(cli.command));
     assert(existsSync(book));
+  }],
+
+  ["kill -9 takes the command along where tools are missing", async () => {
+    const bare = { ...env, PATH: scratchFile("nothing") };
+    const shell = "echo up $$; exec /bin/sleep 60";
+    const args = ["run", "bare", "--", "/bin/sh", "-c", shell];
+    await using cli = lockCli(args, { env: bare });
+    await cli.says(/^up \d+$/m);
+    await until("it is guarded", () => isGuarded(cli.pid));
+    cli.kill("SIGKILL");
+    const command = Number(cli.stdout.slice(3));
+    await until("the command is gone", () => !isAlive(command));
   }],
 
   ["kill -9 lets the command be with --on-lost ignore", async () => {

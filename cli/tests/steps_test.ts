@@ -1,6 +1,7 @@
 /** `acquire`, `extend` and `release`: a lock that is held between programs. */
 import { assert, assertEquals, assertMatch } from "@std/assert";
 import { once } from "node:events";
+import { existsSync } from "node:fs";
 import { type AddressInfo, createConnection, createServer } from "node:net";
 import process from "node:process";
 
@@ -39,8 +40,9 @@ testFew([
       "--ttl",
       "1h",
     ];
-    // Open for reading only.
-    const line = `${words.map(word).join(" ")} 1</dev/null`;
+    // Without /dev/full: open for reading only.
+    const to = existsSync("/dev/full") ? ">/dev/full" : "1</dev/null";
+    const line = `${words.map(word).join(" ")} ${to}`;
     await using cli = launch("sh", ["-c", line], { env });
     assertEquals(await cli.exited, 74, cli.stderr);
     assertMatch(cli.stderr, /cannot print the token .*"full" is released/);
