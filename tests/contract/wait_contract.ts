@@ -286,30 +286,35 @@ export function waitContract(
     assertEquals(await lock.release(), true);
   });
 
-  waits("forceRelease() hands the key on to who waits", async (it) => {
-    const { wait, hold, here, there, served, inLine, key } = it;
-    const first = await hold();
-    const second = wait(here, { localTurns: 0 });
-    await inLine(key, 1);
-    await first.release();
-    // This one has it by a turn: it can be told.
-    const holder = await served(second);
-    const { signal } = holder;
-    const waiting = wait(there);
-    await inLine(key, 1);
-    assertEquals(await forceRelease(there.on, key), true);
-    const lock = await served(waiting);
-    assert(lock.isAcquired());
-    if (way === "called") {
-      await soon(it, "it is told", () => Promise.resolve(signal.aborted));
-      assert(signal.reason instanceof LockLostError);
-      assertEquals(signal.reason.reason, "deleted");
-      assertFalse(holder.isAcquired());
-    }
-    assertEquals(await holder.release(), false);
-    lock.assertHeld();
-    assertEquals(await lock.release(), true);
-  });
+  for (const how of ["", " with an id"]) {
+    waits(`forceRelease()${how} hands the key on to who waits`, async (it) => {
+      const { wait, hold, here, there, served, inLine, key } = it;
+      const first = await hold();
+      const second = wait(here, { localTurns: 0 });
+      await inLine(key, 1);
+      await first.release();
+      // This one has it by a turn: it can be told.
+      const holder = await served(second);
+      const { signal } = holder;
+      const waiting = wait(there);
+      await inLine(key, 1);
+      const { id } = how === ""
+        ? { id: undefined }
+        : await inspectLock(there.on, key);
+      assertEquals(await forceRelease(there.on, key, { id }), true);
+      const lock = await served(waiting);
+      assert(lock.isAcquired());
+      if (way === "called") {
+        await soon(it, "it is told", () => Promise.resolve(signal.aborted));
+        assert(signal.reason instanceof LockLostError);
+        assertEquals(signal.reason.reason, "deleted");
+        assertFalse(holder.isAcquired());
+      }
+      assertEquals(await holder.release(), false);
+      lock.assertHeld();
+      assertEquals(await lock.release(), true);
+    });
+  }
 
   waits("withLock() waits, and hands on what fn returned", async (it) => {
     const { hold, here, there, served, inLine, key } = it;

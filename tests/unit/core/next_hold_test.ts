@@ -3,11 +3,15 @@ import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
+  type Backend,
   DistributedLock,
   forceRelease,
   inspectLock,
   lead,
+  LockBackendError,
+  LockLostError,
   once,
+  releaseAll,
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
@@ -140,4 +144,63 @@ test("once() does not let callers wait for a run that has lost its second hold",
   await clock.advance(4_000);
   await first;
   assertEquals(await second, "ran");
+});
+
+for (const end of ["release", Symbol.asyncDispose] as const) {
+  test(`${end === "release" ? "a release" : "the end of a block"} that has timed out does not free the next hold`, async () => {
+    const clock = new FakeClock();
+    const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+    const lock = new DistributedLock(on, "k", "owner", 60);
+    const tryAcquire = on.tryAcquire.bind(on);
+    on.tryAcquire = (claim) =>
+      pause(clock, 12_000).then(() => tryAcquire(claim));
+    const next = lock.acquire().catch(() => lock[end]()).catch(() => {})
+      .then(() => lock.acquire());
+    await clock.advance(13_000);
+    assertEquals([await next, (await inspectLock(on, "k")).held], [true, true]);
+    await lock.release();
+  });
+}
+
+test("a release that fails late does not free the next hold", async () => {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const lock = await acquireLock(on, "k", { ttl: 3 });
+  const { release } = on;
+  on.release = async () => {
+    on.release = release;
+    await pause(clock, 5_000);
+    throw new LockBackendError("k", "the connection broke");
+  };
+  const next = lock.release().then(() => pause(clock, 100)).then(() =>
+    lock.acquire()
+  );
+  await clock.advance(5_500);
+  assertEquals([await next, (await inspectLock(on, "k")).held], [true, true]);
+  await lock.release();
+});
+
+test("an acquire() that fails does not hide a loss", async () => {
+  const on = memory({ clock: new FakeClock() });
+  let wasTold = false;
+  await assertRejects(() =>
+    withLock(on, ["a", "b"], async (lock) => {
+      await forceRelease(on, "a");
+      await lock.extend().catch(() => {});
+      await lock.release();
+      await acquireLock(on, "b");
+      wasTold = !await lock.acquire() && lock.signal.aborted;
+    }), LockLostError);
+  assert(wasTold);
+});
+
+test("releaseAll() during resume() releases all keys", async () => {
+  const on = memory({ clock: new FakeClock() });
+  const json = JSON.stringify(await acquireLock(on, ["a", "b"]));
+  const resuming = assertRejects(() => DistributedLock.resume(on, json));
+  await Promise.all([releaseAll(on), resuming]);
+  await settle();
+  for (const key of "ab") {
+    assertEquals((await inspectLock(on, key)).held, false);
+  }
 });
