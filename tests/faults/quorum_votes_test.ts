@@ -106,6 +106,8 @@ test("a vote without an answer is given back if there is no majority", async () 
     return stats.includes("cmdstat_set");
   });
   await until("it is free", async () => !await server.command("EXISTS", "k"));
+  // Without its last answer, the clean-up would go on for the whole lease.
+  await quorum.discarded!();
 });
 
 test("a late copy of a refused request is given back if there is no majority", async () => {
@@ -124,6 +126,7 @@ test("a late copy of a refused request is given back if there is no majority", a
   await server.command("DEL", "k");
   await server.command(name, ...copy);
   await until("it is free", async () => !await server.command("EXISTS", "k"));
+  await quorum.discarded!();
 });
 
 test("a vote that comes after the first lease stays if an extension is under way", async () => {

@@ -14,6 +14,7 @@ import {
 } from "../../../tests/support/process.ts";
 import { after, test, timersEnd } from "../../../tests/support/test.ts";
 import { until } from "../../../tests/support/until.ts";
+import { send } from "../../src/processes.ts";
 import type { Call, Outcome } from "./caller.ts";
 
 export const ROOT = fileURLToPath(new URL("../../../", import.meta.url));
@@ -157,10 +158,11 @@ export function launch(
     },
     async [Symbol.asyncDispose]() {
       // Its command goes first: killed, it could not see to that by itself.
-      if (!hasEnded) process.kill(child.pid!, "SIGTERM");
+      // It may be gone before the event of its end.
+      if (!hasEnded) send(child.pid!, "SIGTERM");
       const limit = new Promise((done) => setTimeout(done, 2_000));
       await Promise.race([exited, limit]);
-      if (!hasEnded) process.kill(child.pid!, "SIGKILL");
+      if (!hasEnded) send(child.pid!, "SIGKILL");
       await exited;
     },
   };
