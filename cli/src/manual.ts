@@ -38,8 +38,10 @@ export async function acquire(
   wanted: Wanted & Verbosity,
 ): Promise<number> {
   const signals = new Signals();
-  const obtained = await obtain(wanted, signals, new Reporter(wanted));
+  const reporter = new Reporter(wanted);
+  const obtained = await obtain(wanted, signals, reporter);
   if (typeof obtained === "number") return obtained;
+  await reporter.finish();
   const { lock, servers } = obtained;
   if (signals.first !== undefined) {
     await giveBack(lock);

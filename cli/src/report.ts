@@ -4,7 +4,7 @@ import type { LockInfo } from "@dreamer/utils/lock";
 
 import process from "./process.ts";
 import { isInForeground } from "./processes.ts";
-import { stderr } from "./streams.ts";
+import { flush, stderr } from "./streams.ts";
 import { jsonLine, safe, showDuration, showSince } from "./text.ts";
 
 /** An event for `--json`. */
@@ -17,6 +17,7 @@ export interface Verbosity {
 }
 
 const REDRAW_MS = 500;
+const FINISH_MS = 100;
 
 /** Reports the events of one call, as text or as lines of JSON. */
 export class Reporter {
@@ -72,6 +73,15 @@ export class Reporter {
     this.#line = undefined;
     if (this.#isDrawn && isInForeground()) stderr.write("\r\x1b[K");
     this.#isDrawn = false;
+  }
+
+  /**
+   * Waits for a moment until all is written. Otherwise the end of a redrawn line could erase,
+   * or run into, what is printed next by other means.
+   */
+  finish(): Promise<unknown> {
+    const limit = new Promise((done) => setTimeout(done, FINISH_MS));
+    return Promise.race([flush(stderr), limit]);
   }
 
   #draw(): void {

@@ -16,12 +16,10 @@ import {
   release,
   type Wanted,
 } from "./hold.ts";
-import { after } from "./look.ts";
 import { lastPartOf, storeExitCode } from "./once.ts";
 import { hearsCtrlC, type Process, programOf } from "./processes.ts";
 import { Reporter } from "./report.ts";
 import { Interruption, Signals } from "./signals.ts";
-import { flush, stderr } from "./streams.ts";
 import { Suspension, UNCERTAIN_MS } from "./suspension.ts";
 import { FURTHEST_MS, plain } from "./text.ts";
 
@@ -38,8 +36,6 @@ export interface Errand extends Wanted {
 
 /** How long before the end of the lease the last SIGKILL is sent, as it may be late. */
 const SPARE_MS = 500;
-/** How long the command waits until our own messages are written. */
-const FLUSH_MS = 100;
 /** A timer that is later than this shows that this program was suspended. */
 const LATE_MS = 100;
 /** How long a renewal gets to be answered after that. */
@@ -75,8 +71,15 @@ async function runUnder(
   reporter: Reporter,
 ): Promise<number> {
   const { keys, graceMs, onLost, keepMs } = errand;
-  // Otherwise the end of the line for the wait could erase what the command prints.
-  await Promise.race([flush(stderr), after(FLUSH_MS)]);
+  await reporter.finish();
+  if (onLost === "stop" && lock.signal.aborted) {
+    const { reason } = lock.signal.reason as LockLostError;
+    reporter.say(
+      `${quoted(keys)} was lost (${reason}) before the command began`,
+      { event: "lost", keys, reason },
+    );
+    return EXIT.lost;
+  }
   const begunAt = performance.now();
   const deadlineMs = Date.now() + Math.floor(lock.remainingMs);
   // Before the start, so that no Ctrl-Z can stop this program alone.
@@ -154,9 +157,9 @@ async function runUnder(
       )
     );
   }
-  suspension.end();
   endWatch();
   await stopped;
+  suspension.end();
   command.letGo();
   const tellEnd = () =>
     reporter.mention(

@@ -22,6 +22,9 @@ const { Deno: deno } = globalThis as {
 const isBun = "Bun" in globalThis;
 /** How soon to try again if another program has made the pipe non-blocking. */
 const AGAIN_MS = 10;
+/** A pipe takes so many bytes as a whole, or not at all. */
+const WHOLE_BYTES = 512;
+const LINE_END = 0x0a;
 
 /** Writes to a descriptor, and leaves it as it is. */
 class Plain extends Writable {
@@ -61,10 +64,15 @@ function nameOf(fd: 1 | 2): "stdout" | "stderr" {
 
 /** Resolves with how many of `bytes` were written. */
 function writeSome(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
-  return deno?.[nameOf(fd)].write(bytes) ??
-    new Promise((resolve, reject) =>
-      write(fd, bytes, (error, count) => error ? reject(error) : resolve(count))
-    );
+  if (deno !== undefined) {
+    // Deno writes up to the last line end first, and does not say how much if it then fails.
+    const most = bytes.subarray(0, WHOLE_BYTES);
+    const end = most.lastIndexOf(LINE_END) + 1 || most.length;
+    return deno[nameOf(fd)].write(most.subarray(0, end));
+  }
+  return new Promise((resolve, reject) =>
+    write(fd, bytes, (error, count) => error ? reject(error) : resolve(count))
+  );
 }
 
 /** What this program uses of a stream. The size is only known of a terminal. */

@@ -8,19 +8,27 @@ import type { DistributedLock } from "@dreamer/utils/lock";
 import type { Command } from "./command.ts";
 import { ignoredSignals } from "./inherited.ts";
 import process from "./process.ts";
-import { windows } from "./processes.ts";
+import { hasTerminal, windows } from "./processes.ts";
 
 /** How soon to check a lock of uncertain state again. */
 export const UNCERTAIN_MS = 25;
 
-/** The last two stop a job in the background that uses the terminal. */
-const STOPPING = ["SIGTSTP", "SIGTTIN", "SIGTTOU"] as const;
+/** What stops a job in the background that uses the terminal. */
+const OF_THE_BACKGROUND = ["SIGTTIN", "SIGTTOU"] as const;
+
+/** The signals that would stop this program. */
+function stoppingSignals(): NodeJS.Signals[] {
+  if (windows) return [];
+  const all = ["SIGTSTP", ...hasTerminal() ? OF_THE_BACKGROUND : []] as const;
+  return all.filter((signal) => !ignoredSignals.has(signal));
+}
 
 /** Handles these signals until `end()`. */
 export class Suspension {
   readonly #lock: DistributedLock;
   readonly #onLost: "stop" | "ignore";
   readonly #listener = () => this.#suspend();
+  readonly #signals = stoppingSignals();
   #command: Command | undefined;
   #isWanted = false;
   #isUnderWay = false;
@@ -28,8 +36,7 @@ export class Suspension {
   constructor(lock: DistributedLock, onLost: "stop" | "ignore") {
     this.#lock = lock;
     this.#onLost = onLost;
-    if (windows || ignoredSignals.has("SIGTSTP")) return;
-    for (const signal of STOPPING) process.on(signal, this.#listener);
+    for (const signal of this.#signals) process.on(signal, this.#listener);
   }
 
   /** Called when the command runs. Handles a signal that came during its start. */
@@ -39,7 +46,7 @@ export class Suspension {
   }
 
   end(): void {
-    for (const signal of STOPPING) process.off(signal, this.#listener);
+    for (const signal of this.#signals) process.off(signal, this.#listener);
   }
 
   async #suspend(): Promise<void> {
@@ -48,9 +55,10 @@ export class Suspension {
     this.#isUnderWay = true;
     await this.#command.suspend();
     // The command must not continue before it is known whether the lock is still held.
-    while (this.#lock.remainingMs === 0 && !this.#lock.signal.aborted) {
-      await new Promise((done) => setTimeout(done, UNCERTAIN_MS));
-    }
+    // And signals from before the stop are yet to come, which must not begin another.
+    do await new Promise((done) => setTimeout(done, UNCERTAIN_MS)); while (
+      this.#lock.remainingMs === 0 && !this.#lock.signal.aborted
+    );
     // If the lock was lost, the command is being ended instead.
     if (!this.#lock.signal.aborted || this.#onLost === "ignore") {
       this.#command.resume();
