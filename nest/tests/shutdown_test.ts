@@ -145,12 +145,15 @@ test("close() also withdraws those who wait through a client that was passed", a
 });
 
 /** An application without a server, and its lock. */
-async function startWith(lockPrefix: string) {
+async function startWith(
+  lockPrefix: string,
+  client: Redis | string = server.url,
+) {
   class AppModule {}
   Module({
     imports: [
       DistributedLockModule.register({
-        config: { client: server.url, lockPrefix },
+        config: { client, lockPrefix },
         adapter: redisMutexLockAdapter,
       }),
     ],
@@ -194,4 +197,20 @@ test("close() lets a call have a free lock that it has just asked for", async ()
     await asking;
   }).finally(() => app.close());
   assertEquals(await asking, 7);
+});
+
+test("close() also withdraws a caller with a polyfill of a signal", async () => {
+  const client = new Redis(server.url);
+  const { app, lock } = await startWith("polyfill", client);
+  await server.command("SET", "polyfill:lock-b", "other", "PX", "600000");
+  const signal = Object.assign(new EventTarget(), { aborted: false });
+  const waiting = assertRejects(
+    () => lock.lock(["a", "b"], { signal: signal as AbortSignal }),
+    ServiceUnavailableException,
+  );
+  const hasFirst = () => server.command("EXISTS", "polyfill:lock-a");
+  await until("it has the first", async () => await hasFirst() === 1);
+  await Promise.all([app.close(), waiting]);
+  await client.quit();
+  assertEquals(await hasFirst(), 0);
 });
