@@ -14,7 +14,8 @@ export interface ForceReleaseOptions {
   /**
    * Releases only this hold: an `id` that {@linkcode inspectLock} returned. So it can't hit
    * the next holder, nor others who share the lock. Waiters of one process that use one
-   * grant in a row count as one hold: see `localTurns`. Default: all holders.
+   * grant in a row count as one hold: see `localTurns`. Of more than 100 holders, only
+   * those are found that it would return now. Default, also for `undefined`: all holders.
    */
   id?: string | undefined;
 }
@@ -57,7 +58,8 @@ export interface ForceReleaseOptions {
  * const { id } = await inspectLock(here, "report");
  * await seen.release();
  * await using next = await acquireLock(here, "report");
- * if (await forceRelease(here, "report", { id })) throw new Error("hit the next");
+ * // Without an id, nobody held it.
+ * if (id && await forceRelease(here, "report", { id })) throw new Error("hit the next");
  * next.assertHeld();
  * ```
  */

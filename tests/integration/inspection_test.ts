@@ -1,14 +1,17 @@
 /** What can be seen of locks on a server that is shared with much else. */
-import { assert, assertEquals } from "@std/assert";
+import { assert, assertEquals, assertRejects } from "@std/assert";
+import { Buffer } from "node:buffer";
 import { Redis } from "ioredis";
 
 import {
   acquireLock,
   type Backend,
   type DistributedLock,
+  forceRelease,
   inspectLock,
   listLocks,
   type ListLocksOptions,
+  LockBackendError,
   redis,
   withLock,
 } from "@dreamer/utils/lock";
@@ -195,3 +198,30 @@ async function extended(key: string): Promise<DistributedLock> {
   await lock.extend(30);
   return lock;
 }
+
+test("forceRelease() says so if it can't release a lock whose value is not text", async () => {
+  await client.set("raw", Buffer.from([0xff, 0xfe]), "PX", 60_000);
+  await assertRejects(
+    () => forceRelease(client, "raw"),
+    LockBackendError,
+    "not text",
+  );
+  assertEquals(await client.del("raw"), 1);
+});
+
+test("forceRelease() releases many holders at the same time", async () => {
+  const holders = await Promise.all(
+    Array.from(
+      { length: 20 },
+      () => acquireLock(other, "many", { shared: true }),
+    ),
+  );
+  let [open, mostOpen] = [0, 0];
+  const on = redis(([name, ...args]: string[]) => {
+    mostOpen = Math.max(mostOpen, ++open);
+    return client.call(name, ...args).finally(() => open--);
+  });
+  assertEquals(await forceRelease(on, "many"), true);
+  assert(mostOpen > 1, "one round trip for each");
+  for (const lock of holders) assertEquals(await lock.release(), false);
+});
