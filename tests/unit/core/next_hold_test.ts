@@ -1,5 +1,5 @@
 /** What was true of one hold does not reach the next. */
-import { assert, assertEquals, assertRejects } from "@std/assert";
+import { assert, assertEquals, assertRejects, assertThrows } from "@std/assert";
 
 import {
   acquireLock,
@@ -203,4 +203,72 @@ test("releaseAll() during resume() releases all keys", async () => {
   for (const key of "ab") {
     assertEquals((await inspectLock(on, key)).held, false);
   }
+});
+
+test("an acquire() that fails leaves the token and the loss of the last hold", async () => {
+  const on = memory({ clock: new FakeClock() });
+  const lock = await acquireLock(on, ["a", "b"], { fencing: true });
+  const tokens = lock.fencingTokens;
+  await forceRelease(on, "b");
+  await acquireLock(on, "b");
+  await assertRejects(() => lock.extend(), LockLostError);
+  assertEquals([await lock.acquire(), lock.fencingTokens], [false, tokens]);
+  assertThrows(() => lock.assertHeld(), LockLostError);
+});
+
+test("an acquire() that fails does not hide that nobody has resumed the lock", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const ended = assertRejects(() =>
+    withLock(on, ["a", "b"], async (lock) => {
+      lock.toJSON();
+      await forceRelease(on, "a");
+      assertEquals(await lock.acquire(), false);
+    }), LockLostError);
+  await clock.advance(6_000);
+  await ended;
+});
+
+test("the end of a block that waits for a release does not free the next hold", async () => {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const lock = await acquireLock(on, "k", { ttl: 3 });
+  const { release } = on;
+  on.release = () => (on.release = release, new Promise(() => {}));
+  await Promise.all([lock.release(), clock.advance(4_000)]);
+  const disposed = lock[Symbol.asyncDispose]().then(() => {}, () => {});
+  const next = pause(clock, 1_000).then(() => lock.acquire());
+  await clock.advance(3_500);
+  await disposed;
+  assertEquals([await next, (await inspectLock(on, "k")).held], [true, true]);
+  await lock.release();
+});
+
+test("the end of a block yields to a later acquire()", async () => {
+  const { clock, on } = distant();
+  const lock = new DistributedLock(on, "k", "owner", 60);
+  const all = [lock.acquire(), lock[Symbol.asyncDispose](), lock.acquire()];
+  await clock.advance(100);
+  assertEquals([await all[2], lock.isAcquired()], [true, true]);
+  await lock.release();
+});
+
+test("resume() rejects if one key is lost before the other is resumed", async () => {
+  const clock = new FakeClock();
+  const on: Backend = memory({ clock });
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 3, autoExtend: true });
+  const inquire = on.inquire.bind(on);
+  on.inquire = async (claim) => {
+    if (claim.key === "b") {
+      await pause(clock, 10);
+      await forceRelease(on, "a");
+      await pause(clock, 1_100);
+    }
+    return await inquire(claim);
+  };
+  const resuming = DistributedLock.resume(on, lock.toJSON());
+  const refused = assertRejects(() => resuming, LockLostError);
+  await clock.advance(2_000);
+  await refused;
+  assertEquals((await inspectLock(on, "b")).held, false);
 });
