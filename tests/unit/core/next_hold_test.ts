@@ -214,6 +214,7 @@ test("an acquire() that fails leaves the token and the loss of the last hold", a
   await assertRejects(() => lock.extend(), LockLostError);
   assertEquals([await lock.acquire(), lock.fencingTokens], [false, tokens]);
   assertThrows(() => lock.assertHeld(), LockLostError);
+  await assertRejects(() => lock.extend(), LockLostError);
 });
 
 test("an acquire() that fails does not hide that nobody has resumed the lock", async () => {
@@ -271,4 +272,34 @@ test("resume() rejects if one key is lost before the other is resumed", async ()
   await clock.advance(2_000);
   await refused;
   assertEquals((await inspectLock(on, "b")).held, false);
+});
+
+test("the end of a block tells of a loss if a later acquire() is refused", async () => {
+  const { clock, on } = distant();
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 1 });
+  await clock.advance(2_000);
+  await acquireLock(on, ["a", "b"]);
+  const all = Promise.all([
+    lock.acquire(),
+    assertRejects(async () => await lock[Symbol.asyncDispose](), LockLostError),
+    lock.acquire(),
+  ]);
+  await clock.advance(100);
+  await all;
+});
+
+test("several keys are renewed from when all are acquired again, and not before", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 1, autoExtend: true });
+  await lock.release();
+  assert(await lock.acquire());
+  await clock.advance(3_000);
+  assert(await lock.release());
+  const tryAcquire = on.tryAcquire.bind(on);
+  on.tryAcquire = (claim) =>
+    claim.key === "a" ? tryAcquire(claim) : new Promise(() => {});
+  lock.acquire().catch(() => {});
+  await clock.advance(3_000);
+  assertEquals((await inspectLock(on, "a")).held, false);
 });
