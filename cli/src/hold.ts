@@ -266,6 +266,26 @@ export async function lossOf(
   return undefined;
 }
 
+/** How long to wait for the release of a lost lock, as the server may be down. */
+export const LAST_MS = 250;
+
+/** Reports a lock that was lost before it was used. Returns the exit code. */
+export async function lostEarly(
+  lock: DistributedLock,
+  reporter: Reporter,
+): Promise<number> {
+  const { keys, signal } = lock;
+  const { reason } = signal.reason as LockLostError;
+  reporter.say(`${quoted(keys)} was lost (${reason}) before it could be used`, {
+    event: "lost",
+    keys,
+    reason,
+  });
+  // Its other keys may still be held.
+  await release(lock, LAST_MS);
+  return EXIT.lost;
+}
+
 /** The keys for a message, in quotes. */
 export function quoted(keys: readonly string[]): string {
   return keys.map((key) => `"${plain(key)}"`).join(", ");

@@ -8,12 +8,18 @@ import { LockBackendError, type Verdict } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
 import { EXIT, Failure, misused } from "./failure.ts";
-import { obtain, quoted, release as giveBack, type Wanted } from "./hold.ts";
+import {
+  lostEarly,
+  obtain,
+  quoted,
+  release as giveBack,
+  type Wanted,
+} from "./hold.ts";
 import { ask } from "./look.ts";
 import { Reporter, type Verbosity } from "./report.ts";
 import { reachAll, type Servers } from "./connected.ts";
 import { Signals } from "./signals.ts";
-import { stderr, stdout } from "./streams.ts";
+import { print, stderr, stdout } from "./streams.ts";
 import { jsonLine } from "./text.ts";
 
 /** The length of the random part at the start of an owner. */
@@ -47,6 +53,7 @@ export async function acquire(
     await giveBack(lock);
     return codeOf(signals.first);
   }
+  if (lock.signal.aborted) return await lostEarly(lock, reporter);
   const { key, fencingToken, remainingMs } = lock;
   const expiresAtMs = Date.now() + Math.floor(remainingMs);
   // toJSON() gives the lock up, so that it is not released when this program ends.
@@ -66,13 +73,6 @@ export async function acquire(
     `cannot print the token (${error.code ?? error.name}): ` +
       `${quoted([key])} is released again`,
   );
-}
-
-/** Writes to stdout. Resolves with the error if that fails. */
-function print(
-  text: string,
-): Promise<NodeJS.ErrnoException | null | undefined> {
-  return new Promise((done) => stdout.write(text, done));
 }
 
 /** Makes a lock last `ttlMs` from now. */

@@ -9,7 +9,9 @@ import { codeOf, type Command, start } from "./command.ts";
 import { reachAll } from "./connected.ts";
 import { EXIT } from "./failure.ts";
 import {
+  LAST_MS,
   lossOf,
+  lostEarly,
   obtain,
   type Obtained,
   quoted,
@@ -40,8 +42,6 @@ const SPARE_MS = 500;
 const LATE_MS = 100;
 /** How long a renewal gets to be answered after that. */
 const RENEWAL_MS = 500;
-/** How long to wait for the release of a lost lock, as the server may be down. */
-const LAST_MS = 250;
 
 /** The signals that ask a command to end. */
 const TO_END = ["SIGINT", "SIGQUIT", "SIGTERM", "SIGHUP"];
@@ -73,12 +73,7 @@ async function runUnder(
   const { keys, graceMs, onLost, keepMs } = errand;
   await reporter.finish();
   if (onLost === "stop" && lock.signal.aborted) {
-    const { reason } = lock.signal.reason as LockLostError;
-    reporter.say(
-      `${quoted(keys)} was lost (${reason}) before the command began`,
-      { event: "lost", keys, reason },
-    );
-    return EXIT.lost;
+    return await lostEarly(lock, reporter);
   }
   const begunAt = performance.now();
   const deadlineMs = Date.now() + Math.floor(lock.remainingMs);
@@ -237,7 +232,8 @@ function watch(
 ): () => void {
   let timer: ReturnType<typeof setTimeout>;
   let isOver = false;
-  let lookAt = Infinity;
+  // The first look counts as late: this program may have been suspended before it.
+  let lookAt = -Infinity;
   const lookIn = (ms: number) => {
     lookAt = performance.now() + ms;
     timer = setTimeout(look, ms);

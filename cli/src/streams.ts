@@ -12,19 +12,13 @@ import { isatty, type WriteStream } from "node:tty";
 
 import process from "./process.ts";
 
-/** Its `node:fs` blocks in writes to these. */
+/** Its `node:fs` blocks in a write to stderr. */
 const { Deno: deno } = globalThis as {
-  Deno?: Record<
-    "stdout" | "stderr",
-    { write(bytes: Uint8Array): Promise<number> }
-  >;
+  Deno?: { stderr: { write(bytes: Uint8Array): Promise<number> } };
 };
 const isBun = "Bun" in globalThis;
 /** How soon to try again if another program has made the pipe non-blocking. */
 const AGAIN_MS = 10;
-/** A pipe takes so many bytes as a whole, or not at all. */
-const WHOLE_BYTES = 512;
-const LINE_END = 0x0a;
 
 /** Writes to a descriptor, and leaves it as it is. */
 class Plain extends Writable {
@@ -64,12 +58,7 @@ function nameOf(fd: 1 | 2): "stdout" | "stderr" {
 
 /** Resolves with how many of `bytes` were written. */
 function writeSome(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
-  if (deno !== undefined) {
-    // Deno writes up to the last line end first, and does not say how much if it then fails.
-    const most = bytes.subarray(0, WHOLE_BYTES);
-    const end = most.lastIndexOf(LINE_END) + 1 || most.length;
-    return deno[nameOf(fd)].write(most.subarray(0, end));
-  }
+  if (deno !== undefined) return deno.stderr.write(bytes);
   return new Promise((resolve, reject) =>
     write(fd, bytes, (error, count) => error ? reject(error) : resolve(count))
   );
@@ -81,8 +70,8 @@ export type Output =
   & Partial<Pick<WriteStream, "isTTY" | "columns" | "rows">>;
 
 function open(fd: 1 | 2): Output {
-  // Nothing is written there while a lock is renewed.
-  if (fd === 1 && isatty(fd)) return process.stdout;
+  // Nothing is written there while a lock is renewed, so it may block.
+  if (fd === 1 && (deno !== undefined || isatty(fd))) return process.stdout;
   const stream = new Plain(fd);
   if (!stream.isTTY && !isBun && deno === undefined) {
     // Parts of Node itself read these, too.
@@ -97,8 +86,26 @@ function open(fd: 1 | 2): Output {
 export const stdout: Output = open(1);
 export const stderr: Output = open(2);
 
+/** Whether stdout has thrown, as that of Deno does. It calls nobody back after that. */
+let hasThrown = false;
+
+/** Writes to stdout. Resolves with the error if that fails. */
+export function print(
+  text: string,
+): Promise<NodeJS.ErrnoException | null | undefined> {
+  return new Promise((done) => {
+    try {
+      stdout.write(text, done);
+    } catch (error) {
+      hasThrown = true;
+      done(error as Error);
+    }
+  });
+}
+
 /** Resolves when all is written that `stream` was given. */
 export function flush(stream: Output): Promise<unknown> {
+  if (stream === stdout && hasThrown) return Promise.resolve();
   return new Promise((done) => stream.write("", done));
 }
 

@@ -13,22 +13,19 @@ import { hasTerminal, windows } from "./processes.ts";
 /** How soon to check a lock of uncertain state again. */
 export const UNCERTAIN_MS = 25;
 
-/** What stops a job in the background that uses the terminal. */
-const OF_THE_BACKGROUND = ["SIGTTIN", "SIGTTOU"] as const;
-
-/** The signals that would stop this program. */
-function stoppingSignals(): NodeJS.Signals[] {
-  if (windows) return [];
-  const all = ["SIGTSTP", ...hasTerminal() ? OF_THE_BACKGROUND : []] as const;
-  return all.filter((signal) => !ignoredSignals.has(signal));
-}
+/** The last two stop a job in the background that uses the terminal. */
+const STOPPING = (["SIGTSTP", "SIGTTIN", "SIGTTOU"] as const)
+  .filter((signal) => !windows && !ignoredSignals.has(signal));
 
 /** Handles these signals until `end()`. */
 export class Suspension {
   readonly #lock: DistributedLock;
   readonly #onLost: "stop" | "ignore";
-  readonly #listener = () => this.#suspend();
-  readonly #signals = stoppingSignals();
+  readonly #isAtTerminal = hasTerminal();
+  readonly #listener = (signal: string) => {
+    // Without a terminal the others are meant for a server, and nobody would continue us.
+    if (signal === "SIGTSTP" || this.#isAtTerminal) void this.#suspend();
+  };
   #command: Command | undefined;
   #isWanted = false;
   #isUnderWay = false;
@@ -36,7 +33,7 @@ export class Suspension {
   constructor(lock: DistributedLock, onLost: "stop" | "ignore") {
     this.#lock = lock;
     this.#onLost = onLost;
-    for (const signal of this.#signals) process.on(signal, this.#listener);
+    for (const signal of STOPPING) process.on(signal, this.#listener);
   }
 
   /** Called when the command runs. Handles a signal that came during its start. */
@@ -46,7 +43,7 @@ export class Suspension {
   }
 
   end(): void {
-    for (const signal of this.#signals) process.off(signal, this.#listener);
+    for (const signal of STOPPING) process.off(signal, this.#listener);
   }
 
   async #suspend(): Promise<void> {
