@@ -10,8 +10,13 @@ export interface Joined {
   end(): void;
 }
 
-/** The controllers that follow each signal. Node warns of more than ten listeners. */
-const followersOf = new WeakMap<AbortSignal, Set<AbortController>>();
+/** The one listener of a signal, as Node warns of more than ten, and whom it aborts. */
+interface Listener {
+  readonly followers: Set<AbortController>;
+  readonly tell: () => void;
+}
+
+const listeners = new WeakMap<AbortSignal, Listener>();
 
 /** A signal that aborts with `own`, or with `given`. */
 export function join(own: AbortSignal, given: AbortSignal | undefined): Joined {
@@ -21,9 +26,9 @@ export function join(own: AbortSignal, given: AbortSignal | undefined): Joined {
   }
   const either = new AbortController();
   own.addEventListener("abort", () => either.abort(own.reason));
-  const followers = followersOf.get(given) ?? new Set();
+  const { followers, tell } = listeners.get(given) ?? listenerFor(given);
   if (followers.size === 0) given.addEventListener("abort", tell);
-  followersOf.set(given, followers.add(either));
+  followers.add(either);
   return {
     signal: either.signal,
     end() {
@@ -33,7 +38,9 @@ export function join(own: AbortSignal, given: AbortSignal | undefined): Joined {
   };
 }
 
-function tell({ target }: Event): void {
-  const signal = target as AbortSignal;
-  for (const one of followersOf.get(signal)!) one.abort(signal.reason);
+function listenerFor(signal: AbortSignal): Listener {
+  const followers = new Set<AbortController>();
+  const tell = () => followers.forEach((one) => one.abort(signal.reason));
+  listeners.set(signal, { followers, tell });
+  return { followers, tell };
 }

@@ -214,3 +214,22 @@ test("close() also withdraws a caller with a polyfill of a signal", async () => 
   await client.quit();
   assertEquals(await hasFirst(), 0);
 });
+
+test("a polyfill whose event has no target cancels a wait, too", async () => {
+  const { app, lock } = await startWith("targetless");
+  await server.command("SET", "targetless:lock-a", "other", "PX", "600000");
+  let listener = (_: object) => {};
+  const signal = {
+    aborted: false,
+    reason: new Error("no more"),
+    addEventListener: (_: string, one: typeof listener) => listener = one,
+    removeEventListener() {},
+  };
+  const waiting = lock.lock("a", { signal: signal as unknown as AbortSignal });
+  const ended = assertRejects(() => waiting, Error, "no more");
+  try {
+    listener({ type: "abort" });
+  } finally {
+    await Promise.all([app.close(), ended]);
+  }
+});
