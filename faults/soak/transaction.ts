@@ -1,5 +1,5 @@
 /** The work of a holder as a transaction that is bound to its lock. */
-import type { Pool } from "pg";
+import type { Pool, PoolClient } from "pg";
 
 import { type DistributedLock, LockLostError } from "../../mod.ts";
 import { guard } from "../../src/postgres.ts";
@@ -27,8 +27,7 @@ export async function transact(
   const level = LEVELS[Math.floor(workMs) % LEVELS.length];
   let client;
   try {
-    client = await pool.connect();
-    client.on("error", () => {});
+    client = await connectTo(pool);
     await client.query(`BEGIN ISOLATION LEVEL ${level}`);
     await guard(client, lock);
     const times = [now()];
@@ -46,4 +45,13 @@ export async function transact(
     if (!isExpected) throw error;
     return [];
   }
+}
+
+/** An error may come with the end of the login, before a promise has resolved. */
+function connectTo(pool: Pool): Promise<PoolClient> {
+  return new Promise((resolve, reject) =>
+    pool.connect((error: unknown, client?: PoolClient) =>
+      client ? resolve(client.on("error", () => {})) : reject(error)
+    )
+  );
 }
