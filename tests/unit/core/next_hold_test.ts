@@ -288,7 +288,7 @@ test("the end of a block tells of a loss if a later acquire() is refused", async
   await all;
 });
 
-test("several keys are renewed from when all are acquired again, and not before", async () => {
+test("the first key is not renewed for ever if the next has no answer", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const lock = await acquireLock(on, ["a", "b"], { ttl: 1, autoExtend: true });
@@ -302,4 +302,14 @@ test("several keys are renewed from when all are acquired again, and not before"
   lock.acquire().catch(() => {});
   await clock.advance(3_000);
   assertEquals((await inspectLock(on, "a")).held, false);
+});
+
+test("the first key is renewed while the others are acquired again", async () => {
+  const { clock, on } = distant();
+  const keys = Array.from({ length: 40 }, (_, i) => `k${i}`);
+  const lock = await acquireLock(on, keys, { ttl: 0.3, autoExtend: true });
+  await lock.release();
+  const acquiring = lock.acquire().catch(() => lock.acquire());
+  await clock.advance(1_000);
+  assertEquals([await acquiring, await lock.release()], [true, true]);
 });
