@@ -276,6 +276,24 @@ test("WithLock() skips a due method whose lock is taken, and refuses other calle
   assertEquals(errors, []);
 });
 
+test("WithLock() skips a method that comes due as its connection is closed", async () => {
+  class Closing {
+    runs = 0;
+    job(): Promise<void> {
+      this.runs++;
+      return Promise.resolve();
+    }
+  }
+  decorate(Closing, "job", later("job"), WithLock("redis", "job"));
+  const errors = await onTwo(Closing, async ([one], _, [app]) => {
+    const job = app.get(SchedulerRegistry).getCronJob("job");
+    await app.close();
+    await job.fireOnTick();
+    assertEquals(one.runs, 0);
+  });
+  assertEquals(errors, []);
+});
+
 test("OncePerTick() and WithLock() together skip a run while the last one goes on", async () => {
   let finish = () => {};
   const finished = new Promise<void>((done) => finish = done);
