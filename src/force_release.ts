@@ -15,7 +15,7 @@ export interface ForceReleaseOptions {
    * Releases only this hold: an `id` that {@linkcode inspectLock} returned. So it can't hit
    * the next holder, nor others who share the lock. Waiters of one process that use one
    * grant in a row count as one hold: see `localTurns`. Of more than 100 holders, only
-   * those are found that it would return now. Default, also for `undefined`: all holders.
+   * those that `inspectLock` lists now are found. Default, also for `undefined`: all holders.
    */
   id?: string | undefined;
 }

@@ -88,7 +88,7 @@ export class Job {
     return all.filter(({ pid }) => inner.includes(pid));
   }
 
-  /** The processes that have added to our mark. */
+  /** The pids of the inner `lock-cli`s that have appended to our mark. */
   #innerIn(mark = ""): number[] {
     if (!mark.startsWith(this.#mark)) return [];
     return mark.slice(this.#mark.length).split(":").map((it) => parseInt(it));

@@ -17,6 +17,7 @@ export interface Verbosity {
 }
 
 const REDRAW_MS = 500;
+/** How long `finish()` waits at most, as stderr may be blocked. */
 const FINISH_MS = 100;
 
 /** Reports the events of one call, as text or as lines of JSON. */

@@ -12,7 +12,7 @@ import { isatty, type WriteStream } from "node:tty";
 
 import process from "./process.ts";
 
-/** Its `node:fs` blocks in a write to stderr. */
+/** Under Deno, `node:fs` blocks in a write to stderr, and Deno's own API does not. */
 const { Deno: deno } = globalThis as {
   Deno?: { stderr: { write(bytes: Uint8Array): Promise<number> } };
 };
@@ -58,6 +58,7 @@ function nameOf(fd: 1 | 2): "stdout" | "stderr" {
 
 /** Resolves with how many of `bytes` were written. */
 function writeSome(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
+  // Under Deno, only stderr comes here: see `open()`.
   if (deno !== undefined) return deno.stderr.write(bytes);
   return new Promise((resolve, reject) =>
     write(fd, bytes, (error, count) => error ? reject(error) : resolve(count))
@@ -70,7 +71,7 @@ export type Output =
   & Partial<Pick<WriteStream, "isTTY" | "columns" | "rows">>;
 
 function open(fd: 1 | 2): Output {
-  // Nothing is written there while a lock is renewed, so it may block.
+  // Nothing is written to stdout while a lock is renewed, so it may block.
   if (fd === 1 && (deno !== undefined || isatty(fd))) return process.stdout;
   const stream = new Plain(fd);
   if (!stream.isTTY && !isBun && deno === undefined) {

@@ -23,7 +23,7 @@ export class Suspension {
   readonly #onLost: "stop" | "ignore";
   readonly #isAtTerminal = hasTerminal();
   readonly #listener = (signal: string) => {
-    // Without a terminal the others are meant for a server, and nobody would continue us.
+    // Without a terminal, SIGTTIN and SIGTTOU are ignored: nobody would continue us.
     if (signal === "SIGTSTP" || this.#isAtTerminal) void this.#suspend();
   };
   #command: Command | undefined;
@@ -53,9 +53,9 @@ export class Suspension {
     await this.#command.suspend();
     // The command must not continue before it is known whether the lock is still held.
     // And signals from before the stop are yet to come, which must not begin another.
-    do await new Promise((done) => setTimeout(done, UNCERTAIN_MS)); while (
-      this.#lock.remainingMs === 0 && !this.#lock.signal.aborted
-    );
+    do {
+      await new Promise((done) => setTimeout(done, UNCERTAIN_MS));
+    } while (this.#lock.remainingMs === 0 && !this.#lock.signal.aborted);
     // If the lock was lost, the command is being ended instead.
     if (!this.#lock.signal.aborted || this.#onLost === "ignore") {
       this.#command.resume();
