@@ -209,6 +209,17 @@ test("forceRelease() says so if it can't release a lock whose value is not text"
   assertEquals(await client.del("raw"), 1);
 });
 
+test("forceRelease() does not call an owner with U+FFFD not text if it was just released", async () => {
+  await client.set("replaced", "host \ufffd", "PX", 60_000);
+  const on = redis(async ([name, ...args]: string[]) => {
+    const reply = await client.call(name, ...args);
+    // Its holder releases it as soon as it was seen.
+    if (String(reply).includes("\ufffd")) await client.del("replaced");
+    return reply;
+  });
+  assertEquals(await forceRelease(on, "replaced"), true);
+});
+
 test("forceRelease() releases many holders at the same time", async () => {
   const holders = await Promise.all(
     Array.from(
