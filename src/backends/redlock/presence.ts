@@ -8,7 +8,7 @@ import {
   clockOf,
   type Hold,
 } from "../../core/backend/backend.ts";
-import { onAbort } from "../../core/common/aborts.ts";
+import { onAbort, reasonOf } from "../../core/common/aborts.ts";
 import { whenLate } from "../../core/common/clock.ts";
 import { isTransient, LockBackendError } from "../../core/common/errors.ts";
 import { noAnswer } from "../../core/backend/timeout.ts";
@@ -144,7 +144,7 @@ export async function whilePresent<T>(
   let watch = watches.get(server);
   if (watch === undefined) watches.set(server, watch = new Watch(server));
   const end = new AbortController();
-  const ignore = signal && onAbort(signal, () => end.abort(signal.reason));
+  const ignore = signal && onAbort(signal, () => end.abort(reasonOf(signal)));
   const onSilent = () =>
     end.abort(noAnswer(server, "wait for", hold.key, limitMs));
   const caller = { hold, limitMs, onSilent };

@@ -49,7 +49,7 @@ export function unlessAborted<T>(
 ): Promise<T> {
   return new Promise((resolve, reject) => {
     const abort = () => {
-      reject(signal.reason);
+      reject(reasonOf(signal));
       promise.then(tooLate, () => {});
     };
     if (signal.aborted) abort();
@@ -76,7 +76,7 @@ export async function withEither<T>(
 ): Promise<T> {
   const either = new AbortController();
   const ignores = [one, other].map((signal) => {
-    const abort = () => either.abort(signal.reason);
+    const abort = () => either.abort(reasonOf(signal));
     if (signal.aborted) abort();
     return onAbort(signal, abort);
   });
@@ -93,4 +93,14 @@ export function isAbortSignal(value: unknown): value is AbortSignal {
   return typeof signal === "object" && signal !== null &&
     typeof signal.aborted === "boolean" &&
     typeof signal.addEventListener === "function";
+}
+
+/** What stands in for the reasons that polyfills do not have. */
+const reasons = new WeakMap<AbortSignal, unknown>();
+
+/** Why `signal` has aborted: always the same value, so that it can be compared. */
+export function reasonOf(signal: AbortSignal): unknown {
+  if (signal.reason !== undefined) return signal.reason;
+  if (!reasons.has(signal)) reasons.set(signal, AbortSignal.abort().reason);
+  return reasons.get(signal);
 }

@@ -1,6 +1,6 @@
 /** The clocks and timers that locks use. */
 
-import { onAbort } from "./aborts.ts";
+import { onAbort, reasonOf } from "./aborts.ts";
 
 /**
  * The clocks and timers of a backend. Tests can pass one that they move themselves.
@@ -174,7 +174,7 @@ export function pause(
     );
     const ignore = signal && onAbort(signal, () => {
       callOff();
-      reject(signal.reason);
+      reject(reasonOf(signal));
     });
   });
 }

@@ -1,7 +1,7 @@
 /** Asks whether replicas have a lock. */
 
 import { clockOf } from "../backend/backend.ts";
-import { unlessAborted } from "../common/aborts.ts";
+import { reasonOf, unlessAborted } from "../common/aborts.ts";
 import { pause, within } from "../common/clock.ts";
 import {
   asTransient,
@@ -56,7 +56,7 @@ export async function confirm(
     const asked = within(clock, leftMs, () => askReplicas(backend, question));
     const answer = await (signal ? unlessAborted(signal, asked) : asked)
       .catch((error: unknown) => error);
-    if (signal?.aborted) throw signal.reason;
+    if (signal?.aborted) throw reasonOf(signal);
     usageOf(backend).assertOpen(key);
     if (backend.isClosed?.()) throw failure("the client is closed");
     // It may have expired since the server answered, if this process was blocked.
