@@ -139,12 +139,17 @@ testFew([
         args: ["--replica-serve-stale-data", "no"],
       });
       await server.command("REPLICAOF", server.host, await freePort());
+      // Before version 7 it answers PING, and so counts as reached, but not ready.
+      const said = await server.command("PING").then(
+        () => "can't be asked",
+        () => "cannot reach the server",
+      );
       const env = { REDIS_URL: server.url };
       const { code, stderr } = await ran(["run", "-w", 9, "k", "--", "true"], {
         env,
       });
       assertEquals(code, 69, stderr);
-      assertStringIncludes(stderr, "cannot reach the server");
+      assertStringIncludes(stderr, said);
       assertStringIncludes(stderr, "has lost its primary");
     },
   ],
