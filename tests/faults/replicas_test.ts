@@ -38,7 +38,7 @@ let shared: Promise<RedisGroup> | undefined;
 const group = () => shared ??= startGroup();
 
 /** Who can send WAIT behind a write on the same connection. */
-const canAsk = ({ name }: { name: string }) => /^(io)?redis/.test(name);
+const canAsk = ({ name }: { name: string }) => /^(io)?redis(?!3)/.test(name);
 
 /** The ways to a primary with a replica that can ask it. */
 const ways = [
@@ -250,7 +250,7 @@ stories.push(["who can ask no replicas says so before anything", async () => {
   assert(others.length > 0);
   const quorum = redlock([memory(), memory(), memory()]);
   const text = 'Cannot acquire "k": replicas must be 0 here, as only clients ' +
-    "of ioredis and node-redis can ask them, got 1";
+    "of ioredis and node-redis (4 or later, without callbacks) can ask them, got 1";
   try {
     for (const on of [memory(), quorum, ...others.map((it) => it.client)]) {
       const error = await assertRejects(
