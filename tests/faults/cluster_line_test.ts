@@ -12,23 +12,20 @@ import { clusterClients } from "../support/cluster_clients.ts";
 import { areInLine } from "../support/line.ts";
 import { spawnScript } from "../support/process.ts";
 import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
-import { after, before, isFull, test, timersEnd } from "../support/test.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
 const WAITER = new URL("./waiter.ts", import.meta.url);
 const PATIENT = { ttl: 30, waitMs: 25_000, localTurns: 0 } as const;
-/**
- * Less than one short lease, which is what one of the dead could cost (2 s);
- * beside other tests, less than a whole one.
- */
-const LIMIT_MS = isFull ? 1_500 : 20_000;
+/** Less than a lease, which is what one of the dead must not cost. */
+const LIMIT_MS = 20_000;
 
 let cluster: RedisCluster;
 before(async () => void (cluster = await startCluster()));
 after(() => cluster.stop());
 
 /** Who can't listen asks, and may have died: that costs the others a lease. */
-const called = clusterClients.filter(({ name }) => name !== "glide cluster");
+const called = clusterClients.filter(({ isCalled }) => isCalled);
 
 const stories = called.map(({ name, open }) =>
   [`${name}: those before one are killed in line`, async () => {

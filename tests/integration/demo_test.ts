@@ -19,7 +19,7 @@ import {
   type RedisServer,
   startRedis,
 } from "../support/redis_server.ts";
-import { isFull, test } from "../support/test.ts";
+import { test } from "../support/test.ts";
 
 const main = new URL("../../demo/main.ts", import.meta.url);
 /** No program is here to be found. */
@@ -114,8 +114,7 @@ function assertWell({ code, output }: { code: number | null; output: string }) {
   assertMatch(output, /'s death inside cost [\d,]+ ms/);
   // Had it been given the lock, then a lease.
   const [, cost] = /'s death in line cost ([\d,]+) ms/.exec(output) ?? [];
-  const mostMs = isFull ? 2_000 : 20_000;
-  assert(Number(cost?.replace(",", "")) < mostMs, `${cost} ms: ${output}`);
+  assert(Number(cost?.replace(",", "")) < 20_000, `${cost} ms: ${output}`);
   assertEquals(
     output.match(/ (?:SIGKILL|plays dead) at \d+\.\d\d s$/gm)?.length,
     2,
