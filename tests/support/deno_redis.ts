@@ -314,6 +314,8 @@ export function createPoolClient(
   );
 }
 
+type Range = [from: number, to: number, master: [host: string, port: number]];
+
 /** A cluster: the master is that of the slot of the first argument. */
 export async function connectToCluster(
   { nodes }: { nodes: readonly { hostname: string; port: number }[] },
@@ -326,31 +328,41 @@ export async function connectToCluster(
     return node;
   };
   const homes = new Map<number, number>();
-  const first = await at(nodes[0].port);
-  const ranges = await first.sendCommand("CLUSTER", ["SLOTS"]);
-  for (const [from, to, [, port]] of ranges as [number, number, unknown[]][]) {
-    for (let slot = from; slot <= to; slot++) homes.set(slot, Number(port));
-  }
+  const readHomes = async () => {
+    const first = await at(nodes[0].port);
+    const ranges = await first.sendCommand("CLUSTER", ["SLOTS"]) as Range[];
+    for (const [from, to, [, port]] of ranges) {
+      for (let slot = from; slot <= to; slot++) homes.set(slot, port);
+    }
+  };
+  await readHomes();
+  let hasMoved = false;
   return new DenoRedis({
     get connection(): Connection {
       throw new Error("Not implemented: Not implemented yet");
     },
     async sendCommand(command, args = []) {
+      if (hasMoved) await readHomes();
+      hasMoved = false;
       const slot = slotOf(String(args[0]));
-      let port = homes.get(slot)!;
+      let guest: number | undefined;
       let last: unknown;
       for (let sent = 0; sent < 16; sent++) {
-        const node = await at(port);
+        const node = await at(guest ?? homes.get(slot)!);
         try {
+          if (guest !== undefined) await node.sendCommand("ASKING");
           return await node.sendCommand(command, args);
         } catch (error) {
           const [word, moved, to] = (error as Error).message.split(" ");
-          if (word !== "-MOVED") throw error;
+          if (word !== "-MOVED" && word !== "-ASK") throw error;
           last = error;
+          const port = Number(to.split(":").at(-1));
+          guest = word === "-ASK" ? port : undefined;
+          if (guest !== undefined) continue;
           // It learns where the slot is that was asked for, and asks again by
-          // that of the first argument.
-          homes.set(Number(moved), Number(to.split(":").at(-1)));
-          port = homes.get(slot)!;
+          // that of the first argument. All others it reads before the next command.
+          homes.set(Number(moved), port);
+          hasMoved = true;
         }
       }
       throw new Error(`Too many Cluster redirections? (last error: ${last})`);
