@@ -58,6 +58,8 @@ const UNDER = {
   "cli/tests/help_test.ts": RUNTIMES,
   "nest/tests": ["node"],
 };
+/** They have no test elsewhere, not even with `--full`. */
+const ONLY_BUN = ["tests/integration/postgres_bun_test.ts"];
 /** They wait for a minute or more. Begun late, they would end alone, with idle cores. */
 const FIRST = [
   "tests/integration/line_test.ts",
@@ -160,7 +162,8 @@ export function stepsOf({ only, files, full }) {
         return [];
       }
       const here = all.filter((file) =>
-        full || files || runtimesOf(file).includes(runtime)
+        (full || files) && !ONLY_BUN.includes(file) ||
+        runtimesOf(file).includes(runtime)
       );
       const size = name === TOGETHER
         ? Math.ceil(here.length / TOGETHER_GROUPS)

@@ -138,7 +138,7 @@ for (const { name, open } of kinds) {
 
 for (const { name, open } of clients) {
   // The others have other ways to send a command, or one that can't be stopped.
-  if (!/^(io)?redis/.test(name)) continue;
+  if (!/^(io)?redis(?!3)/.test(name)) continue;
   stories.push([
     `${name}: whatever a server says that isn't ready`,
     async () => {

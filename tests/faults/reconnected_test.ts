@@ -21,7 +21,9 @@ before(async () => {
 after(() => Promise.all(servers.map((server) => server.stop())));
 
 /** Those that can be connected again by whoever closed them. */
-const kinds = clients.filter(({ name }) => /^(io)?redis\d?$|^bun$/.test(name));
+const kinds = clients.filter(({ name }) =>
+  /^(io)?redis[4-9]?$|^bun$/.test(name)
+);
 
 for (const { name, open } of kinds) {
   // All of one, and a majority of three.

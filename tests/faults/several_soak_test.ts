@@ -117,7 +117,9 @@ async function soak(name: string, seconds: number): Promise<void> {
 async function isEmpty(servers: readonly RedisServer[]): Promise<boolean> {
   for (const { command } of servers) {
     for (const key of await command("KEYS", "*") as string[]) {
-      if (isSoak || Number(await command("PTTL", key)) === -1) return false;
+      // The note of a holder that was killed expires after an hour.
+      const goesSoon = isSoak && !key.endsWith(":since");
+      if (goesSoon || Number(await command("PTTL", key)) === -1) return false;
     }
   }
   return true;

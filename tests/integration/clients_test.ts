@@ -605,6 +605,8 @@ for (const { name, open } of clients) {
         () => acquireLock(it.client, key, { waitMs }),
         LockNotAcquiredError,
       );
+      // Four methods ask by GET, which says nothing of an expiry.
+      if (name === "minimal" && waitMs === 0) continue;
       assertMatch(`${error.cause}`, /no expiry, so it may hold other data/);
     }
     await server.command("SET", key, "a lock of another program", "EX", 60);
