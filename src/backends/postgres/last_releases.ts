@@ -10,9 +10,10 @@
 
 import type { Hold } from "../../core/backend/backend.ts";
 import { systemClock, within } from "../../core/common/clock.ts";
+import { isTransient } from "../../core/common/errors.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
 import type { Database } from "./database.ts";
-import { failure } from "./failure.ts";
+import { failure, isTooStrict } from "./failure.ts";
 
 /** How long to wait for more releases, or for a grant that makes the statement needless. */
 const MOMENT_MS = 50;
@@ -22,12 +23,19 @@ const LOST_MS = 1_000;
 const FLUSH_MS = 5_000;
 /** What a server answers that is back from a crash soon, or a standby since a failover. */
 const CRASHED = ["57P03", "25006", "57014"];
+/** What a standby answers to this statement: "cannot assign TransactionIds during recovery". */
+const INTERNAL_ERROR = "XX000";
 /** What `pg` says if all connections of a pool were in use for too long. */
 const POOL_IS_FULL = /timeout exceeded when trying to connect/;
 
 /** A release, and when it was answered. */
 interface Released extends Hold {
   readonly at: number;
+}
+
+/** An owner of the caller's choice has no lease in it, and may hold the lock again. */
+function isUsedOnce({ owner }: Hold): boolean {
+  return leaseIn(owner) !== undefined;
 }
 
 /** The last releases through one client. */
@@ -115,13 +123,16 @@ export class LastReleases {
     const all = [...this.#released.values()].flatMap((ofKey) => [...ofKey]);
     let undone: readonly Released[] = [];
     try {
-      const held = await this.#database.flush(all);
-      // An owner of the caller's choice has no lease in it, and may hold the lock again.
-      undone = held.filter(({ owner }) => leaseIn(owner) !== undefined);
+      undone = (await this.#database.flush(all)).filter(isUsedOnce);
     } catch (cause) {
       if (POOL_IS_FULL.test(String(cause))) return;
-      const { reply } = failure("release", all[0].key, cause, false);
+      const error = failure("release", all[0].key, cause, false);
+      const { reply } = error;
+      // These also occur without a crash, so only what is harmless is repeated.
+      const mayHaveCrashed = reply === INTERNAL_ERROR || isTooStrict(cause) ||
+        isTransient(error);
       if (reply === undefined || CRASHED.includes(reply)) undone = all;
+      else if (mayHaveCrashed) undone = all.filter(isUsedOnce);
     }
     for (const released of undone) {
       if (this.#forget(released)) this.#repeat(released);

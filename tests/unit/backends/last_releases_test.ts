@@ -56,6 +56,34 @@ test("a release that a crash may have undone is repeated when the server is back
   assertEquals(sent, ["release", "emit_message", "withdraw"]);
 });
 
+test("a release is repeated if a standby or a full server can't tell whether it lasts", async () => {
+  /** The owners whose releases are repeated if the server answers with `code`. */
+  async function repeatedAfter(code: string): Promise<string[]> {
+    const repeated: string[] = [];
+    const port: PostgresPort = {
+      call(sql, json) {
+        if (/emit_message/.test(sql)) {
+          return Promise.reject(Object.assign(new Error(), { code }));
+        }
+        if (/withdraw/.test(sql)) repeated.push(JSON.parse(json).owner);
+        return Promise.resolve('{"verdict": "done", "isHurried": true}');
+      },
+      run: () => Promise.resolve(undefined),
+    };
+    const backend = new PostgresBackend(port);
+    await backend.release({ key: "a", owner });
+    // Another process may hold the lock with this owner by now.
+    await backend.release({ key: "b", owner: "chosen" });
+    await backend.discarded();
+    return repeated;
+  }
+  const owner = "5752d993abb0e548f211ea5e10007530@f39c4d5db88d1635";
+  for (const code of ["XX000", "0A000", "53300", "40001"]) {
+    assertEquals(await repeatedAfter(code), [owner], code);
+  }
+  assertEquals(await repeatedAfter("42501"), []);
+});
+
 test("no release is repeated because a pool has no free connection", async () => {
   const sent: string[] = [];
   const port: PostgresPort = {
