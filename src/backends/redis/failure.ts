@@ -20,6 +20,10 @@ const REDIRECTED = /Too many Cluster redirections\. Last error: \w*Error: /;
 const IN_SCRIPT =
   /^(?:ERR Error running script \(call to \w+\): )?(?:@\w+: ?\d+: )+-?/;
 
+/** With `cluster-allow-reads-when-down`, a script starts, and its first write fails so. */
+const DOWN_IN_SCRIPT =
+  /^(?:ERR )?(?:Lua script|Script|Can not) .* while the cluster is down/;
+
 /** The answer to a connection beyond `maxclients`, which clients take for that of a command. */
 const NO_ROOM = /^\w*(?: \[\w+\])?: ERR max number of clients/;
 
@@ -52,6 +56,7 @@ function replyOf(cause: unknown): string | undefined {
   }
   const text = cause.message.replace(REDIRECTED, "");
   const ofCommand = text.replace(IN_SCRIPT, "");
+  if (DOWN_IN_SCRIPT.test(ofCommand)) return "CLUSTERDOWN";
   const [, word] = /^([A-Z]{2,}[A-Z0-9]*) /.exec(ofCommand) ?? [];
   // In scripts, some errors have no such word.
   return word ?? (ofCommand === text ? undefined : "ERR");

@@ -26,6 +26,22 @@ const wordings: [server: string, text: string, reply: string | undefined][] = [
     "ERR Error running script (call to 9ab3): @user_script:2: -READONLY You",
     "READONLY",
   ],
+  [
+    "Redis 6.2",
+    `${AT}@user_script: 5: Lua script attempted to execute a write command while the cluster is down and readonly`,
+    "CLUSTERDOWN",
+  ],
+  [
+    "Redis 7",
+    "ERR Script attempted to execute a write command while the cluster is down and readonly script: 9ab3, on @user_script:5.",
+    "CLUSTERDOWN",
+  ],
+  [
+    "Valkey 9",
+    "ERR Can not execute a write command 'set' while the cluster is down and readonly script: 9ab3, on @user_script:5.",
+    "CLUSTERDOWN",
+  ],
+  ["Redis 7", "NOPERM No access to 'while the cluster is down'", "NOPERM"],
   ["no server", "@scope/package: failed", undefined],
 ];
 
