@@ -22,9 +22,12 @@ const ANSWER_MS = 20;
 const ANSWER_LAST_MS = 320;
 /** For how long they are asked at least, also without `waitMs`. */
 const CONFIRM_MS = 1_000;
+/** If the end of that time is noticed this much later, the process was blocked. */
+const BLOCKED_MS = 20;
 
 /**
- * Resolves once `replicas` have confirmed `locks`, within what is left of `waitMs`.
+ * Resolves once `replicas` have confirmed `locks`, within what is left of `waitMs`. If the
+ * process is blocked beyond that, they get a moment more, once.
  *
  * @throws {LockReplicationError} As a rejection: fewer have by then, or within a third
  * of the lease.
@@ -42,13 +45,14 @@ export async function confirm(
   const claims = locks.map(({ claim }) => claim);
   const clock = clockOf(backend);
   const limitMs = Math.min(Math.max(CONFIRM_MS, patienceMs), ttlMs / 3);
-  const until = clock.now() + limitMs;
+  let until = clock.now() + limitMs;
   const isWanted = () => clock.now() < until && !signal?.aborted;
   const failure = (why: string, cause?: unknown) =>
     new LockBackendError(key, `Cannot acquire "${key}": ${why}`, cause);
   let confirmed: number | undefined;
   let cause: unknown;
   let pauseMs = CONFIRM_FIRST_MS;
+  let wasBlocked = false;
   for (let answerMs = ANSWER_MS; clock.now() < until; answerMs *= 2) {
     const leftMs = until - clock.now();
     const ms = Math.min(answerMs, ANSWER_LAST_MS, leftMs);
@@ -80,6 +84,11 @@ export async function confirm(
     }
     await pause(clock, Math.min(pauseMs, until - clock.now()), signal);
     pauseMs = Math.min(pauseMs * 2, CONFIRM_LAST_MS);
+    // The question may have left this process only after the block, or not at all.
+    if (!wasBlocked && clock.now() > until + BLOCKED_MS) {
+      wasBlocked = true;
+      until = clock.now() + Math.min(ANSWER_LAST_MS, limitMs);
+    }
   }
   const ms = Math.round(limitMs);
   throw new LockReplicationError(key, replicas, confirmed ?? 0, ms, cause);

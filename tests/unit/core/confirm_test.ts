@@ -124,6 +124,35 @@ test("a lock that expires while replicas are asked is acquired again, or not at 
   }
 });
 
+test("replicas are asked again if the process was blocked for all of their time", async () => {
+  const { clock, on, many } = start();
+  const confirm = on.confirm!;
+  // As node-redis, which writes a command in a later turn of the event loop.
+  on.confirm = async (...question) => {
+    await new Promise<void>((go) => clock.setTimer(go, 0));
+    return confirm(...question);
+  };
+  const all = many(3);
+  await settle();
+  clock.stall(1_200);
+  await clock.advance(2_000);
+  assertEquals(await all, [true, true, true]);
+});
+
+test("replicas get more time once only, however often the process is blocked", async () => {
+  const { clock, server, call } = start();
+  server.replicas = 0;
+  let outcome = "";
+  call("k").then((it) => outcome = it);
+  for (let i = 0; i < 2; i++) {
+    await settle();
+    clock.stall(1_200);
+    await clock.advance(10);
+  }
+  assert(/0 of 1 replicas/.test(outcome), outcome);
+  await clock.advance(2_000);
+});
+
 test("releaseAll() ends a call while replicas are asked", async () => {
   const { clock, on, call } = start();
   const calling = call("k");
