@@ -87,7 +87,12 @@ for (
     for (const value of AWKWARD) {
       await server.command("SET", "theirs", value);
       assertEquals((await inspectLock(on, "theirs")).held, true, value);
+      // The note that an extension leaves.
+      await server.command("HSET", "{theirs}:since", value, 1);
+      const info = await inspectLock(on, "theirs");
+      assert(info.held && info.heldMs !== undefined, value);
       assertEquals(await forceRelease(on, "theirs"), true);
+      assertEquals(await server.command("EXISTS", "theirs"), 0, value);
     }
     const locks = await acquireLock(on, ["1", "2", "true"], { fencing: true });
     assert(Number.isSafeInteger(locks.fencingToken));
