@@ -48,6 +48,7 @@ import {
   before,
   test as watchedTest,
   timersEnd,
+  watched,
 } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
@@ -699,6 +700,35 @@ test("close() ends the connection, and a use after it is refused", async () => {
   await other.close();
   await until("it is closed", async () => await own() === 1);
   await assertRejects(() => other.checkLock("a"), Error, "mutex was closed");
+});
+
+test("close() leaves no timer of ioredis, and a last release arrives", async () => {
+  for (const Class of [Redis, Redis5 as unknown as typeof Redis]) {
+    for (const isCut of [false, true]) {
+      await using wire = await startProxy(server.port);
+      let connection: Redis;
+      class Own extends Class {
+        constructor(options: RedisOptions) {
+          super(options);
+          connection = this;
+        }
+      }
+      const client = { port: wire.port, retryStrategy: () => 60_000 };
+      const mutex = new RedisMutex({ client, Redis: Own, lockPrefix: "p" });
+      const name = newName();
+      const { unlock } = await mutex.lock(name);
+      if (isCut) {
+        await unlock();
+        wire.cut();
+        await until("it is cut", () => connection.status === "reconnecting");
+      }
+      const unlocking = unlock().catch(() => {});
+      await watched(() => mutex.close(), { folder: "AbstractConnector" });
+      assert(connection!.stream.destroyed);
+      await unlocking;
+      assertEquals(await server.command("EXISTS", `p:lock-${name}`), 0);
+    }
+  }
 });
 
 test("close() ends the waiting, and releases what waiters of several resources had", async () => {
