@@ -623,6 +623,32 @@ test("a URL will do, as text or as such, and a class that is handed in", async (
   assertEquals(opened, [server.url]);
 });
 
+test("TLS options in the spelling of node-redis reach ioredis", async () => {
+  const { host, port } = server;
+  const ca = "a certificate";
+  let tls: unknown;
+  class Plain extends Redis {
+    constructor(...from: unknown[]) {
+      super(server.url);
+      tls = (from.at(-1) as RedisOptions).tls;
+    }
+  }
+  for (
+    const [client, expected] of [
+      [{ socket: { host, port, tls: true, ca } }, { ca }],
+      [{ url: `rediss://${host}:${port}`, socket: { ca } }, { ca }],
+      [{ socket: { port, tls: { ca } } }, { ca }],
+      [{ socket: { port, tls: true }, tls: { ca } }, { ca }],
+      [{ socket: { port, tls: false, ca } }, false],
+      [{ url: server.url, socket: { ca } }, undefined],
+    ] as const
+  ) {
+    await using mutex = new RedisMutex({ client, Redis: Plain });
+    await mutex.checkLock(newName());
+    assertEquals(tls, expected);
+  }
+});
+
 test(
   "its own connection leaves a server that has become a replica",
   async () => {
