@@ -20,7 +20,7 @@ interface Ended {
  */
 export class EndedRequests {
   /** A ring, as a busy map would hold on to much more. */
-  #all: Ended[] = [];
+  readonly #all: Ended[] = [];
   #count = 0;
 
   /** Remembers a request that was released, withdrawn or replaced. */
@@ -34,11 +34,5 @@ export class EndedRequests {
     const found = this.#all.find(({ entry }) => entry.owner === owner);
     // In a Cluster each notification comes several times, also after a short hold.
     return found?.entry.notifiedAt === serverTime ? undefined : found;
-  }
-
-  /** Forgets all: nobody is notified any more. */
-  clear(): void {
-    this.#all = [];
-    this.#count = 0;
   }
 }

@@ -659,3 +659,51 @@ for (const idleMs of [0, 10_500]) {
     await other.release();
   });
 }
+
+/** Lets the subscription of `queue` end, as that of a real server does. */
+function letUnsubscribe(queue: ServerQueue): () => boolean {
+  queue.unsubscribe = () => void Object.assign(queue, { isSubscribed: false });
+  return () => queue.isSubscribed;
+}
+
+test("a request that is over is also given back under a later subscription", async () => {
+  const { clock, on, queue, wait } = start();
+  const listener = intercept(queue, () => false);
+  const isOpen = letUnsubscribe(queue);
+  const requests: QueueRequest[] = [];
+  replace(queue, "enqueue", (enqueue) => (asked) => {
+    requests.push(...asked);
+    return enqueue(asked);
+  });
+  await acquireLock(on, "k", { ttl: TTL });
+  wait({ waitMs: 100 });
+  await clock.advance(3_000);
+  assert(!isOpen());
+  const waiting = wait();
+  await settle();
+  // The next primary does not know how the first has ended.
+  const [{ owner }] = requests;
+  const discarded: string[] = [];
+  on.discard = (claim) => void discarded.push(claim.owner);
+  const notification = { type: "notified", owner, serverTime: 7 } as const;
+  listener().onNotified({ ...notification, leftMs: TTL * 1_000 });
+  assertEquals(discarded, [owner]);
+  await forceRelease(on, "k");
+  await (await held(waiting)).release();
+});
+
+test("a release does not look at all other locks that were waited for", async () => {
+  const { clock, on, queue } = start();
+  const isOpen = letUnsubscribe(queue);
+  const keys = Array.from({ length: 200 }, (_, i) => `k${i}`);
+  const holders = await Promise.all(keys.map((key) => acquireLock(on, key)));
+  const all = keys.map((key) => acquireLock(on, key, { waitMs: 9_000 }));
+  await settle();
+  await Promise.all(holders.map((lock) => lock.release()));
+  const locks = await Promise.all(all);
+  let looks = 0;
+  replace(clock, "now", (now) => () => (looks++, now()));
+  await Promise.all(locks.map((lock) => lock.release()));
+  assert(looks < 25 * keys.length, `${looks} looks at the clock`);
+  assert(!isOpen(), "it is still subscribed");
+});
