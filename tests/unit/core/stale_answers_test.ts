@@ -127,6 +127,25 @@ test("lead() goes on if its server has refused it, and is away then", async () =
   assertEquals(await leading, "led");
 });
 
+test("lead() outlasts a server that has become full, but not one that is full at once", async () => {
+  const { clock, on } = start();
+  const { tryAcquire, queue } = on;
+  const { enqueue } = queue!;
+  const full = new LockBackendError("k", "failed", undefined, "OOM");
+  let terms = 0;
+  const leading = lead(on, "k", () => {
+    if (++terms > 1) return "led";
+    on.tryAcquire = queue!.enqueue = () => Promise.reject(full);
+    throw new LockLostError("k", "taken");
+  }).catch(String);
+  await clock.advance(5_000);
+  assertEquals(await lead(on, "k", () => {}).catch((error) => error), full);
+  on.tryAcquire = tryAcquire;
+  queue!.enqueue = enqueue;
+  await clock.advance(5_000);
+  assertEquals(await leading, "led");
+});
+
 test("lead() pauses if its function finds a lock lost that is held", async () => {
   const { clock, on } = start();
   const begunAt: number[] = [];
