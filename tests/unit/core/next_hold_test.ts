@@ -313,3 +313,15 @@ test("the first key is renewed while the others are acquired again", async () =>
   await clock.advance(1_000);
   assertEquals([await acquiring, await lock.release()], [true, true]);
 });
+
+test("the release for an owner of another process does not free the next hold", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const release = on.release.bind(on);
+  on.release = (hold) => pause(clock, 10).then(() => release(hold));
+  const lock = new DistributedLock(on, "k", "mine", 30);
+  const both = Promise.all([lock.release(), lock.acquire()]);
+  await clock.advance(100);
+  assertEquals(await both, [false, true]);
+  assertEquals((await inspectLock(on, "k")).held, true);
+});
