@@ -7,7 +7,8 @@ import { Redis } from "@upstash/redis";
 
 import { acquireLock, redis, withLock } from "@dreamer/utils/lock";
 import { startRedis } from "../support/redis_server.ts";
-import { test } from "../support/test.ts";
+import { test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
 import { startUpstash } from "../support/upstash_server.ts";
 
 test("a release over HTTP whose answer gets lost is no loss of the lock", async () => {
@@ -24,11 +25,8 @@ test("a release over HTTP whose answer gets lost is no loss of the lock", async 
     }
     await response.text();
     lost = undefined;
-    // Under way when that is sent again, but sent only once itself.
-    other = withLock(on, "other", () => {});
     throw new TypeError("fetch failed");
   };
-  let other: Promise<void> | undefined;
   const told: string[] = [];
   const onEvent = ({ type }: { type: string }) => void told.push(type);
   const client = new Redis({ url: http.url, token: http.token });
@@ -40,7 +38,6 @@ test("a release over HTTP whose answer gets lost is no loss of the lock", async 
       return "done";
     });
     assertEquals(await work, "done");
-    await other;
     assertEquals(lost, undefined);
     assertEquals(told.filter((type) => type === "lost"), []);
     // One that was deleted is still reported.
@@ -54,4 +51,33 @@ test("a release over HTTP whose answer gets lost is no loss of the lock", async 
   } finally {
     globalThis.fetch = fetch;
   }
+});
+
+test("an attempt over HTTP that arrives after the release locks nobody out", async () => {
+  await using server = await startRedis();
+  await using http = await startUpstash(server.url);
+  const { fetch } = globalThis;
+  let deliver: (() => Promise<Response>) | undefined;
+  globalThis.fetch = (url, init) => {
+    if (deliver || !String(init?.body).includes("lock:late")) {
+      return fetch(url, init);
+    }
+    deliver = () => fetch(url, init);
+    return Promise.reject(new TypeError("fetch failed"));
+  };
+  const closing = new AbortController();
+  const { url, token } = http;
+  const client = new Redis({ url, token, signal: closing.signal });
+  const isFree = async () => await server.command("EXISTS", "lock:late") === 0;
+  try {
+    await withLock(client, "first", () => {});
+    await withLock(client, "lock:late", () => {}, { ttl: 600 });
+    await (await deliver!()).text();
+    assertEquals(await isFree(), false, "the copy has acquired it");
+    await until("it is free", isFree);
+  } finally {
+    closing.abort();
+    globalThis.fetch = fetch;
+  }
+  await timersEnd();
 });

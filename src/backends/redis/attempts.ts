@@ -20,6 +20,7 @@ import { failure, mayBeDone } from "./failure.ts";
 import { keysAtRest, keysOf } from "./keys.ts";
 import { type LateCopies, lateCopiesOf } from "./late_copies.ts";
 import { type MissedReleases, missedReleasesOf } from "./missed_releases.ts";
+import { epochOf } from "./sending.ts";
 import { type HoldNotes, notesOf } from "./notes.ts";
 import { QUEUE_MS, RELEASE_TO_NEXT } from "./queue_scripts.ts";
 import { releaseInFull } from "./release.ts";
@@ -88,25 +89,40 @@ export class Attempts {
       : () => this.#rights.begin(claims[0].key, needsTime, ask);
     return this.#cleanUps.isEmpty && this.#lateCopies.isEmpty
       ? this.#ask(claims, askOnce)
-      : this.#callOffCleanUps(claims).then(() => this.#ask(claims, askOnce));
+      : this.#askAgain(claims, askOnce);
   }
 
-  /** If an owner tries again, a clean-up for it must not remove the new lock. */
-  async #callOffCleanUps(claims: readonly Claim[]): Promise<void> {
-    for (const { key, owner } of claims) {
-      await this.#lateCopies.callOff(owner + key);
-      await this.#cleanUps.callOff(owner + key);
+  /**
+   * If an owner tries again, a clean-up for it must not remove the new lock. If that
+   * attempt fails, the clean-up is still owed.
+   */
+  async #askAgain<T>(
+    claims: readonly Claim[],
+    ask: () => Promise<T>,
+  ): Promise<T> {
+    const owed: Claim[] = [];
+    for (const claim of claims) {
+      const name = claim.owner + claim.key;
+      await this.#lateCopies.callOff(name);
+      if (this.#cleanUps.has(name) && !claim.isVote) owed.push(claim);
+      await this.#cleanUps.callOff(name);
+    }
+    try {
+      return await this.#ask(claims, ask);
+    } catch (error) {
+      for (const claim of owed) this.discard(claim);
+      throw error;
     }
   }
 
   #ask<T>(claims: readonly Claim[], ask: () => Promise<T>): Promise<T> {
-    const connection = this.#port.connection?.();
+    const epoch = epochOf(this.#port);
     const expectCopies = () => {
       for (const claim of claims) this.expectCopies(claim, "");
     };
     const answered = (answer: T) => {
       // The client may have sent it twice.
-      if (connection !== this.#port.connection?.()) expectCopies();
+      if (epoch !== epochOf(this.#port)) expectCopies();
       // Nobody will release it.
       const isRefused = (Object(answer) as Partial<Refusal>).granted === false;
       if (isRefused && !claims[0].isVote) {
@@ -118,7 +134,7 @@ export class Attempts {
       if (cause instanceof LockBackendError) throw cause;
       const error = failure("acquire", claims[0].key, cause, this.#port);
       // The server may have granted the locks.
-      if (mayBeDone(this.#port, error, connection)) {
+      if (mayBeDone(this.#port, error, epoch)) {
         // A lost connection may still deliver it.
         expectCopies();
         for (const claim of claims) if (!claim.isVote) this.discard(claim);

@@ -4,6 +4,7 @@ import type { Port } from "../../clients/port.ts";
 import { disconnection } from "../../core/backend/timeout.ts";
 import { isWrongType } from "../../core/common/checks.ts";
 import { derivedKey } from "./keys.ts";
+import { epochOf } from "./sending.ts";
 import {
   asLasting,
   asTransient,
@@ -195,8 +196,8 @@ export function isAboutSlots({ reply, cause }: LockBackendError): boolean {
 export function mayBeDone(
   port: Port,
   { reply, cause }: LockBackendError,
-  connection: unknown,
+  epoch: unknown,
 ): boolean {
-  return reply === undefined || connection !== port.connection?.() ||
+  return reply === undefined || epoch !== epochOf(port) ||
     REDIRECTED.test(String(cause));
 }

@@ -26,7 +26,7 @@ function connectionsOf(port: Port): number {
 }
 
 /** A value that changes when the client may have sent its commands again. */
-function epochOf(port: Port): unknown {
+export function epochOf(port: Port): unknown {
   return port.connection === undefined ? port.resent?.() : port.connection();
 }
 
