@@ -43,3 +43,17 @@ export async function mastersOf(
 export function keyAt({ ranges: [[slot]] }: Master): string {
   return `{${tagFor(slot)}}:lock:list`;
 }
+
+/**
+ * Whether a script was refused by a former master. That redirects no scripts on the
+ * connections of a client that reads from replicas, so the client would stay with it. The
+ * script has written nothing.
+ */
+export function isAtReplica(error: unknown): boolean {
+  return /\bREADONLY\b/.test(String(error));
+}
+
+/** A write that changes nothing. A replica redirects it to the master of `key`. */
+export function emptyWrite(key: string): string[] {
+  return ["RENAMENX", key, key];
+}

@@ -1,7 +1,7 @@
 /** Keeps a Cluster client of node-redis working while masters change. */
 
 import { systemClock } from "../../core/common/clock.ts";
-import { keyAt, mastersOf } from "../masters.ts";
+import { emptyWrite, isAtReplica, keyAt, mastersOf } from "../masters.ts";
 import type { Port } from "../port.ts";
 import { slotOf } from "../slots.ts";
 
@@ -61,6 +61,12 @@ export function byCluster(port: Port, client: Cluster): Partial<Port> {
         for (let left = client.masters.length; left > 0; left--) {
           await askNext(key);
         }
+      } else if (isAtReplica(error)) {
+        const whole = slotPrefix + key;
+        // It fails if the key does not exist, but only after the redirection.
+        await client.sendCommand(whole, false, emptyWrite(whole)).catch(
+          () => {},
+        );
       } else if (isDropped(error) && client.isOpen) resent++;
       else throw error;
       return await send();

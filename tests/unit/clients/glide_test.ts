@@ -1,0 +1,37 @@
+/** How a Cluster client of GLIDE is led away from a former master. */
+import { assertEquals, assertRejects } from "@std/assert";
+
+import { glide } from "../../../src/clients/glide.ts";
+import { test } from "../../support/test.ts";
+
+/** A client whose scripts fail with `text` until it was sent a plain write. */
+function atFormerMaster(text: string) {
+  const sent: string[] = [];
+  const client = {
+    fcallWithRoute() {},
+    close() {},
+    customCommand([name, ...rest]: string[]) {
+      sent.push(name === "EVAL" ? name : [name, ...rest].join(" "));
+      return sent.includes("RENAMENX k k")
+        ? Promise.resolve(1)
+        : Promise.reject(new Error(text));
+    },
+  };
+  const port = glide(client);
+  return { run: () => port.eval("return 1", ["k"], []), sent };
+}
+
+test("GLIDE: a script that a former master refuses is sent to the new one", async () => {
+  const { run, sent } = atFormerMaster(
+    "An error was signalled by the server: - ReadOnly: You can't write",
+  );
+  assertEquals(await run(), 1);
+  assertEquals(sent, ["EVAL", "RENAMENX k k", "EVAL"]);
+});
+
+test("GLIDE: scripts that time out are not repeated, but the next finds the master", async () => {
+  const { run, sent } = atFormerMaster("timed out");
+  await Promise.all([0, 1].map(() => assertRejects(run, Error, "timed out")));
+  assertEquals(sent, ["EVAL", "EVAL", "RENAMENX k k"]);
+  assertEquals(await run(), 1);
+});
