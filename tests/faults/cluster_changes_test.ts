@@ -5,6 +5,7 @@ import { Cluster } from "ioredis";
 import { acquireLock, listLocks, type LockTarget } from "@dreamer/utils/lock";
 import { slotOf } from "../../src/clients/slots.ts";
 import { allClusterClients } from "../support/cluster_clients.ts";
+import { startProxy } from "../support/proxy.ts";
 import {
   meet,
   type RedisCluster,
@@ -62,6 +63,48 @@ test("node-redis 4 sends each script to the master of its key", async () => {
     await client.disconnect();
   }
 });
+
+test(
+  "node-redis 4 still reconnects after a lock was asked for while a master was away",
+  async () => {
+    const { createCluster } = await import("redis4");
+    // `b` is at the first master.
+    const [away, ...others] = cluster.masters;
+    await using proxy = await startProxy(away.port);
+    const client = createCluster({
+      rootNodes: [{ url: others[0].url }],
+      nodeAddressMap: {
+        [`${away.host}:${away.port}`]: { host: proxy.host, port: proxy.port },
+      },
+    });
+    let errors = 0;
+    client.on("error", () => errors++);
+    await client.connect();
+    try {
+      const nodes = await Promise.all(
+        client.masters.map((it) => client.nodeClient(it)),
+      );
+      await proxy.stop();
+      await until("it is cut off", () => errors > 0);
+      const acquiring = acquireLock(client, "away:{b}", { waitMs: 30_000 });
+      errors = 0;
+      await until("it has tried to reconnect", () => errors > 2);
+      await using _back = await startProxy(away.port, proxy.port);
+      await (await acquiring).release();
+      for (const node of others) {
+        await node.command("CLIENT", "KILL", "TYPE", "normal");
+      }
+      await until("all have reconnected, or given up", async () => {
+        await Promise.allSettled(nodes.map((node) => node.ping()));
+        return nodes.every((node) => node.isReady || !node.isOpen);
+      });
+      assertEquals(nodes.map((node) => node.isOpen), [true, true, true]);
+    } finally {
+      await client.disconnect();
+    }
+  },
+  { allowTimers: "who waited listens on for a second" },
+);
 
 test("GLIDE lists the locks of a node that does not tell its address", async () => {
   // Alone, it has nobody to learn it from.

@@ -39,7 +39,8 @@ interface Node {
 /** The differences of a Cluster client from `port`. */
 export function byCluster(port: Port, client: Cluster): Partial<Port> {
   const { slotPrefix = "" } = port;
-  const scripts = client.destroy === undefined ? routedScripts(client) : port;
+  const isVersion4 = client.destroy === undefined;
+  const scripts = isVersion4 ? routedScripts(client) : port;
   let resent = 0;
   let lookAt = -Infinity;
   // All nodes but one redirect this, and then the client asks who has which slots.
@@ -47,10 +48,18 @@ export function byCluster(port: Port, client: Cluster): Partial<Port> {
     client.sendCommand(undefined, false, ["PTTL", slotPrefix + key]);
   // Before version 6, it would wait for ever for a master that has crashed.
   const lookForSuccessor = (key: string) => {
-    const master = client.slots[slotOf(slotPrefix + key)]?.master;
+    const slot = slotOf(slotPrefix + key);
+    const master = client.slots[slot]?.master;
     if (!isAway(master) || systemClock.now() < lookAt) return;
     lookAt = systemClock.now() + LOOK_MS;
-    client.masters.forEach(() => askNext(key).catch(() => {}));
+    const askAll = () =>
+      client.masters.forEach(() => askNext(key).catch(() => {}));
+    if (!isVersion4) return askAll();
+    // Version 4 never reconnects to a node that has redirected it, unless it was given
+    // `defaults.socket`. So that is not provoked for a master that only restarts.
+    addressOfMaster(client, slot).then((address) => {
+      if (address !== undefined && address !== master!.address) askAll();
+    }, () => {});
   };
   const insist = async <T>(key: string, send: () => Promise<T>): Promise<T> => {
     if (client.masters.some(isAway)) lookForSuccessor(key);
@@ -94,6 +103,22 @@ export function byCluster(port: Port, client: Cluster): Partial<Port> {
       yield* port.scan!(pattern);
     },
   };
+}
+
+/** The master of `slot` according to the node that answers first. None redirects that. */
+async function addressOfMaster(
+  client: Cluster,
+  slot: number,
+): Promise<string | undefined> {
+  const askNext = (words: string[]) =>
+    client.sendCommand(undefined, false, words);
+  const masters = await Promise.any(
+    client.masters.map(() => mastersOf(askNext)),
+  );
+  const master = masters.find(({ ranges }) =>
+    ranges.some(([from, to]) => from <= slot && slot <= to)
+  );
+  return master && `${master.host}:${master.port}`;
 }
 
 function isAway(master: Master | undefined): boolean {
