@@ -14,7 +14,7 @@ import {
   startNode,
 } from "../support/redis_cluster.ts";
 import { majorVersion, startRedis } from "../support/redis_server.ts";
-import { after, before, test } from "../support/test.ts";
+import { after, before, isFull, test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
 let cluster: RedisCluster;
@@ -105,6 +105,37 @@ test(
   },
   { allowTimers: "who waited listens on for a second" },
 );
+
+for (const name of isFull ? ["ioredis", "ioredis5"] : ["ioredis"]) {
+  test(`${name}: a release on a new connection reports a loss, unless it was sent twice`, async () => {
+    const { Cluster } = await import(name) as typeof import("ioredis");
+    const key = `${name}:{b}`;
+    const [{ host, port }, other] = cluster.masters;
+    await using proxy = await startProxy(port);
+    const client = new Cluster([other.url], {
+      natMap: { [`${host}:${port}`]: { host, port: proxy.port } },
+      slotsRefreshTimeout: 30_000,
+    }).on("error", () => {});
+    const acquireAndCut = async () => {
+      const lock = await acquireLock(client, key);
+      const gone = new Promise((done) => client.once("-node", done));
+      proxy.cut();
+      await gone;
+      return lock;
+    };
+    try {
+      const deleted = await acquireAndCut();
+      await cluster.commandFor(key, "DEL", key);
+      assertEquals(await deleted.release(), false);
+      const held = await acquireAndCut();
+      const dropped = proxy.dropRepliesAfter(/^evalsha /i);
+      assertEquals(await held.release(), true);
+      await dropped;
+    } finally {
+      client.disconnect();
+    }
+  });
+}
 
 test("GLIDE lists the locks of a node that does not tell its address", async () => {
   // Alone, it has nobody to learn it from.
