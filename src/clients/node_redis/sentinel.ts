@@ -1,0 +1,83 @@
+/** What differs for a sentinel client of node-redis, which sends commands to the current primary. */
+
+import { literal, pages, type Port, SCAN_COUNT } from "../port.ts";
+import { listenBySentinel, type SubscribingSentinel } from "./subscriptions.ts";
+
+/** The members of a sentinel client that are used. */
+export interface Sentinel extends SubscribingSentinel {
+  readonly isReady: boolean;
+  /** Since version 6. */
+  readonly _keyPrefix?: unknown;
+  getMasterNode(): unknown;
+  /** Calls `fn` with the client that a command would be sent by. It is not documented. */
+  _execute?(
+    isReadonly: false,
+    fn: (primary: Primary) => void,
+  ): Promise<unknown>;
+}
+
+/** The client inside that is connected to the primary. */
+interface Primary {
+  readonly isOpen: boolean;
+  on(event: "error", listener: () => void): unknown;
+}
+
+/** What is seen of the connection of a sentinel client. */
+interface Watch {
+  /**
+   * How often the client lost it, or found another primary, since it was connected for the
+   * first time. It resends commands then.
+   */
+  breaks(): number;
+}
+
+const watches = new WeakMap<Sentinel, Watch>();
+
+/** The differences of a sentinel client. */
+export function bySentinel(client: Sentinel): Partial<Port> {
+  const watch = watches.get(client) ?? watchOf(client);
+  watches.set(client, watch);
+  return {
+    connection: watch.breaks,
+    onReady: (fn) => void client.on("topology-change", fn),
+    listen: (channel, listener) => listenBySentinel(client, channel, listener),
+    scan(pattern) {
+      const prefix = String(client._keyPrefix ?? "");
+      return pages((cursor) =>
+        // As a single command it would go to a different replica each time.
+        client.sendCommand(false, [
+          ...["SCAN", cursor, "MATCH", literal(prefix) + pattern],
+          ...["COUNT", String(SCAN_COUNT), "TYPE", "string"],
+        ]) as Promise<[unknown, unknown[]]>, prefix);
+    },
+  };
+}
+
+/** Only the client inside tells of a lost connection, and each primary gets a new one. */
+function watchOf(client: Sentinel): Watch {
+  let count = 0;
+  let isNew = true;
+  let primary: Primary | undefined;
+  let isLooking = false;
+  const onBreak = () => {
+    isNew &&= !client.isReady;
+    if (!isNew) count++;
+  };
+  const look = async () => {
+    isLooking = true;
+    // If it fails, so does the command that follows, and the next one looks again.
+    await client._execute?.(false, (found) => {
+      primary = found;
+      found.on("error", onBreak);
+    }).catch(() => {});
+    isLooking = false;
+  };
+  client.on("topology-change", onBreak);
+  return {
+    breaks() {
+      isNew &&= !client.isReady;
+      if (!primary?.isOpen && !isLooking && client.isOpen) void look();
+      return count;
+    },
+  };
+}

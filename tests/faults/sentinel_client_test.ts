@@ -1,0 +1,53 @@
+/** The sentinel client of node-redis, which hides its connection to the primary. */
+import { assertEquals } from "@std/assert";
+
+import { acquireLock } from "@dreamer/utils/lock";
+import { type Proxy, startProxy } from "../support/proxy.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, isFull, test } from "../support/test.ts";
+
+let primary: RedisServer;
+let sentinel: RedisServer;
+let toPrimary: Proxy;
+let toSentinel: Proxy;
+
+before(async () => {
+  primary = await startRedis();
+  toPrimary = await startProxy(primary.port);
+  sentinel = await startRedis({
+    sentinel: [`sentinel monitor locks 127.0.0.1 ${toPrimary.port} 1`],
+  });
+  toSentinel = await startProxy(sentinel.port);
+  // If the client is not connected again by the answer, it reports a new primary.
+  toSentinel.delayReplies(20);
+});
+after(async () => {
+  for (const it of [toSentinel, sentinel, toPrimary, primary]) await it.stop();
+});
+
+async function open(name: string, settings: object = {}) {
+  const { createSentinel } = await import(name) as typeof import("redis");
+  const client = createSentinel({
+    name: "locks",
+    sentinelRootNodes: [{ host: toSentinel.host, port: toSentinel.port }],
+    ...settings,
+  });
+  client.on("error", () => {});
+  await client.connect();
+  return { client, [Symbol.asyncDispose]: () => client.destroy() };
+}
+
+for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
+  test(`${name}: a release reports a loss, unless it was sent twice`, async () => {
+    await using it = await open(name);
+    // The server learns the script.
+    await (await acquireLock(it.client, name)).release();
+    const held = await acquireLock(it.client, name);
+    const dropped = toPrimary.dropRepliesAfter(/^evalsha /i);
+    assertEquals(await held.release(), true);
+    await dropped;
+    const deleted = await acquireLock(it.client, name);
+    await primary.command("DEL", name);
+    assertEquals(await deleted.release(), false);
+  });
+}
