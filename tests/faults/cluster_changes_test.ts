@@ -137,6 +137,27 @@ for (const name of isFull ? ["ioredis", "ioredis5"] : ["ioredis"]) {
   });
 }
 
+for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis4"]) {
+  test(`${name}: commands wait for room in the limited queue of a node`, async () => {
+    const { createCluster } = await import(name);
+    const client = createCluster({
+      rootNodes: [{ url: cluster.urls[0] }],
+      defaults: { commandsQueueMaxLength: 10 },
+    });
+    await client.connect();
+    try {
+      const keys = Array.from({ length: 30 }, (_, nth) => `{${name}}:${nth}`);
+      const locks = await Promise.all(
+        keys.map((key) => acquireLock(client, key)),
+      );
+      const released = await Promise.all(locks.map((lock) => lock.release()));
+      assertEquals(released, keys.map(() => true));
+    } finally {
+      await client.disconnect();
+    }
+  });
+}
+
 test("GLIDE lists the locks of a node that does not tell its address", async () => {
   // Alone, it has nobody to learn it from.
   const args = ["--cluster-enabled", "yes"];

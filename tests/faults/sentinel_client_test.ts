@@ -50,4 +50,17 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
     await primary.command("DEL", name);
     assertEquals(await deleted.release(), false);
   });
+
+  test(`${name}: commands wait for room in a limited queue`, async () => {
+    await using it = await open(name, {
+      reserveClient: true,
+      nodeClientOptions: { commandsQueueMaxLength: 10 },
+    });
+    const keys = Array.from({ length: 30 }, (_, nth) => `${name}:${nth}`);
+    const locks = await Promise.all(
+      keys.map((key) => acquireLock(it.client, key)),
+    );
+    const released = await Promise.all(locks.map((lock) => lock.release()));
+    assertEquals(released, keys.map(() => true));
+  });
 }

@@ -3,6 +3,7 @@
 import { systemClock } from "../../core/common/clock.ts";
 import { emptyWrite, isAtReplica, keyAt, mastersOf } from "../masters.ts";
 import type { Port } from "../port.ts";
+import { withRoom } from "../room.ts";
 import { slotOf } from "../slots.ts";
 
 /** How often to look for the successor of a master that is away. */
@@ -12,7 +13,10 @@ const LOOK_MS = 500;
 interface Master {
   readonly id: string;
   readonly address: string;
-  readonly client?: { readonly isReady?: boolean };
+  readonly client?: {
+    readonly isReady?: boolean;
+    readonly options?: { readonly commandsQueueMaxLength?: number };
+  };
 }
 
 /** The members of a Cluster client that are used. */
@@ -36,8 +40,24 @@ interface Node {
   sendCommand(words: string[]): Promise<unknown>;
 }
 
-/** The differences of a Cluster client from `port`. */
-export function byCluster(port: Port, client: Cluster): Partial<Port> {
+/** `port` with the differences of a Cluster client. */
+export function byCluster(port: Port, client: Cluster): Port {
+  const { slotPrefix = "" } = port;
+  return withRoom({ ...port, ...differencesOf(port, client) }, {
+    mayBeLimited() {
+      // All nodes have the same limit.
+      const options = client.masters.find(hasOptions)?.client?.options;
+      return options === undefined || Boolean(options.commandsQueueMaxLength);
+    },
+    isAway: (key) => isAway(client.slots[slotOf(slotPrefix + key)]?.master),
+  });
+}
+
+function hasOptions({ client }: Master): boolean {
+  return client?.options !== undefined;
+}
+
+function differencesOf(port: Port, client: Cluster): Partial<Port> {
   const { slotPrefix = "" } = port;
   const isVersion4 = client.destroy === undefined;
   const scripts = isVersion4 ? routedScripts(client) : port;

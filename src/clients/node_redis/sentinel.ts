@@ -1,6 +1,7 @@
 /** What differs for a sentinel client of node-redis, which sends commands to the current primary. */
 
 import { literal, pages, type Port, SCAN_COUNT } from "../port.ts";
+import { type Room, withRoom } from "../room.ts";
 import { listenBySentinel, type SubscribingSentinel } from "./subscriptions.ts";
 
 /** The members of a sentinel client that are used. */
@@ -19,11 +20,12 @@ export interface Sentinel extends SubscribingSentinel {
 /** The client inside that is connected to the primary. */
 interface Primary {
   readonly isOpen: boolean;
+  readonly options?: { readonly commandsQueueMaxLength?: number };
   on(event: "error", listener: () => void): unknown;
 }
 
 /** What is seen of the connection of a sentinel client. */
-interface Watch {
+interface Watch extends Room {
   /**
    * How often the client lost it, or found another primary, since it was connected for the
    * first time. It resends commands then.
@@ -33,11 +35,12 @@ interface Watch {
 
 const watches = new WeakMap<Sentinel, Watch>();
 
-/** The differences of a sentinel client. */
-export function bySentinel(client: Sentinel): Partial<Port> {
+/** `port` with the differences of a sentinel client. */
+export function bySentinel(port: Port, client: Sentinel): Port {
   const watch = watches.get(client) ?? watchOf(client);
   watches.set(client, watch);
   return {
+    ...withRoom(port, watch),
     connection: watch.breaks,
     onReady: (fn) => void client.on("topology-change", fn),
     listen: (channel, listener) => listenBySentinel(client, channel, listener),
@@ -74,6 +77,8 @@ function watchOf(client: Sentinel): Watch {
   };
   client.on("topology-change", onBreak);
   return {
+    mayBeLimited: () =>
+      primary === undefined || Boolean(primary.options?.commandsQueueMaxLength),
     breaks() {
       isNew &&= !client.isReady;
       if (!primary?.isOpen && !isLooking && client.isOpen) void look();
