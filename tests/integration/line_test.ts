@@ -86,10 +86,10 @@ function costs(
       try {
         await fn(it.client, own, kind);
         await until(
-          "only fences are left",
+          "only fences and the index of queues are left",
           async () =>
             (await own.command("KEYS", "*") as string[])
-              .every((key) => key.endsWith(":fence")),
+              .every((key) => /:fence$|^lock:inbox:queues$/.test(key)),
         );
       } catch (cause) {
         throw new Error(`With ${kind.name}: ${cause}`, { cause });
@@ -272,7 +272,8 @@ costs(
     const all = keys.map((key) => wait(on, key, { waitMs: Infinity }));
     await until(
       "all are in line",
-      async () => await own.command("DBSIZE") === 2 * MANY,
+      // After a second there is an index of the queues, too.
+      async () => Number(await own.command("DBSIZE")) >= 2 * MANY,
     );
     await until("one listens", async () => await listening(own) === 1);
     // The server's own word on FLUSHALL comes by another.

@@ -299,7 +299,10 @@ function install(): Watcher {
   for (const name of ["clearTimeout", "clearInterval"] as const) {
     const real = globalThis[name];
     const patched = function (handle?: unknown): void {
-      if (!live.delete(handle) && handle !== undefined && handle !== null) {
+      if (
+        !live.delete(handle) && handle !== undefined &&
+        typeof handle !== "object"
+      ) {
         // Node and Bun take the number of a timer for the timer, too.
         for (const other of live.keys()) {
           if (Number(other) === Number(handle)) live.delete(other);
