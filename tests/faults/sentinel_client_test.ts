@@ -4,7 +4,8 @@ import { assertEquals } from "@std/assert";
 import { acquireLock } from "@dreamer/utils/lock";
 import { type Proxy, startProxy } from "../support/proxy.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { after, before, isFull, test } from "../support/test.ts";
+import { after, before, isFull, test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
 
 let primary: RedisServer;
 let sentinel: RedisServer;
@@ -64,3 +65,15 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
     assertEquals(released, keys.map(() => true));
   });
 }
+
+test("a lock leaves all connections of its pool to the application", async () => {
+  await using it = await open("redis", { masterPoolSize: 2 });
+  await (await acquireLock(it.client, "pool")).release();
+  await timersEnd(true);
+  const leases: { release(): unknown }[] = [];
+  for (let i = 0; i < 2; i++) {
+    it.client.acquire().then((lease) => leases.push(lease), () => {});
+  }
+  await until("both are leased", () => leases.length === 2, 10_000);
+  for (const lease of leases) await lease.release();
+});

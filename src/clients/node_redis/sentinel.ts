@@ -1,5 +1,6 @@
 /** What differs for a sentinel client of node-redis, which sends commands to the current primary. */
 
+import { pause, systemClock } from "../../core/common/clock.ts";
 import { literal, pages, type Port, SCAN_COUNT } from "../port.ts";
 import { type Room, withRoom } from "../room.ts";
 import { listenBySentinel, type SubscribingSentinel } from "./subscriptions.ts";
@@ -68,7 +69,9 @@ function watchOf(client: Sentinel): Watch {
   };
   const look = async () => {
     isLooking = true;
-    // If it fails, so does the command that follows, and the next one looks again.
+    // Not together with the command: node-redis would lease two clients, and return neither.
+    await pause(systemClock, 0);
+    // If it fails, the next command looks again.
     await client._execute?.(false, (found) => {
       primary = found;
       found.on("error", onBreak);
