@@ -210,25 +210,3 @@ test("a grant and its withdrawal wait for disk and standby, whatever the session
     ["on", "on", "on", "off"],
   );
 });
-
-test("an attempt that the server rejects does not end the clean-up after the last", async () => {
-  const port = portOf(app.client);
-  let isReady = true;
-  const error = Object.assign(new Error("read-only"), {
-    code: "25006",
-    severity: "ERROR",
-  });
-  const backend = new PostgresBackend({
-    ...port,
-    call: (...args) => isReady ? port.call(...args) : Promise.reject(error),
-  });
-  const claim = { key: "again", owner: "mine", ttlMs: 60_000, isChosen: true };
-  // As if its answer was lost.
-  await backend.tryAcquire(claim);
-  isReady = false;
-  backend.discard(claim);
-  await assertRejects(() => backend.tryAcquire(claim), Error, "replica");
-  isReady = true;
-  await backend.discarded();
-  assertEquals((await backend.inquire(claim)).verdict, "absent");
-});

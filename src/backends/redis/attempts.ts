@@ -89,29 +89,17 @@ export class Attempts {
       : () => this.#rights.begin(claims[0].key, needsTime, ask);
     return this.#cleanUps.isEmpty && this.#lateCopies.isEmpty
       ? this.#ask(claims, askOnce)
-      : this.#askAgain(claims, askOnce);
+      : this.#callOffCleanUps(claims).then(() => this.#ask(claims, askOnce));
   }
 
   /**
-   * If an owner tries again, a clean-up for it must not remove the new lock. If that
-   * attempt fails, the clean-up is still owed.
+   * If an owner tries again, a clean-up for it must not remove the new lock. Nor is it taken
+   * up again if the server rejects that attempt: a later one may have been granted by then.
    */
-  async #askAgain<T>(
-    claims: readonly Claim[],
-    ask: () => Promise<T>,
-  ): Promise<T> {
-    const owed: Claim[] = [];
-    for (const claim of claims) {
-      const name = claim.owner + claim.key;
-      await this.#lateCopies.callOff(name);
-      if (this.#cleanUps.has(name) && !claim.isVote) owed.push(claim);
-      await this.#cleanUps.callOff(name);
-    }
-    try {
-      return await this.#ask(claims, ask);
-    } catch (error) {
-      for (const claim of owed) this.discard(claim);
-      throw error;
+  async #callOffCleanUps(claims: readonly Claim[]): Promise<void> {
+    for (const { key, owner } of claims) {
+      await this.#lateCopies.callOff(owner + key);
+      await this.#cleanUps.callOff(owner + key);
     }
   }
 

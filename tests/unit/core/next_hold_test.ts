@@ -325,3 +325,26 @@ test("the release for an owner of another process does not free the next hold", 
   assertEquals(await both, [false, true]);
   assertEquals((await inspectLock(on, "k")).held, true);
 });
+
+test("a grant that came late, and could not be given back, is released before the next attempt", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  Object.defineProperty(on, "isLocal", { value: false });
+  const [tryAcquire, release] = [on.tryAcquire.bind(on), on.release.bind(on)];
+  const refusal = new LockBackendError("k", "failed", undefined, "NOREPLICAS");
+  let attempts = 0;
+  on.tryAcquire = (claim) =>
+    attempts++ === 0
+      ? pause(clock, 6_000).then(() => tryAcquire(claim))
+      : Promise.reject(refusal);
+  on.release = () => Promise.reject(refusal);
+  // As that of a server, which the next attempt calls off.
+  on.discard = () => {};
+  const lock = new DistributedLock(on, "k", "mine", 60);
+  const first = assertRejects(() => lock.acquire(), LockBackendError);
+  await clock.advance(7_000);
+  await first;
+  on.release = release;
+  await assertRejects(() => lock.acquire(), LockBackendError);
+  assertEquals((await inspectLock(on, "k")).held, false);
+});
