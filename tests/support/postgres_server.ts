@@ -142,7 +142,8 @@ export async function startPostgres(
     },
     freeze() {
       // First the one that starts the others.
-      child.kill("SIGSTOP");
+      // Under Deno, `child.kill()` would send no other signal after this one.
+      process.kill(child.pid!, "SIGSTOP");
       const all = childrenOf(child);
       frozen.set(child, all);
       for (const pid of all) process.kill(pid, "SIGSTOP");
@@ -189,7 +190,9 @@ async function end(
 
 function thaw(child: ChildProcess): void {
   for (const pid of frozen.get(child) ?? []) process.kill(pid, "SIGCONT");
-  if (frozen.delete(child)) child.kill("SIGCONT");
+  if (frozen.delete(child) && running.has(child)) {
+    process.kill(child.pid!, "SIGCONT");
+  }
 }
 
 /** The processes of a server; each is in a group of its own. */
