@@ -16,7 +16,7 @@ import { Closing } from "../support/closing.ts";
 import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { stall } from "../support/stall.ts";
-import { after, test, timersEnd } from "../support/test.ts";
+import { test, timersEnd } from "../support/test.ts";
 
 /** How late an answer is, and how long a caller wants to wait. */
 const SLOW_MS = 250;
@@ -117,12 +117,11 @@ const later = clients.map(({ name, open }) =>
   }] as const
 );
 
-test.sideBySide([...first, ...quorums, ...later], () => {}, {
+// An HTTP client does not show that it was closed, so what is cleaned up through it goes on.
+test.sideBySide([...first, ...quorums, ...later], () => timersEnd(), {
   atOnce: 6,
   allowTimers: "who waited listens on for a second",
 });
-// An HTTP client does not show that it was closed, so what is cleaned up through it goes on.
-after(() => timersEnd());
 
 for (const { name, open } of direct) {
   test(`${name}: a process that was blocked is told that the lock is taken`, async () => {

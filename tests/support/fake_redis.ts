@@ -49,6 +49,8 @@ export async function startFakeRedis(
     let pending: Buffer = Buffer.alloc(0);
     socket.on("data", (chunk: Buffer) => {
       pending = Buffer.concat([pending, chunk]);
+      // As from an HTTP client of another test, whose server had this port before.
+      if (pending[0] !== "*".charCodeAt(0)) return void socket.destroy();
       for (let next; (next = parseReply(pending));) {
         pending = pending.subarray(next.end);
         const words = [next.value].flat().map(String);
