@@ -27,6 +27,8 @@ import { stepsOf } from "./steps.mjs";
 
 /** How many processes run at the same time: they wait more than they compute. */
 const AT_ONCE = 8;
+/** With `--full` many of them compute, and would starve each other past their limits. */
+const FULL_AT_ONCE = 3;
 /** What one of them may take: one that hangs must not hang the gate. */
 const LIMIT_MS = 600_000;
 
@@ -79,13 +81,15 @@ async function runAll(steps) {
     const tally = { name: step.name, left: step.runs.length, ms: 0, passed: 0 };
     return step.runs.map((run) => jobOf(run, tally));
   }).sort((a, b) => !a.run.isFirst - !b.run.isFirst);
-  await Promise.all(Array.from({ length: AT_ONCE }, async () => {
-    while (queue.length > 0) {
-      const next = queue.findIndex((job) => job.isReady);
-      if (next >= 0) await take(queue.splice(next, 1)[0]);
-      else await Promise.race(queue.map((job) => job.ready));
-    }
-  }));
+  await Promise.all(
+    Array.from({ length: full ? FULL_AT_ONCE : AT_ONCE }, async () => {
+      while (queue.length > 0) {
+        const next = queue.findIndex((job) => job.isReady);
+        if (next >= 0) await take(queue.splice(next, 1)[0]);
+        else await Promise.race(queue.map((job) => job.ready));
+      }
+    }),
+  );
 }
 
 /** A process in the queue. It is ready once all that it needs is there, or can't be had. */
