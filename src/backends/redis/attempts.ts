@@ -20,12 +20,12 @@ import { failure, mayBeDone } from "./failure.ts";
 import { keysAtRest, keysOf } from "./keys.ts";
 import { type LateCopies, lateCopiesOf } from "./late_copies.ts";
 import { type MissedReleases, missedReleasesOf } from "./missed_releases.ts";
-import { epochOf } from "./sending.ts";
 import { type HoldNotes, notesOf } from "./notes.ts";
 import { QUEUE_MS, RELEASE_TO_NEXT } from "./queue_scripts.ts";
 import { releaseInFull } from "./release.ts";
 import type { Rights } from "./rights.ts";
 import { run, runInFull } from "./script.ts";
+import { epochOf } from "./sending.ts";
 import { findShortenings } from "./shortenings.ts";
 
 /** The attempts through one client. */
