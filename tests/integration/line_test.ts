@@ -258,23 +258,31 @@ costs(
 );
 
 const MANY = isFull ? 10_000 : 2_000;
+/** node-redis 6 rejects the commands that a busy machine has not written within 5 s. */
+const AT_ONCE = 1_000;
 
 costs(
   `${MANY} waits need one connection to listen, and one channel`,
   async (on, own) => {
-    const keys = Array.from({ length: MANY }, (_, i) => `many:${i}`);
     const hold = `for i = 0, ${MANY - 1} do
-    redis.call("SET", "many:" .. i, ARGV[1], "PX", 60000)
+    redis.call("SET", "many:" .. i, ARGV[1], "PX", 600000)
   end`;
     // As one of us would: who knows of the line is not asked so often.
     await own.command("EVAL", hold, 0, `${"0".repeat(32)}@`);
-    // A busy machine takes its time.
-    const all = keys.map((key) => wait(on, key, { waitMs: Infinity }));
-    await until(
-      "all are in line",
-      // After a second there is an index of the queues, too.
-      async () => Number(await own.command("DBSIZE")) >= 2 * MANY,
-    );
+    const all = [];
+    while (all.length < MANY) {
+      const keys = Array.from(
+        { length: AT_ONCE },
+        (_, i) => `many:${all.length + i}`,
+      );
+      // A busy machine takes its time.
+      all.push(...keys.map((key) => wait(on, key, { waitMs: Infinity })));
+      const lines = keys.map((key) => `{${key}}:line`);
+      await until(
+        `${all.length} are in line`,
+        async () => await own.command("EXISTS", ...lines) === AT_ONCE,
+      );
+    }
     await until("one listens", async () => await listening(own) === 1);
     // The server's own word on FLUSHALL comes by another.
     const channels = await own.command(
@@ -290,8 +298,11 @@ costs(
     const locks = await Promise.all(all);
     // One that was silent is replaced, and may be on its way.
     await until("one listens still", async () => await listening(own) === 1);
-    const results = await Promise.all(locks.map((lock) => lock.release()));
-    assertEquals(results.filter((freed) => !freed).length, 0, "were lost");
+    while (locks.length > 0) {
+      const some = locks.splice(0, AT_ONCE);
+      const results = await Promise.all(some.map((lock) => lock.release()));
+      assertEquals(results.filter((freed) => !freed).length, 0, "were lost");
+    }
     await until("it listens no more", async () => await listening(own) === 0);
   },
 );
