@@ -30,7 +30,8 @@ const outcome = await overlap({
   clients: Number(count),
   seconds: Number(seconds),
   prefix: "overlap",
-  waitMs: 30_000,
+  // Each kill may add a lease to a wait for several keys, so only their end bounds it.
+  waitMs: (Number(seconds) + 30) * 1_000,
   ttl: 10,
   random: randomBy(Number(seed)),
   ledger,
