@@ -1,11 +1,13 @@
 /** The sentinel client of node-redis, which hides its connection to the primary. */
-import { assertEquals } from "@std/assert";
+import { assert, assertEquals } from "@std/assert";
 
-import { acquireLock } from "@dreamer/utils/lock";
+import { acquireLock, type LockEvent, redis } from "@dreamer/utils/lock";
 import { type Proxy, startProxy } from "../support/proxy.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, isFull, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
+
+const LATE = { allowTimers: "who waited listens on for a second" };
 
 let primary: RedisServer;
 let sentinel: RedisServer;
@@ -64,7 +66,68 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
     const released = await Promise.all(locks.map((lock) => lock.release()));
     assertEquals(released, keys.map(() => true));
   });
+
+  test(`${name}: a release is repeated that the same primary has lost`, async () => {
+    await using it = await open(name);
+    const key = `undone:${name}`;
+    const lock = await acquireLock(it.client, key);
+    await timersEnd(true);
+    await lock.release();
+    // As after a restart from an older snapshot.
+    await primary.command("SET", key, lock.owner, "EX", 600);
+    toPrimary.cut();
+    await until(
+      "it is free",
+      async () => await primary.command("EXISTS", key) === 0,
+    );
+  });
+
+  test(
+    `${name}: a subscription that is cut again and again gives way to polling`,
+    async () => {
+      await using it = await open(name);
+      const failures: LockEvent[] = [];
+      const on = redis(it.client, {
+        onEvent: (event) =>
+          event.type === "push-failed" && failures.push(event),
+      });
+      const holder = await acquireLock(it.client, `cut:${name}`);
+      const waiting = acquireLock(on, holder.key, { waitMs: 50_000 });
+      const isSubscribed = async () =>
+        String(await primary.command("PUBSUB", "CHANNELS", "lock:*")) !== "";
+      for (let cuts = 0; failures.length === 0; cuts++) {
+        assert(cuts < 20, "it goes on");
+        await until(
+          "it is subscribed, or polls",
+          async () => failures.length > 0 || await isSubscribed(),
+        );
+        await primary.command("CLIENT", "KILL", "TYPE", "pubsub");
+      }
+      await holder.release();
+      await (await waiting).release();
+    },
+    LATE,
+  );
 }
+
+test(
+  "redis5: a waiter is notified though the client has a cache",
+  async () => {
+    await using it = await open("redis5", {
+      RESP: 3,
+      clientSideCache: { ttl: 0 },
+    });
+    const holder = await acquireLock(it.client, "cache");
+    const waiting = acquireLock(it.client, holder.key, { waitMs: 50_000 });
+    await until("it is subscribed", async () => {
+      const channels = await primary.command("PUBSUB", "CHANNELS", "lock:*");
+      return String(channels) !== "";
+    });
+    await holder.release();
+    await (await waiting).release();
+  },
+  LATE,
+);
 
 test("a lock leaves all connections of its pool to the application", async () => {
   await using it = await open("redis", { masterPoolSize: 2 });

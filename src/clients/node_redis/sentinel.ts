@@ -3,26 +3,17 @@
 import { pause, systemClock } from "../../core/common/clock.ts";
 import { literal, pages, type Port, SCAN_COUNT } from "../port.ts";
 import { type Room, withRoom } from "../room.ts";
-import { listenBySentinel, type SubscribingSentinel } from "./subscriptions.ts";
+import { listenBySentinel, type Subscribing } from "./subscriptions.ts";
 
 /** The members of a sentinel client that are used. */
-export interface Sentinel extends SubscribingSentinel {
+export interface Sentinel extends Pick<Subscribing, "isOpen" | "on" | "off"> {
   readonly isReady: boolean;
   /** Since version 6. */
   readonly _keyPrefix?: unknown;
   getMasterNode(): unknown;
+  sendCommand(isReadonly: boolean, words: string[]): Promise<unknown>;
   /** Calls `fn` with the client that a command would be sent by. It is not documented. */
-  _execute?(
-    isReadonly: false,
-    fn: (primary: Primary) => void,
-  ): Promise<unknown>;
-}
-
-/** The client inside that is connected to the primary. */
-interface Primary {
-  readonly isOpen: boolean;
-  readonly options?: { readonly commandsQueueMaxLength?: number };
-  on(event: "error", listener: () => void): unknown;
+  _execute?<T>(isReadonly: false, fn: (primary: Subscribing) => T): Promise<T>;
 }
 
 /** What is seen of the connection of a sentinel client. */
@@ -32,6 +23,10 @@ interface Watch extends Room {
    * first time. It resends commands then.
    */
   breaks(): number;
+  /** Calls `fn` when it has found another primary, or the same one again. */
+  onReady(fn: () => void): void;
+  /** The client inside, when it is connected to the primary. */
+  findPrimary(): Promise<Subscribing>;
 }
 
 const watches = new WeakMap<Sentinel, Watch>();
@@ -43,8 +38,9 @@ export function bySentinel(port: Port, client: Sentinel): Port {
   return {
     ...withRoom(port, watch),
     connection: watch.breaks,
-    onReady: (fn) => void client.on("topology-change", fn),
-    listen: (channel, listener) => listenBySentinel(client, channel, listener),
+    onReady: watch.onReady,
+    listen: (channel, listener) =>
+      listenBySentinel(client, watch.findPrimary, channel, listener),
     scan(pattern) {
       const prefix = String(client._keyPrefix ?? "");
       return pages((cursor) =>
@@ -61,30 +57,41 @@ export function bySentinel(port: Port, client: Sentinel): Port {
 function watchOf(client: Sentinel): Watch {
   let count = 0;
   let isNew = true;
-  let primary: Primary | undefined;
-  let isLooking = false;
+  let primary: Subscribing | undefined;
+  let looking: Promise<Subscribing> | undefined;
+  const listeners: (() => void)[] = [];
+  const onReady = () => listeners.forEach((fn) => fn());
   const onBreak = () => {
     isNew &&= !client.isReady;
     if (!isNew) count++;
   };
   const look = async () => {
-    isLooking = true;
     // Not together with the command: node-redis would lease two clients, and return neither.
     await pause(systemClock, 0);
-    // If it fails, the next command looks again.
-    await client._execute?.(false, (found) => {
-      primary = found;
+    if (client._execute === undefined) {
+      throw new Error("The client does not show its connection to the primary");
+    }
+    return await client._execute(false, (found) => {
+      if (found === primary) return found;
       found.on("error", onBreak);
-    }).catch(() => {});
-    isLooking = false;
+      found.on("ready", onReady);
+      return primary = found;
+    });
   };
+  const findPrimary = () =>
+    looking ??= look().finally(() => looking = undefined);
   client.on("topology-change", onBreak);
+  client.on("topology-change", onReady);
   return {
+    findPrimary,
+    onReady: (fn) => void listeners.push(fn),
     mayBeLimited: () =>
       primary === undefined || Boolean(primary.options?.commandsQueueMaxLength),
     breaks() {
       isNew &&= !client.isReady;
-      if (!primary?.isOpen && !isLooking && client.isOpen) void look();
+      const isUnknown = !primary?.isOpen && looking === undefined;
+      // If it fails, the next command looks again.
+      if (isUnknown && client.isOpen) findPrimary().catch(() => {});
       return count;
     },
   };
