@@ -28,6 +28,13 @@ const DOWN_IN_SCRIPT =
 /** The answer to a connection beyond `maxclients`, which clients take for that of a command. */
 const NO_ROOM = /^\w*(?: \[\w+\])?: ERR max number of clients/;
 
+/**
+ * What twemproxy answers in the place of a server that it has lost, which may have executed
+ * the command: the text of a system error.
+ */
+const OF_PROXY =
+  /^ERR (?:(?:Connection|Operation) (?:timed out|refused|reset by peer)|Broken pipe|No route to host|Network is unreachable|unknown)$/;
+
 /** What is wrong if the text of an error hides it, or is that of another one. */
 const HIDDEN: readonly [text: RegExp, what: string][] = [
   [
@@ -55,6 +62,7 @@ function replyOf(cause: unknown): string | undefined {
   if (cause instanceof SyntaxError || cause instanceof TypeError) {
     return undefined;
   }
+  if (OF_PROXY.test(cause.message)) return undefined;
   const text = cause.message.replace(REDIRECTED, "");
   const ofCommand = text.replace(IN_SCRIPT, "");
   if (DOWN_IN_SCRIPT.test(ofCommand)) return "CLUSTERDOWN";
