@@ -14,7 +14,7 @@ import { sameAsTheLast } from "../support/clients.ts";
 import { documentedUser } from "../support/documented_user.ts";
 import { startProxy } from "../support/proxy.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { after, before, isFull, test } from "../support/test.ts";
+import { after, before, isFull, test, watched } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
 const LATE = { allowTimers: "who waited listens on for a second" };
@@ -180,6 +180,22 @@ for (
     close();
     it.close();
     assertMatch(String(reason), /ends each connection/);
+  });
+}
+
+for (const name of ["ioredis", "ioredis5"] as const) {
+  test(`${name}: a subscription that ends while it is cut leaves no timer of the client`, async () => {
+    await using proxy = await startProxy(server.port);
+    const it = await openIoredis(name, proxy.url);
+    proxy.refuse(true);
+    let close = () => {};
+    await new Promise((onCut) => {
+      close = ioredis(it.client as never).listen!("cut", {
+        ...{ onMessage() {}, onReady() {}, onFail() {}, onClosed() {} },
+        onCut,
+      });
+    });
+    await watched(close, { folder: "AbstractConnector" }).finally(it.close);
   });
 }
 
