@@ -728,6 +728,30 @@ test("close() ends the connection, and a use after it is refused", async () => {
   await assertRejects(() => other.checkLock("a"), Error, "mutex was closed");
 });
 
+test(
+  "without an offline queue, the first lock waits for the connection, and no later one",
+  async () => {
+    await using wire = await startProxy(server.port);
+    const { host, port } = wire;
+    const client = { host, port, enableOfflineQueue: false };
+    const mutex = new RedisMutex({ client, Redis, lockPrefix: "p" });
+    try {
+      assertEquals(await mutex.withLock(newName(), () => "ran"), "ran");
+      wire.refuse(true);
+      wire.cut();
+      await until("it is cut", () => wire.refused > 0);
+      const error = await assertRejects(() => mutex.lock(newName()));
+      assertStringIncludes(
+        String((error as Error).cause),
+        "enableOfflineQueue",
+      );
+    } finally {
+      await mutex.close();
+    }
+  },
+  { allowTimers: "the clean-up finds the client closed a moment later" },
+);
+
 test("close() leaves no timer of ioredis, and a last release arrives", async () => {
   for (const Class of [Redis, Redis5 as unknown as typeof Redis]) {
     for (const isCut of [false, true]) {
