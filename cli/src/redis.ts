@@ -123,13 +123,16 @@ function tlsFor(
   };
 }
 
-/** A server and a client of which only one speaks TLS wait for each other. */
+/**
+ * A server and a client of which only one speaks TLS wait for each other. The words of a
+ * server that is full get lost if it resets the connection.
+ */
 function withAdvice(reason: string, { isSecure }: RedisPlace): string {
   if (isSecure && reason.startsWith("no answer")) {
     return `${reason}; without TLS it is redis://`;
   }
   return !isSecure && reason.startsWith("the connection was closed")
-    ? `${reason}; with TLS it is rediss://`
+    ? `${reason}; it may have no connection left, and with TLS it is rediss://`
     : reason;
 }
 

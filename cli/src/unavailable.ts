@@ -104,6 +104,9 @@ export function reasonOf(error: unknown): string {
   // So may a name in a reply of the server, or that of a host or a socket.
   const isKnown = reply !== undefined || `${code}` in REASONS ||
     /^\d[\dA-Z]{4}$/.test(`${code}`);
+  if (!isKnown && /certificate.?required/i.test(`${code} ${message}`)) {
+    return "it wants a certificate of its clients, and this program sends none";
+  }
   if (
     !isKnown &&
     /certificate|CERT_|_CERT|self.signed|issuer/i.test(`${code} ${message}`)

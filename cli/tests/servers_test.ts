@@ -1,8 +1,16 @@
 /** Where the lock lives: URLs, quorums, TLS, and what is said where it fails. */
-import { assert, assertEquals, assertStringIncludes } from "@std/assert";
+import {
+  assert,
+  assertEquals,
+  assertMatch,
+  assertStringIncludes,
+} from "@std/assert";
 import { execFileSync } from "node:child_process";
 import { readFileSync, symlinkSync, writeFileSync } from "node:fs";
-import { connect as connectTcp } from "node:net";
+import {
+  connect as connectTcp,
+  createServer as createTcpServer,
+} from "node:net";
 import { createServer } from "node:tls";
 
 import {
@@ -109,10 +117,25 @@ testFew([
   ["a server with too many clients says so", async () => {
     await using full = await startRedis();
     await full.command("CONFIG", "SET", "maxclients", 1);
-    assertEquals(
+    // It hangs up at once, which may take its words along.
+    assertMatch(
       await refusal(run(full.url)),
-      `cannot reach the server at 127.0.0.1:${full.port}: ` +
-        "it has no connection left",
+      /: (it has|the connection was closed.*; it may have) no connection left/,
+    );
+    const patient = createTcpServer((socket) =>
+      socket.on("error", () => {})
+        .once(
+          "data",
+          () => socket.end("-ERR max number of clients reached\r\n"),
+        )
+    );
+    await new Promise<void>((done) => patient.listen(0, "127.0.0.1", done));
+    const { port } = patient.address() as { port: number };
+    assertEquals(
+      await refusal(run(`redis://127.0.0.1:${port}`)).finally(() =>
+        patient.close()
+      ),
+      `cannot reach the server at 127.0.0.1:${port}: it has no connection left`,
     );
   }],
 
@@ -363,6 +386,26 @@ testFew([
     } finally {
       proxy.close();
     }
+  }],
+
+  ["a server that wants a certificate of its clients says so", async () => {
+    const { key, cert } = certificateFor("localhost");
+    const [keyFile, certFile] = ["own.key", "own.pem"].map((name) =>
+      scratchFile(name)
+    );
+    writeFileSync(keyFile, key);
+    writeFileSync(certFile, cert);
+    const port = await freePort();
+    await using _strict = await startRedis({
+      args: [
+        ...["--tls-port", String(port), "--tls-key-file", keyFile],
+        ...["--tls-cert-file", certFile, "--tls-ca-cert-file", certFile],
+      ],
+    });
+    assertStringIncludes(
+      await refusal(at(`rediss://localhost:${port}`, "--cacert", certFile)),
+      "it wants a certificate of its clients",
+    );
   }],
 
   ["a node of a Cluster says so, unless the key is its own", async () => {
