@@ -2,6 +2,7 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, type LockEvent, redis } from "@dreamer/utils/lock";
+import { nodeRedis } from "../../src/clients/node_redis.ts";
 import { type Proxy, startProxy } from "../support/proxy.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, isFull, test, timersEnd } from "../support/test.ts";
@@ -139,4 +140,24 @@ test("a lock leaves all connections of its pool to the application", async () =>
   }
   await until("both are leased", () => leases.length === 2, 10_000);
   for (const lease of leases) await lease.release();
+});
+
+test("subscriptions add no listeners to the clients of its pool", async () => {
+  await using it = await open("redis", { masterPoolSize: 2 });
+  const port = nodeRedis(it.client);
+  for (let i = 0; i < 6; i++) {
+    let close = () => {};
+    await new Promise<void>((onReady, onFail) => {
+      close = port.listen!("listeners", {
+        ...{ onMessage() {}, onCut() {}, onClosed() {} },
+        ...{ onReady, onFail },
+      });
+    });
+    close();
+  }
+  const count = await it.client._execute(
+    false,
+    (found) => Promise.resolve(found.listenerCount("error")),
+  );
+  assertEquals(count, 2, "that of the sentinel, and ours");
 });

@@ -58,6 +58,8 @@ function watchOf(client: Sentinel): Watch {
   let count = 0;
   let isNew = true;
   let primary: Subscribing | undefined;
+  /** A pool hands out its clients in turn. */
+  const watched = new WeakSet<Subscribing>();
   let looking: Promise<Subscribing> | undefined;
   const listeners: (() => void)[] = [];
   const onReady = () => listeners.forEach((fn) => fn());
@@ -72,9 +74,11 @@ function watchOf(client: Sentinel): Watch {
       throw new Error("The client does not show its connection to the primary");
     }
     return await client._execute(false, (found) => {
-      if (found === primary) return found;
-      found.on("error", onBreak);
-      found.on("ready", onReady);
+      if (!watched.has(found)) {
+        watched.add(found);
+        found.on("error", onBreak);
+        found.on("ready", onReady);
+      }
       return primary = found;
     });
   };
