@@ -4,8 +4,14 @@ import { assert, assertEquals } from "@std/assert";
 import { acquireLock, DistributedLock, withLock } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { Database } from "../../src/backends/postgres/database.ts";
-import { type PgPool, portOf } from "../../src/clients/postgres.ts";
-import { pgKind, pglite, postgresJs } from "../support/postgres_clients.ts";
+import { portOf } from "../../src/clients/postgres.ts";
+import {
+  intercepted,
+  type OpenPostgres,
+  pgKind,
+  pglite,
+  postgresJs,
+} from "../support/postgres_clients.ts";
 import {
   type PostgresOptions,
   startPostgres,
@@ -27,16 +33,20 @@ test("a lock that was released right before a crash is free", async () => {
   await timersEnd();
 });
 
-/** Has `pool` call `fn` once, after the answer to a statement that matches `sql`. */
-function afterAnswer(pool: PgPool, sql: RegExp, fn: () => unknown): void {
-  const { query } = pool;
-  pool.query = async (...args) => {
-    const answer = await query.apply(pool, args);
-    if (sql.test(args[0])) {
-      pool.query = query;
-      await fn();
-    }
-    return answer;
+/** A pool whose `afterAnswer()` calls `fn` once, after the answer to a statement that matches. */
+function watched({ client }: OpenPostgres) {
+  let next: { pattern: RegExp; fn: () => unknown } | undefined;
+  return {
+    pool: intercepted(client, async (sql, send) => {
+      const answer = await send();
+      if (next?.pattern.test(sql)) {
+        const { fn } = next;
+        next = undefined;
+        await fn();
+      }
+      return answer;
+    }),
+    afterAnswer: (pattern: RegExp, fn: () => unknown) => next = { pattern, fn },
   };
 }
 
@@ -58,9 +68,10 @@ for (const [story, { settings, isBusy }] of Object.entries(STORIES)) {
     await using server = await startLazy(settings);
     {
       await using db = await pgKind.open(server.url);
-      const on = postgres(db.client);
+      const { pool, afterAnswer } = watched(db);
+      const on = postgres(pool);
       const lock = await acquireLock(on, "k", { ttl: 600 });
-      afterAnswer(db.client as PgPool, /\.release\(/, server.restart);
+      afterAnswer(/\.release\(/, server.restart);
       await lock.release();
       if (isBusy) await withLock(on, "other", () => {}, { waitMs: 15_000 });
       await withLock(on, "k", () => {}, { waitMs: 15_000 });
@@ -73,9 +84,10 @@ test("a release lasts also with synchronous_commit = off", async () => {
   await using server = await startLazy({ synchronous_commit: "off" });
   {
     await using db = await pgKind.open(server.url);
-    const on = postgres(db.client);
+    const { pool, afterAnswer } = watched(db);
+    const on = postgres(pool);
     let isWritten = false;
-    afterAnswer(db.client as PgPool, /emit_message/, () => isWritten = true);
+    afterAnswer(/emit_message/, () => isWritten = true);
     await withLock(on, "k", () => {}, { ttl: 600 });
     await until("it is written", () => isWritten);
     await server.restart();
@@ -89,19 +101,20 @@ test("making a release last leaves the next hold of the same owner alone", async
   {
     await using db = await pgKind.open(server.url);
     await using other = await pgKind.open(server.url);
-    const [first, next] = [db, other].map(({ client }) =>
+    const { pool, afterAnswer } = watched(db);
+    const [first, next] = [pool, other.client].map((client) =>
       new DistributedLock(postgres(client), "k", "always the same", 600)
     );
     assert(await first.acquire());
     let isWritten = false;
-    afterAnswer(db.client as PgPool, /\.release\(/, async () => {
+    afterAnswer(/\.release\(/, async () => {
       assert(await next.acquire());
-      afterAnswer(db.client as PgPool, /emit_message/, () => isWritten = true);
+      afterAnswer(/emit_message/, () => isWritten = true);
     });
     assert(await first.release());
     await until("it is written", () => isWritten);
     // Behind all that was sent because of that answer.
-    await withLock(postgres(db.client), "other", () => {});
+    await withLock(postgres(pool), "other", () => {});
     assert(await next.release());
   }
   await timersEnd();

@@ -1,3 +1,11 @@
+/** With `IF NOT EXISTS`, all locks would wait for the end of a migration that runs it again. */
+const index = (name: string, on: string) =>
+  `DO $$ BEGIN
+  IF to_regclass('dreamer_lock.${name}') IS NULL THEN
+    CREATE INDEX ${name} ON dreamer_lock.${on};
+  END IF;
+END $$;`;
+
 /** The tables of the schema `dreamer_lock`. */
 export const TABLES: string = String.raw`
 CREATE SCHEMA IF NOT EXISTS dreamer_lock;
@@ -27,7 +35,7 @@ CREATE TABLE IF NOT EXISTS dreamer_lock.locks (
 ) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000);
 -- Read from its end, where the newest version is. While a long transaction is open, older
 -- versions can't be removed, but nobody meets more than 32 of them.
-CREATE INDEX IF NOT EXISTS locks_by_id ON dreamer_lock.locks (id, gen);
+${index("locks_by_id", "locks (id, gen)")}
 
 -- The wait queues. The smallest ticket is the next.
 CREATE TABLE IF NOT EXISTS dreamer_lock.queue (
@@ -40,7 +48,7 @@ CREATE TABLE IF NOT EXISTS dreamer_lock.queue (
   asked  float8  NOT NULL,                   -- when the request was last repeated
   PRIMARY KEY (owner, id)
 ) WITH (fillfactor = 70, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000);
-CREATE INDEX IF NOT EXISTS queue_by_ticket ON dreamer_lock.queue (id, ticket);
+${index("queue_by_ticket", "queue (id, ticket)")}
 
 -- Requests that were withdrawn. Each statement may take another connection of a pool, so
 -- a request can arrive after its withdrawal.
