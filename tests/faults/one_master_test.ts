@@ -1,10 +1,15 @@
-/** One master of a Cluster is out of reach. The locks at the others must not notice. */
+/** One master of a Cluster is out of reach. The others go on, and so does its replica. */
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, releaseAll } from "@dreamer/utils/lock";
 import { slotOf } from "../../src/clients/slots.ts";
 import { clusterClients } from "../support/cluster_clients.ts";
-import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
+import {
+  meet,
+  type RedisCluster,
+  startCluster,
+  startNode,
+} from "../support/redis_cluster.ts";
 import { after, before, isFull, test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
@@ -73,6 +78,19 @@ test(
   LATE,
 );
 
+test("the first call of a client does not wait for one at a master that hangs", async () => {
+  await using it = await clusterClients[0].open(cluster.urls);
+  const hanging = cluster.masters[2];
+  hanging.freeze();
+  try {
+    acquireLock(it.client, `first:${HANGING}`).catch(() => {});
+    assert(await (await acquireLock(it.client, `first:${HEALTHY}`)).release());
+  } finally {
+    hanging.thaw();
+    await releaseAll(it.client);
+  }
+});
+
 for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis"]) {
   test(
     `${name}: a waiter is passed over where its client gave up reconnecting`,
@@ -113,3 +131,51 @@ for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis"]) {
     LATE,
   );
 }
+
+test(
+  "clients leave a master that hangs, when its replica has taken over",
+  async () => {
+    await using own = await startCluster();
+    await using replica = await startNode();
+    const [first, second, hanging] = own.masters;
+    const id = String(await hanging.command("CLUSTER", "MYID"));
+    await hanging.command("CONFIG", "SET", "repl-diskless-sync-delay", 0);
+    for (const master of own.masters) await meet(replica, master);
+    await until(
+      "it is a replica",
+      () => replica.command("CLUSTER", "REPLICATE", id).catch(() => false),
+    );
+    const kinds = clusterClients.filter(({ isCalled }) => isCalled);
+    const all = await Promise.all(kinds.map(({ open }) => open(own.urls)));
+    try {
+      const locks = await Promise.all(
+        all.map(({ client }, i) =>
+          acquireLock(client, `${i}:${HANGING}`, { ttl: 600 })
+        ),
+      );
+      await until("all know it, and it has the locks", async () => {
+        const nodes = [first, second].map((it) =>
+          it.command("CLUSTER", "NODES")
+        );
+        const isKnown = (await Promise.all(nodes)).every((it) =>
+          /slave/.test(String(it))
+        );
+        return isKnown &&
+          await replica.command("DBSIZE").catch(() => 0) === locks.length;
+      });
+      hanging.freeze();
+      await replica.command("CLUSTER", "FAILOVER", "TAKEOVER");
+      for (const lock of locks) {
+        await until(
+          "it is extended",
+          () => lock.extend().then(() => true, () => false),
+        );
+        assert(await lock.release());
+      }
+    } finally {
+      hanging.thaw();
+      await Promise.all(all.map((it) => it.close()));
+    }
+  },
+  { allowTimers: "copies of commands are expected for some seconds" },
+);

@@ -4,6 +4,7 @@ import { systemClock } from "../../core/common/clock.ts";
 import { emptyWrite, isAtReplica, keyAt, mastersOf } from "../masters.ts";
 import type { Port } from "../port.ts";
 import { withRoom } from "../room.ts";
+import { noticingSilence } from "../silence.ts";
 import { slotOf } from "../slots.ts";
 
 /** How often to look for the successor of a master that is away. */
@@ -43,7 +44,16 @@ interface Node {
 /** `port` with the differences of a Cluster client. */
 export function byCluster(port: Port, client: Cluster): Port {
   const { slotPrefix = "" } = port;
-  return withRoom({ ...port, ...differencesOf(port, client) }, {
+  const lookForSuccessor = successorsOf(client, slotPrefix);
+  const insisting = {
+    ...port,
+    ...differencesOf(port, client, lookForSuccessor),
+  };
+  const watched = noticingSilence(
+    insisting,
+    (key) => lookForSuccessor(key, true),
+  );
+  return withRoom(watched, {
     mayBeLimited() {
       // All nodes have the same limit.
       const options = client.masters.find(hasOptions)?.client?.options;
@@ -57,30 +67,45 @@ function hasOptions({ client }: Master): boolean {
   return client?.options !== undefined;
 }
 
-function differencesOf(port: Port, client: Cluster): Partial<Port> {
+/** Has the client ask who has `key` now, if its master is disconnected or silent. */
+type LookForSuccessor = (key: string, isSilent?: boolean) => void;
+
+/** Before version 6, it would wait for ever for a master that has crashed, too. */
+function successorsOf(client: Cluster, slotPrefix: string): LookForSuccessor {
+  let lookAt = -Infinity;
+  return (key, isSilent = false) => {
+    const slot = slotOf(slotPrefix + key);
+    const master = client.slots[slot]?.master;
+    if (!isSilent && !isAway(master) || systemClock.now() < lookAt) return;
+    lookAt = systemClock.now() + LOOK_MS;
+    const askAll = () =>
+      client.masters.forEach(() =>
+        askNext(client, slotPrefix + key).catch(() => {})
+      );
+    // Version 4 never reconnects to a node that has redirected it, unless it was given
+    // `defaults.socket`. So that is not provoked for a master that only restarts. Nor
+    // for one that may only be slow.
+    if (!isSilent && client.destroy !== undefined) return askAll();
+    addressOfMaster(client, slot).then((address) => {
+      if (address !== undefined && address !== master?.address) askAll();
+    }, () => {});
+  };
+}
+
+/** All nodes but one redirect this, and then the client asks who has which slots. */
+function askNext(client: Cluster, wholeKey: string): Promise<unknown> {
+  return client.sendCommand(undefined, false, ["PTTL", wholeKey]);
+}
+
+function differencesOf(
+  port: Port,
+  client: Cluster,
+  lookForSuccessor: LookForSuccessor,
+): Partial<Port> {
   const { slotPrefix = "" } = port;
   const isVersion4 = client.destroy === undefined;
   const scripts = isVersion4 ? routedScripts(client) : port;
   let resent = 0;
-  let lookAt = -Infinity;
-  // All nodes but one redirect this, and then the client asks who has which slots.
-  const askNext = (key: string) =>
-    client.sendCommand(undefined, false, ["PTTL", slotPrefix + key]);
-  // Before version 6, it would wait for ever for a master that has crashed.
-  const lookForSuccessor = (key: string) => {
-    const slot = slotOf(slotPrefix + key);
-    const master = client.slots[slot]?.master;
-    if (!isAway(master) || systemClock.now() < lookAt) return;
-    lookAt = systemClock.now() + LOOK_MS;
-    const askAll = () =>
-      client.masters.forEach(() => askNext(key).catch(() => {}));
-    if (!isVersion4) return askAll();
-    // Version 4 never reconnects to a node that has redirected it, unless it was given
-    // `defaults.socket`. So that is not provoked for a master that only restarts.
-    addressOfMaster(client, slot).then((address) => {
-      if (address !== undefined && address !== master!.address) askAll();
-    }, () => {});
-  };
   const insist = async <T>(key: string, send: () => Promise<T>): Promise<T> => {
     if (client.masters.some(isAway)) lookForSuccessor(key);
     try {
@@ -88,7 +113,7 @@ function differencesOf(port: Port, client: Cluster): Partial<Port> {
     } catch (error) {
       if (isSlotLost(error)) {
         for (let left = client.masters.length; left > 0; left--) {
-          await askNext(key);
+          await askNext(client, slotPrefix + key);
         }
       } else if (isAtReplica(error)) {
         const whole = slotPrefix + key;
@@ -130,10 +155,9 @@ async function addressOfMaster(
   client: Cluster,
   slot: number,
 ): Promise<string | undefined> {
-  const askNext = (words: string[]) =>
-    client.sendCommand(undefined, false, words);
+  const send = (words: string[]) => client.sendCommand(undefined, false, words);
   const masters = await Promise.any(
-    client.masters.map(() => mastersOf(askNext)),
+    client.masters.map(() => mastersOf(send)),
   );
   const master = masters.find(({ ranges }) =>
     ranges.some(([from, to]) => from <= slot && slot <= to)

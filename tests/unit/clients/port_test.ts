@@ -85,3 +85,19 @@ test("the prefix of a client stands for itself in a pattern, whatever is in it",
   const expected = "a\\*\\[1\\]\\?\\\\:lock:*";
   assertEquals(patterns, [expected, expected]);
 });
+
+test("a master that hangs does not keep the subscription at the others from counting", async () => {
+  let ready = 0;
+  const close = listenAtAll(
+    () => [["healthy", true], ["hanging", false]],
+    (isHealthy, listener) => {
+      if (isHealthy) queueMicrotask(listener.onReady);
+      return () => {};
+    },
+    {
+      ...{ onMessage() {}, onFail() {}, onCut() {}, onClosed() {} },
+      onReady: () => void ready++,
+    },
+  );
+  await until("it is ready", () => ready === 1).finally(close);
+});
