@@ -78,12 +78,14 @@ test(
   LATE,
 );
 
-test("the first call of a client does not wait for one at a master that hangs", async () => {
+test("the first call of a client does not wait for those at a master that hangs", async () => {
   await using it = await clusterClients[0].open(cluster.urls);
   const hanging = cluster.masters[2];
   hanging.freeze();
   try {
-    acquireLock(it.client, `first:${HANGING}`).catch(() => {});
+    for (let i = 0; i < 100; i++) {
+      acquireLock(it.client, `first:${i}:${HANGING}`).catch(() => {});
+    }
     assert(await (await acquireLock(it.client, `first:${HEALTHY}`)).release());
   } finally {
     hanging.thaw();
