@@ -20,7 +20,11 @@ export function noticingSilence(
     const overdue = () => void (port.isClosed?.() || onSilent(key));
     const now = systemClock.now();
     const answered = unlessAnswered(systemClock, now, SILENT_MS, overdue);
-    answer.then(answered, answered);
+    answer.then(answered, (error) => {
+      answered();
+      // The `commandTimeout` of ioredis may be shorter.
+      if (/Command timed out/.test(String(error))) overdue();
+    });
     return answer;
   };
   return {

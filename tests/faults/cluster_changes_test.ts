@@ -1,5 +1,5 @@
 /** Clients of a Cluster whose idea of it is out of date, or wrong. */
-import { assertEquals } from "@std/assert";
+import { assertEquals, assertRejects } from "@std/assert";
 import { Cluster } from "ioredis";
 
 import { acquireLock, listLocks, type LockTarget } from "@dreamer/utils/lock";
@@ -206,4 +206,19 @@ test("locks are listed on a master that has joined since the client connected", 
   } finally {
     for (const { close } of clients) await close();
   }
+});
+
+test("an ASKING of ioredis whose connection is closed ends no process", async () => {
+  const client = new Cluster([cluster.urls[0]], {
+    slotsRefreshTimeout: 30_000,
+  });
+  client.on("error", () => {});
+  await (await acquireLock(client, "asking")).release();
+  const [node] = client.nodes("master");
+  client.disconnect();
+  await until("it is closed", () => node.status === "end");
+  // As ioredis calls it. The test fails at a rejection that nobody handles.
+  node.asking();
+  await assertRejects(() => node.ping(), Error, "Connection is closed");
+  await new Promise((next) => setTimeout(next, 0));
 });

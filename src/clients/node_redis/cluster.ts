@@ -24,6 +24,7 @@ interface Master {
 export interface Cluster {
   readonly isOpen: boolean;
   readonly masters: readonly Master[];
+  readonly replicas?: readonly unknown[];
   readonly slots: readonly ({ readonly master: Master } | undefined)[];
   /** Since version 5. */
   destroy?(): void;
@@ -67,25 +68,25 @@ function hasOptions({ client }: Master): boolean {
   return client?.options !== undefined;
 }
 
-/** Has the client ask who has `key` now, if its master is disconnected or silent. */
-type LookForSuccessor = (key: string, isSilent?: boolean) => void;
+/** Has the client ask who has `key` now, if its master is disconnected, or else `isInDoubt`. */
+type LookForSuccessor = (key: string, isInDoubt?: boolean) => void;
 
 /** Before version 6, it would wait for ever for a master that has crashed, too. */
 function successorsOf(client: Cluster, slotPrefix: string): LookForSuccessor {
   let lookAt = -Infinity;
-  return (key, isSilent = false) => {
+  return (key, isInDoubt = false) => {
     const slot = slotOf(slotPrefix + key);
     const master = client.slots[slot]?.master;
-    if (!isSilent && !isAway(master) || systemClock.now() < lookAt) return;
+    if (!isInDoubt && !isAway(master) || systemClock.now() < lookAt) return;
     lookAt = systemClock.now() + LOOK_MS;
     const askAll = () =>
-      client.masters.forEach(() =>
-        askNext(client, slotPrefix + key).catch(() => {})
+      void Promise.allSettled(
+        atEachNode(client, () => askNext(client, slotPrefix + key)),
       );
     // Version 4 never reconnects to a node that has redirected it, unless it was given
     // `defaults.socket`. So that is not provoked for a master that only restarts. Nor
     // for one that may only be slow.
-    if (!isSilent && client.destroy !== undefined) return askAll();
+    if (!isInDoubt && client.destroy !== undefined) return askAll();
     addressOfMaster(client, slot).then((address) => {
       if (address !== undefined && address !== master?.address) askAll();
     }, () => {});
@@ -111,6 +112,8 @@ function differencesOf(
     try {
       return await send();
     } catch (error) {
+      // A master that is cut off from the others does not know of its successor.
+      if (/\bCLUSTERDOWN\b/.test(String(error))) lookForSuccessor(key, true);
       if (isSlotLost(error)) {
         for (let left = client.masters.length; left > 0; left--) {
           await askNext(client, slotPrefix + key);
@@ -157,12 +160,18 @@ async function addressOfMaster(
 ): Promise<string | undefined> {
   const send = (words: string[]) => client.sendCommand(undefined, false, words);
   const masters = await Promise.any(
-    client.masters.map(() => mastersOf(send)),
+    atEachNode(client, () => mastersOf(send)),
   );
   const master = masters.find(({ ranges }) =>
     ranges.some(([from, to]) => from <= slot && slot <= to)
   );
   return master && `${master.host}:${master.port}`;
+}
+
+/** Sends a command without a key so often that each node gets it. */
+function atEachNode<T>(client: Cluster, send: () => T): T[] {
+  const { masters, replicas = [] } = client;
+  return Array.from({ length: masters.length + replicas.length }, send);
 }
 
 function isAway(master: Master | undefined): boolean {

@@ -4,6 +4,7 @@ import { assertEquals } from "@std/assert";
 import { listLocks } from "@dreamer/utils/lock";
 
 import { listenAtAll, type NodeListener } from "../../../src/clients/port.ts";
+import { noticingSilence } from "../../../src/clients/silence.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
@@ -86,18 +87,14 @@ test("the prefix of a client stands for itself in a pattern, whatever is in it",
   assertEquals(patterns, [expected, expected]);
 });
 
-test("a master that hangs does not keep the subscription at the others from counting", async () => {
-  let ready = 0;
-  const close = listenAtAll(
-    () => [["healthy", true], ["hanging", false]],
-    (isHealthy, listener) => {
-      if (isHealthy) queueMicrotask(listener.onReady);
-      return () => {};
-    },
-    {
-      ...{ onMessage() {}, onFail() {}, onCut() {}, onClosed() {} },
-      onReady: () => void ready++,
-    },
+test("a command that its client gives up early counts as one without an answer", async () => {
+  const silent: string[] = [];
+  const port = noticingSilence(
+    { eval: (text: string) => Promise.reject(new Error(text)) } as never,
+    (key) => void silent.push(key),
   );
-  await until("it is ready", () => ready === 1).finally(close);
+  for (const text of ["NOSCRIPT", "Command timed out"]) {
+    await port.eval(text, [text], []).catch(() => {});
+  }
+  assertEquals(silent, ["Command timed out"]);
 });
