@@ -44,13 +44,17 @@ export function keyAt({ ranges: [[slot]] }: Master): string {
   return `{${tagFor(slot)}}:lock:list`;
 }
 
+/** What Valkey 9.1 answers in the place of READONLY, at a replica in a Cluster. */
+export const NOT_LOCAL = "Attempted to access a non local key";
+
 /**
  * Whether a script was refused by a former master. That redirects no scripts on the
  * connections of a client that reads from replicas, so the client would stay with it. The
  * script has written nothing.
  */
 export function isAtReplica(error: unknown): boolean {
-  return /\bREADONLY\b/.test(String(error));
+  const text = String(error);
+  return /\bREADONLY\b/.test(text) || text.includes(NOT_LOCAL);
 }
 
 /** A write that changes nothing. A replica redirects it to the master of `key`. */

@@ -1,3 +1,5 @@
+import { NOT_LOCAL } from "../../clients/masters.ts";
+
 /**
  * Lua that ends a script with an error if this server refuses writes. A replica answers
  * reads, but it may be behind, or have the data of an earlier primary. So a script that is
@@ -11,6 +13,6 @@ export const PRIMARY_ONLY =
   redis.pcall("DEL", lock)
 local refusal = type(write) == "table" and
   (string.match(write.err, "READONLY.*") or string.match(write.err, "NOREPLICAS.*") or
-  string.match(write.err, "MISCONF.*"))
+  string.match(write.err, "MISCONF.*") or string.match(write.err, "ERR ${NOT_LOCAL}.*"))
 if refusal then return {err = refusal} end
 `;

@@ -153,14 +153,25 @@ function differencesOf(
   };
 }
 
-/** The master of `slot` according to the node that answers first. None redirects that. */
+/**
+ * The master of `slot` according to the node that answers first. None redirects that. If
+ * possible, only other masters are asked that are connected: `close()` waits for all answers.
+ */
 async function addressOfMaster(
   client: Cluster,
   slot: number,
 ): Promise<string | undefined> {
-  const send = (words: string[]) => client.sendCommand(undefined, false, words);
+  const others = client.masters.filter((master) =>
+    master !== client.slots[slot]?.master && master.client?.isReady
+  );
+  const askMaster = (master: Master) =>
+    mastersOf(async (words) =>
+      (await client.nodeClient(master)).sendCommand(words)
+    );
+  const askAny = () =>
+    mastersOf((words) => client.sendCommand(undefined, false, words));
   const masters = await Promise.any(
-    atEachNode(client, () => mastersOf(send)),
+    others.length > 0 ? others.map(askMaster) : atEachNode(client, askAny),
   );
   const master = masters.find(({ ranges }) =>
     ranges.some(([from, to]) => from <= slot && slot <= to)
