@@ -14,7 +14,7 @@ export type PostgresClient = PgPool | SqlFunction | PgLite;
 /**
  * The port for a client.
  *
- * @throws {TypeError} It is none, or a single connection or a transaction.
+ * @throws {TypeError} It is none, a single connection or a transaction, or that of an old Bun.
  */
 export function portOf(client: PostgresClient): PostgresPort {
   const all = Object(client) as Record<string, unknown>;
@@ -23,6 +23,7 @@ export function portOf(client: PostgresClient): PostgresPort {
   // What is locked in a transaction is unknown to others until that ends.
   const isSingle = has("savepoint") || has("release") || has("rollback");
   if (!isSingle) {
+    if (has("beginDistributed")) checkBun(globalThis);
     if (has("unsafe", "begin")) return sqlFunction(client as SqlFunction);
     if (has("query", "exec", "listen")) return pgLite(client as PgLite);
     if (has("query", "connect") && typeof all.totalCount === "number") {
@@ -36,5 +37,18 @@ export function portOf(client: PostgresClient): PostgresPort {
       "database of PGlite",
     client,
     isOne ? "a single connection or a transaction" : kindOf(client),
+  );
+}
+
+/**
+ * Refuses `Bun.sql` before 1.4. Under load it gives statements the answers to others, and sends
+ * them in the transactions of others: either way, two hold a lock.
+ */
+export function checkBun(global: object): void {
+  const { version = "" } = (global as { Bun?: { version?: string } }).Bun ?? {};
+  if (!/^1\.[0-3]\./.test(version)) return;
+  throw new TypeError(
+    `Cannot keep locks in PostgreSQL by the client of Bun ${version}, as it mixes ` +
+      "up the answers to statements. Use Bun 1.4 or later, or a Pool of pg",
   );
 }

@@ -14,10 +14,18 @@ export function decode(text: string): string {
     : text;
 }
 
+const DIGITS = "0123456789abcdef";
+
 /** A literal that no setting of the server, and no client, reads in another way. */
 export function literal(text: string): string {
   if (/^[\w.:@#&*/-]*$/.test(text)) return `'${text}'`;
-  const bytes = Array.from(new TextEncoder().encode(text));
-  const hex = bytes.map((byte) => byte.toString(16).padStart(2, "0")).join("");
+  const bytes = new TextEncoder().encode(text);
+  // Without a string for each byte: a result of `once()` may have megabytes.
+  const digits = new Uint8Array(2 * bytes.length);
+  for (let i = 0; i < bytes.length; i++) {
+    digits[2 * i] = DIGITS.charCodeAt(bytes[i] >> 4);
+    digits[2 * i + 1] = DIGITS.charCodeAt(bytes[i] & 15);
+  }
+  const hex = new TextDecoder().decode(digits);
   return `convert_from(decode('${hex}', 'hex'), 'UTF8')`;
 }

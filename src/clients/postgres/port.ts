@@ -18,11 +18,6 @@ export interface PostgresPort {
    * hold an advisory lock.
    */
   readonly isUnseen?: boolean | undefined;
-  /**
-   * Whether it may send a statement in a transaction of somebody else, and can't tell. Then the
-   * statement has to find that out.
-   */
-  readonly mayBeInTransaction?: boolean | undefined;
   /** Whether its clock is too coarse for a statement to tell that it is in a transaction. */
   readonly hasCoarseClock?: boolean | undefined;
   /** Whether the client was closed. */
@@ -48,12 +43,6 @@ export function lastOf(results: unknown): string | null {
   const last = Array.isArray(results) ? results.at(-1) : undefined;
   const isList = Array.isArray(last) || last?.rows !== undefined;
   return valueOf(isList ? last : results);
-}
-
-/** The error for a statement that met a transaction, and had no effect; with its SQLSTATE. */
-export function inTransaction(): Error {
-  const error = new Error("The connection was in a transaction");
-  return Object.assign(error, { code: "25001" });
 }
 
 /** For rejections that nobody waits for. */
