@@ -170,8 +170,11 @@ async function addressOfMaster(
     );
   const askAny = () =>
     mastersOf((words) => client.sendCommand(undefined, false, words));
+  // A minority may hang all at once, and be replaced by the others.
+  const areEnough = others.length > 0 &&
+    2 * (others.length + 1) >= client.masters.length;
   const masters = await Promise.any(
-    others.length > 0 ? others.map(askMaster) : atEachNode(client, askAny),
+    areEnough ? others.map(askMaster) : atEachNode(client, askAny),
   );
   const master = masters.find(({ ranges }) =>
     ranges.some(([from, to]) => from <= slot && slot <= to)

@@ -31,28 +31,47 @@ for (const [port, probes] of [[1, 0], [2, 3]]) {
   });
 }
 
-test("only the other masters are asked, and none that is disconnected", async () => {
-  const masters = [true, true, false].map((isReady, i) => ({
-    address: `127.0.0.1:${i}`,
-    client: { isReady },
-  }));
-  const asked: string[] = [];
-  const answer = (address: string) => {
-    asked.push(address);
-    return Promise.resolve([]);
-  };
-  const client = {
-    isOpen: true,
-    masters,
-    slots: Array.from({ length: 16_384 }, () => ({ master: masters[0] })),
-    destroy() {},
-    eval: () => Promise.reject(new Error("CLUSTERDOWN The cluster is down")),
-    sendCommand: () => answer("any"),
-    nodeClient: ({ address }: { address: string }) => ({
-      sendCommand: () => answer(address),
-    }),
-  };
-  await nodeRedis(client as never).eval("return 1", ["k"], []).catch(() => {});
-  await settle();
-  assertEquals(asked, ["127.0.0.1:1"]);
-});
+const ASKED: [sentence: string, areReady: boolean[], expected: string[]][] = [
+  ["only the other masters are asked, and none that is disconnected", [
+    true,
+    true,
+    false,
+  ], ["127.0.0.1:1"]],
+  ["all are asked if those that are connected may all hang", [
+    true,
+    true,
+    false,
+    false,
+    false,
+  ], Array(5).fill("any")],
+];
+
+for (const [sentence, areReady, expected] of ASKED) {
+  test(sentence, async () => {
+    const masters = areReady.map((isReady, i) => ({
+      address: `127.0.0.1:${i}`,
+      client: { isReady },
+    }));
+    const asked: string[] = [];
+    const answer = (address: string) => {
+      asked.push(address);
+      return Promise.resolve([]);
+    };
+    const client = {
+      isOpen: true,
+      masters,
+      slots: Array.from({ length: 16_384 }, () => ({ master: masters[0] })),
+      destroy() {},
+      eval: () => Promise.reject(new Error("CLUSTERDOWN The cluster is down")),
+      sendCommand: () => answer("any"),
+      nodeClient: ({ address }: { address: string }) => ({
+        sendCommand: () => answer(address),
+      }),
+    };
+    await nodeRedis(client as never).eval("return 1", ["k"], []).catch(
+      () => {},
+    );
+    await settle();
+    assertEquals(asked, expected);
+  });
+}

@@ -39,3 +39,9 @@ test("pg: a pool that is closed ends the subscription, as there is no event for 
   );
   assertEquals(happened, ["closed", "ended"]);
 });
+
+test("waiters poll through a wrapper that has only the members of PgPool", () => {
+  const unused = () => Promise.reject(new Error("not used"));
+  const port = pgPool({ query: unused, connect: unused, totalCount: 0 });
+  assertEquals(port.listen, undefined);
+});
