@@ -68,10 +68,14 @@ function hasOptions({ client }: Master): boolean {
   return client?.options !== undefined;
 }
 
-/** Has the client ask who has `key` now, if its master is disconnected, or else `isInDoubt`. */
+/**
+ * Has the client ask who has `key` now, if its master is disconnected.
+ *
+ * @param isInDoubt Ask in any case: the master is silent, or says that the Cluster is down.
+ */
 type LookForSuccessor = (key: string, isInDoubt?: boolean) => void;
 
-/** Before version 6, it would wait for ever for a master that has crashed, too. */
+/** By itself, the client stays with a master that hangs; before version 6 also if it has crashed. */
 function successorsOf(client: Cluster, slotPrefix: string): LookForSuccessor {
   let lookAt = -Infinity;
   return (key, isInDoubt = false) => {
@@ -170,7 +174,7 @@ async function addressOfMaster(
     );
   const askAny = () =>
     mastersOf((words) => client.sendCommand(undefined, false, words));
-  // A minority may hang all at once, and be replaced by the others.
+  // Fewer could all hang together with that master, and still be replaced by a majority.
   const areEnough = others.length > 0 &&
     2 * (others.length + 1) >= client.masters.length;
   const masters = await Promise.any(
