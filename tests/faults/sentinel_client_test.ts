@@ -83,6 +83,27 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
     );
   });
 
+  test(`${name}: waiters poll if the client shows no primary`, async () => {
+    await using it = await open(name);
+    // As a later version might, since `_execute` is not documented.
+    const hiding = new Proxy(it.client, {
+      get(client, member) {
+        if (member === "_execute") return undefined;
+        const value = Reflect.get(client, member);
+        return typeof value === "function" ? value.bind(client) : value;
+      },
+    });
+    let hasFailed = false;
+    const on = redis(hiding, {
+      onEvent: ({ type }) => hasFailed ||= type === "push-failed",
+    });
+    const holder = await acquireLock(it.client, `hidden:${name}`, { ttl: 600 });
+    const waiting = acquireLock(on, holder.key, { waitMs: 50_000 });
+    await until("it polls", () => hasFailed);
+    await holder.release();
+    assertEquals(await (await waiting).release(), true);
+  }, LATE);
+
   test(
     `${name}: a subscription that is cut again and again gives way to polling`,
     async () => {
