@@ -68,6 +68,24 @@ test("releaseAll() gives back a lock that is being resumed", async () => {
   await resuming;
 });
 
+test("releaseAll() ends a lock whose renewal is answered after its lease", async () => {
+  const clock = new FakeClock();
+  const here = memory({ clock });
+  const { extend } = here;
+  let answer = () => {};
+  here.extend = async (...args) => {
+    const verdicts = await extend.apply(here, args);
+    await new Promise<void>((resolve) => answer = resolve);
+    return verdicts;
+  };
+  const lock = await acquireLock(here, "k", { ttl: 3, autoExtend: true });
+  await clock.advance(1_000);
+  clock.stall(2_300);
+  const ending = releaseAll(here);
+  answer();
+  assertEquals([(await ending).released, lock.isAcquired()], [1, false]);
+});
+
 /** A backend that counts as a server, and whose releases are answered by `answer()`. */
 function slow(clock: FakeClock): { on: Backend; answer(): void } {
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
