@@ -40,7 +40,7 @@ END $$;
 -- block each other.
 CREATE OR REPLACE FUNCTION dreamer_lock.acquire_all(a text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE each record; q jsonb; o text; r dreamer_lock.locks; x record; t float8;
-  answers jsonb := '{}'; refusal jsonb;
+  answers jsonb[]; refusal jsonb; is_passed_on boolean;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   FOR each IN SELECT value, ordinality FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
@@ -50,10 +50,11 @@ BEGIN
     r := dreamer_lock.open(q->>'key', true);
     t := dreamer_lock.ms();
     r.holders := dreamer_lock.present(r.id, r.holders, t);
+    is_passed_on := false;
     IF r.holders = '{}' THEN
-      -- Removes waiters that died. One that lives asks by itself: its grant is undone below.
       x := dreamer_lock.grant_next(r, NULL, NULL);
       r := x.r;
+      is_passed_on := x.granted > 0 AND NOT jsonb_exists(r.holders, o);
     END IF;
     IF dreamer_lock.is_withdrawn(r.id, q) OR NOT jsonb_exists(r.holders, o) AND r.holders <> '{}' THEN
       refusal := jsonb_build_object('granted', false, 'index', each.ordinality - 1,
@@ -69,25 +70,40 @@ BEGIN
       r := dreamer_lock.hold(r, o, (q->>'ttlMs')::float8, (q->>'fencing')::boolean);
     END IF;
     PERFORM dreamer_lock.save(r);
-    answers := answers || jsonb_build_object(each.ordinality::text, dreamer_lock.answer(r, q));
+    answers[each.ordinality] := dreamer_lock.answer(r, q);
   END LOOP;
-  RETURN answers;
-EXCEPTION WHEN SQLSTATE 'LOCK1' THEN RETURN refusal;
+  RETURN dreamer_lock.numbered(answers);
+EXCEPTION WHEN SQLSTATE 'LOCK1' THEN
+  -- The grant to a waiter was undone, too. One that is stopped would be in the way for ever.
+  IF is_passed_on THEN
+    r := dreamer_lock.open(q->>'key', false);
+    r.holders := dreamer_lock.present(r.id, r.holders, dreamer_lock.ms());
+    x := dreamer_lock.grant_next(r, NULL, NULL);
+    PERFORM dreamer_lock.save(x.r);
+  END IF;
+  RETURN refusal;
 END $$;
 
--- Many requests that wait.
+-- Many requests that wait. Those for one key are taken in the order of its queue.
 CREATE OR REPLACE FUNCTION dreamer_lock.enqueue(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE each record; answers jsonb := '{}'; x record; is_change boolean := false;
+DECLARE each record; x record; is_change boolean := false;
+  before jsonb; answer jsonb; answers jsonb[];
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  FOR each IN SELECT value, ordinality FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
-    ORDER BY dreamer_lock.id(value->>'key') COLLATE "C", ordinality LOOP
-    x := dreamer_lock.request(each.value, false);
-    is_change := is_change OR x.is_change;
-    answers := answers || jsonb_build_object(each.ordinality::text, x.answer);
+  FOR each IN SELECT value AS q, ordinality AS nth FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
+    ORDER BY dreamer_lock.id(value->>'key') COLLATE "C", (value->>'ticket')::bigint, ordinality LOOP
+    answer := CASE WHEN each.q->'key' = before->'key'
+      THEN dreamer_lock.repeat_behind(each.q, before, answer) END;
+    IF answer IS NULL THEN
+      x := dreamer_lock.request(each.q, false);
+      is_change := is_change OR x.is_change;
+      answer := x.answer;
+    END IF;
+    answers[each.nth] := answer;
+    before := each.q;
   END LOOP;
   IF NOT is_change THEN PERFORM dreamer_lock.hurry(); END IF;
-  RETURN answers;
+  RETURN dreamer_lock.numbered(answers);
 END $$;
 
 -- Releases the lock to the next request. Before that, the request next is enqueued. A crash
@@ -150,35 +166,41 @@ BEGIN
 END $$;
 
 -- Makes each lock last its ttlMs from now; with atLeast it shortens none. Nor does it if
--- it arrives after a later extension.
+-- it arrives after a later extension. A row is written once, however many hold it.
 CREATE OR REPLACE FUNCTION dreamer_lock.extend(a text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE q jsonb := a::jsonb; at_least boolean := (q->>'atLeast')::boolean; each record; r record;
-  t float8; until float8; last float8; v text; answers jsonb := '{}';
+  t float8; h jsonb; until float8; changes jsonb; answers jsonb[];
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  FOR each IN SELECT value->>'owner' AS o, (value->>'ttlMs')::float8 AS ttl,
-    (value->>'seq')::float8 AS seq, dreamer_lock.id(value->>'key') AS i, ordinality
-    FROM jsonb_array_elements(q->'claims') WITH ORDINALITY
-      ORDER BY dreamer_lock.id(value->>'key') COLLATE "C" LOOP
-    SELECT l.gen, l.holders INTO r FROM dreamer_lock.locks l WHERE l.id = each.i
-      ORDER BY l.gen DESC LIMIT 1 FOR NO KEY UPDATE;
-    t := dreamer_lock.ms();
-    until := (r.holders->each.o->>1)::float8;
-    IF until > t THEN
-      last := (r.holders->each.o->>3)::float8;
-      until := CASE WHEN at_least OR each.seq < last
-        THEN greatest(until, t + each.ttl) ELSE t + each.ttl END;
-      UPDATE dreamer_lock.locks l SET used = t, gen = l.gen + l.n / 31, n = (l.n + 1) % 32,
-        holders = jsonb_set(l.holders, ARRAY[each.o], jsonb_build_array(
-          l.holders->each.o->0, until, l.holders->each.o->2, greatest(last, each.seq)))
-        WHERE l.id = each.i AND l.gen = r.gen;
-      v := 'done';
-    ELSE
-      v := dreamer_lock.verdict(dreamer_lock.live(r.holders, t), each.o);
+  FOR each IN SELECT i, nth, c->>'owner' AS o, (c->>'ttlMs')::float8 AS ttl, (c->>'seq')::float8 AS seq,
+      i IS DISTINCT FROM lead(i) OVER (ORDER BY i) AS is_last
+    FROM jsonb_array_elements(q->'claims') WITH ORDINALITY claims (c, nth),
+      LATERAL (SELECT dreamer_lock.id(c->>'key') COLLATE "C" AS i) ids ORDER BY i LOOP
+    IF changes IS NULL THEN
+      -- A copy, so that many holders are not unpacked again for each.
+      SELECT l.gen, l.holders || '{}' AS holders INTO r FROM dreamer_lock.locks l WHERE l.id = each.i
+        ORDER BY l.gen DESC LIMIT 1 FOR NO KEY UPDATE;
+      t := dreamer_lock.ms();
+      changes := '{}';
     END IF;
-    answers := answers || jsonb_build_object(each.ordinality, v);
+    h := coalesce(changes->each.o, r.holders->each.o);
+    until := (h->>1)::float8;
+    IF until > t THEN
+      until := CASE WHEN at_least OR each.seq < (h->>3)::float8
+        THEN greatest(until, t + each.ttl) ELSE t + each.ttl END;
+      changes := changes || jsonb_build_object(each.o,
+        jsonb_build_array(h->0, until, h->2, greatest((h->>3)::float8, each.seq)));
+      answers[each.nth] := '"done"';
+    ELSE
+      answers[each.nth] := to_jsonb(dreamer_lock.verdict(dreamer_lock.live(r.holders, t), each.o));
+    END IF;
+    CONTINUE WHEN NOT each.is_last;
+    UPDATE dreamer_lock.locks l
+      SET holders = r.holders || changes, used = t, gen = l.gen + l.n / 31, n = (l.n + 1) % 32
+      WHERE l.id = each.i AND l.gen = r.gen AND changes <> '{}';
+    changes := NULL;
   END LOOP;
-  RETURN answers;
+  RETURN dreamer_lock.numbered(answers);
 END $$;
 
 -- Adds ms, which may be negative, to what is left of the lease.
