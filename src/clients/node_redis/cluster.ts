@@ -143,30 +143,53 @@ function differencesOf(
     masterOf: (slot) => client.slots[slot]?.master.address,
     resent: () => resent,
     async *scan(pattern) {
-      const node = await client.nodeClient(client.masters[0]);
-      for (
-        const master of await mastersOf((words) => node.sendCommand(words))
-      ) {
-        if (client.masters.some(({ id }) => id === master.id)) continue;
-        const key = slotPrefix + keyAt(master);
-        // Without the right to that key, it asks the masters that it knows.
-        await client.sendCommand(key, false, ["PTTL", key]).catch(() => {});
-      }
+      await learnOfMasters(client, slotPrefix);
       yield* port.scan!(pattern);
     },
   };
 }
 
-/**
- * The master of `slot` according to the node that answers first. None redirects that. If
- * possible, only other masters are asked that are connected: `close()` waits for all answers.
- */
+/** Has the client redirected to each master that it does not know. */
+async function learnOfMasters(
+  client: Cluster,
+  slotPrefix: string,
+): Promise<void> {
+  const masters = await currentMasters(client);
+  for (const master of masters) {
+    if (client.masters.some(({ id }) => id === master.id)) continue;
+    const key = slotPrefix + keyAt(master);
+    const former = client.slots[slotOf(key)]?.master;
+    // One that is no master any more may have crashed, or hang.
+    const asking = masters.some(({ id }) => id === former?.id)
+      ? client.sendCommand(key, false, ["PTTL", key])
+      : Promise.any(atEachNode(client, () => askNext(client, key)));
+    // Without the right to that key, it asks the masters that it knows.
+    await asking.catch(() => {});
+  }
+}
+
+/** The master of `slot` according to the other nodes. */
 async function addressOfMaster(
   client: Cluster,
   slot: number,
 ): Promise<string | undefined> {
+  const masters = await currentMasters(client, client.slots[slot]?.master);
+  const master = masters.find(({ ranges }) =>
+    ranges.some(([from, to]) => from <= slot && slot <= to)
+  );
+  return master && `${master.host}:${master.port}`;
+}
+
+/**
+ * The masters according to the node that answers first. None redirects that. If possible,
+ * only masters are asked that are connected, and not `inDoubt`: `close()` waits for all answers.
+ */
+function currentMasters(
+  client: Cluster,
+  inDoubt?: Master,
+): ReturnType<typeof mastersOf> {
   const others = client.masters.filter((master) =>
-    master !== client.slots[slot]?.master && master.client?.isReady
+    master !== inDoubt && master.client?.isReady
   );
   const askMaster = (master: Master) =>
     mastersOf(async (words) =>
@@ -177,13 +200,9 @@ async function addressOfMaster(
   // Fewer could all hang together with that master, and still be replaced by a majority.
   const areEnough = others.length > 0 &&
     2 * (others.length + 1) >= client.masters.length;
-  const masters = await Promise.any(
+  return Promise.any(
     areEnough ? others.map(askMaster) : atEachNode(client, askAny),
-  );
-  const master = masters.find(({ ranges }) =>
-    ranges.some(([from, to]) => from <= slot && slot <= to)
-  );
-  return master && `${master.host}:${master.port}`;
+  ).catch(({ errors }: AggregateError) => Promise.reject(errors[0]));
 }
 
 /** Sends a command without a key so often that each node gets it. */

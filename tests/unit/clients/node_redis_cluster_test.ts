@@ -75,3 +75,35 @@ for (const [sentence, areReady, expected] of ASKED) {
     assertEquals(asked, expected);
   });
 }
+
+test("a list finds the successor of a first master that hangs", async () => {
+  const masterAt = (id: string) => ({ id, client: { isReady: true } });
+  const [hanging, other, successor] = ["a", "b", "c"].map(masterAt);
+  const slots = [[0, 99, ["", 0, "c"]], [100, 16_383, ["", 0, "b"]]];
+  const at = (node: typeof other, answer: () => unknown) =>
+    node === hanging ? new Promise(() => {}) : Promise.resolve(answer());
+  let turns = 0;
+  const client = {
+    masters: [hanging, other],
+    slots: Array.from({ length: 100 }, () => ({ master: hanging })),
+    destroy() {},
+    // It is redirected, and asks who has which slots.
+    sendCommand: (key?: string) =>
+      at(
+        key === undefined && turns++ === 1 ? other : hanging,
+        () => client.masters = [successor, other],
+      ),
+    nodeClient: (node: typeof other) => ({
+      sendCommand: () => at(node, () => slots),
+      scan: () => at(node, () => ({ cursor: "0", keys: [node.id] })),
+    }),
+  };
+  const keys: string[] = [];
+  const list = async () => {
+    for await (const page of nodeRedis(client as never).scan!("*")) {
+      keys.push(...page);
+    }
+  };
+  await Promise.race([list(), settle()]);
+  assertEquals(keys, ["c", "b"]);
+});
