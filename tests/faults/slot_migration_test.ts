@@ -5,11 +5,14 @@
  * granted a lock that is waited for until the slot is closed.
  */
 import { assert, assertEquals, assertRejects } from "@std/assert";
+import { Cluster } from "ioredis";
 
 import {
   acquireLock,
   DistributedLock,
+  forceRelease,
   forgetResult,
+  inspectLock,
   type IoredisClient,
   LockBackendError,
   type LockEvent,
@@ -21,6 +24,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { clusterClients } from "../support/cluster_clients.ts";
+import { documentedUser } from "../support/documented_user.ts";
 import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -248,6 +252,21 @@ story("a result is replaced in an open slot", async ({ key, on }) => {
   assertEquals(await once(on[1], key, () => 2, options), 2);
 });
 
+story(
+  "a lock is looked at and freed after a short move",
+  async ({ key, on }) => {
+    await acquireLock(on[0], key, { ttl: 600 });
+    const move = await cluster.move(key);
+    const looking = inspectLock(on[1], `{${key}}:other`);
+    const freeing = forceRelease(on[1], key);
+    const both = Promise.all([looking.then(({ held }) => held), freeing]);
+    both.catch(() => {});
+    await pass(REFUSED_MS);
+    await move.finish();
+    assertEquals(await both, [false, true]);
+  },
+);
+
 story("never two inside while the slot goes round and round", async (scene) => {
   const { name, key, line, on } = scene;
   let inside = 0;
@@ -332,6 +351,24 @@ story("a slot that nobody serves for a while loses nothing", async (scene) => {
   assertEquals(await (await next).release(), true);
   assertEquals(await (await later).release(), true);
   assertEquals(order, ["next", "later"]);
+});
+
+test("the documented user follows a lock that has moved", async () => {
+  for (const words of documentedUser()) await cluster.command(...words);
+  const client = new Cluster([cluster.urls[0]], {
+    redisOptions: { username: "locks", password: "password" },
+    slotsRefreshTimeout: 30_000,
+  });
+  try {
+    const lock = await acquireLock(client, "lock:moved", { ttl: 600 });
+    const move = await cluster.move(lock.key);
+    await move.keys(lock.key);
+    await lock.extend().finally(() => move.finish());
+    assertEquals(await lock.release(), true);
+  } finally {
+    client.disconnect();
+  }
+  await timersEnd();
 });
 
 test.sideBySide(stories, timersEnd, { atOnce: 2 });
