@@ -200,9 +200,14 @@ function currentMasters(
   // Fewer could all hang together with that master, and still be replaced by a majority.
   const areEnough = others.length > 0 &&
     2 * (others.length + 1) >= client.masters.length;
-  return Promise.any(
-    areEnough ? others.map(askMaster) : atEachNode(client, askAny),
-  ).catch(({ errors }: AggregateError) => Promise.reject(errors[0]));
+  // A list needs all masters anyway, but no replica.
+  const askAll = () =>
+    inDoubt === undefined
+      ? client.masters.map(askMaster)
+      : atEachNode(client, askAny);
+  return Promise.any(areEnough ? others.map(askMaster) : askAll()).catch((
+    { errors }: AggregateError,
+  ) => Promise.reject(errors[0]));
 }
 
 /** Sends a command without a key so often that each node gets it. */

@@ -107,3 +107,22 @@ test("a list finds the successor of a first master that hangs", async () => {
   await Promise.race([list(), settle()]);
   assertEquals(keys, ["c", "b"]);
 });
+
+test("a list asks no replica, also before any master is connected", async () => {
+  const masters = [{ id: "a" }, { id: "b" }];
+  const client = {
+    masters,
+    replicas: [{}, {}],
+    destroy() {},
+    sendCommand: () => Promise.reject(new Error("It may go to a replica")),
+    nodeClient: ({ id }: { id: string }) => ({
+      sendCommand: () => Promise.resolve([[0, 16_383, ["", 0, id]]]),
+      scan: () => Promise.resolve({ cursor: "0", keys: [id] }),
+    }),
+  };
+  const keys: string[] = [];
+  for await (const page of nodeRedis(client as never).scan!("*")) {
+    keys.push(...page);
+  }
+  assertEquals(keys, ["a", "b"]);
+});
