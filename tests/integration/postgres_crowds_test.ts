@@ -14,9 +14,10 @@ const MANY = 100;
 
 let server: PostgresServer;
 let client: pg.Client;
+const url = () => `postgres://lock@127.0.0.1:${server.port}/lock`;
 before(async () => {
   server = await startPostgres();
-  client = new pg.Client(`postgres://lock@127.0.0.1:${server.port}/lock`);
+  client = new pg.Client(url());
   await client.connect();
   await client.query(SETUP);
 });
@@ -127,4 +128,24 @@ test("holders that are renewed together have their row written once", async () =
     2,
     MANY + 1,
   ]);
+});
+
+test("waiters for an exclusive holder leave its row to its renewals", async () => {
+  const [holder, ...waiters] = await enqueue("led", [0, 0, 2]);
+  const other = new pg.Client(url());
+  await other.connect();
+  await client.query("BEGIN");
+  try {
+    for (const [i, waiter] of waiters.entries()) {
+      const [{ position, retryAfterMs }] = await call("enqueue", [waiter]);
+      assertEquals([position, retryAfterMs > 0], [i + 1, true]);
+    }
+    const claims = JSON.stringify({ atLeast: true, claims: [holder] });
+    const renew = "SELECT dreamer_lock.extend($1)::jsonb->>'1' AS verdict";
+    assertEquals((await other.query(renew, [claims])).rows, [{
+      verdict: "done",
+    }]);
+  } finally {
+    await Promise.all([client.query("COMMIT"), other.end()]);
+  }
 });

@@ -90,10 +90,12 @@ DECLARE each record; x record; is_change boolean := false;
   before jsonb; answer jsonb; answers jsonb[];
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  FOR each IN SELECT value AS q, ordinality AS nth FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
+  FOR each IN SELECT value AS q, ordinality AS nth,
+      count(*) OVER (PARTITION BY (value->>'key') COLLATE "C") = 1 AS is_alone
+    FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
     ORDER BY dreamer_lock.id(value->>'key') COLLATE "C", (value->>'ticket')::bigint, ordinality LOOP
-    answer := CASE WHEN each.q->'key' = before->'key'
-      THEN dreamer_lock.repeat_behind(each.q, before, answer) END;
+    answer := CASE WHEN each.is_alone THEN dreamer_lock.repeat_alone(each.q)
+      WHEN each.q->'key' = before->'key' THEN dreamer_lock.repeat_behind(each.q, before, answer) END;
     IF answer IS NULL THEN
       x := dreamer_lock.request(each.q, false);
       is_change := is_change OR x.is_change;
