@@ -303,6 +303,17 @@ test("a lost notification costs a second and a half at most", async () => {
   await held(waiting);
 });
 
+test("a lost notification is made up for in a wait that is shorter than that", async () => {
+  const { clock, on, queue, wait } = start();
+  intercept(queue, () => true);
+  const holder = await acquireLock(on, "k");
+  const waiting = wait({ waitMs: 400 });
+  await settle();
+  await holder.release();
+  await clock.advance(399);
+  await (await held(waiting)).release();
+});
+
 test("a notification that overtakes the answer to the question counts", async () => {
   const { clock, on, queue, wait } = start();
   const holder = await acquireLock(on, "k");

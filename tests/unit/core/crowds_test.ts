@@ -1,0 +1,105 @@
+/** Many callers in one process cost no more each than a few do. */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, releaseAll, withLock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { Subscription } from "../../../src/backends/subscription.ts";
+import { CallerQueues } from "../../../src/core/wait/caller_queues.ts";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+const PATIENT = { ttl: 60, waitMs: 50_000 };
+const ignore = () => {};
+
+/** A server whose client can't subscribe, and how often it was asked. */
+function polled() {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const queue = on.queue!;
+  const { enqueue } = queue;
+  const asked = { commands: 0, requests: 0 };
+  const subscription = new Subscription({}, () => undefined);
+  Object.assign(queue, { inbox: undefined });
+  queue.subscribe = (listener) => subscription.open(listener);
+  queue.enqueue = (requests) => {
+    asked.commands++;
+    asked.requests += requests.length;
+    return enqueue.call(queue, requests);
+  };
+  return { clock, on, asked };
+}
+
+test("a waiter that polls does not make all others ask", async () => {
+  const { clock, on, asked } = polled();
+  await acquireLock(on, "k", { ttl: 60 });
+  const many = 300;
+  for (let i = 0; i < many; i++) {
+    acquireLock(on, "k", { ...PATIENT, permits: 2 }).catch(ignore);
+    await settle();
+  }
+  assert(asked.requests < 40 * many, `${asked.requests} as they came`);
+  await clock.advance(1_000);
+  asked.requests = 0;
+  await clock.advance(2_000);
+  assert(asked.requests < 8 * many, `${asked.requests} in two seconds`);
+  await releaseAll(on);
+});
+
+test("waiters that poll for different keys ask together", async () => {
+  const { clock, on, asked } = polled();
+  for (let i = 0; i < 100; i++) {
+    await acquireLock(on, `k${i}`, { ttl: 60 });
+    acquireLock(on, `k${i}`, PATIENT).catch(ignore);
+  }
+  await clock.advance(1_000);
+  asked.commands = 0;
+  await clock.advance(1_000);
+  assert(asked.commands > 0 && asked.commands < 60, `${asked.commands}`);
+  await releaseAll(on);
+});
+
+test("waiters that poll learn at once of a release in their process", async () => {
+  const { on } = polled();
+  let served = 0;
+  const options = { ...PATIENT, permits: 2 };
+  const all = Array.from(
+    { length: 100 },
+    () => withLock(on, "k", () => settle().then(() => served++), options),
+  );
+  // No time goes by, so nobody's pause ends.
+  for (let turns = 0; turns < 500 && served < all.length; turns++) {
+    await settle();
+  }
+  assertEquals(served, all.length);
+  await Promise.all(all);
+});
+
+test("attempts are not given up while the client works through them", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const { tryAcquire } = on;
+  let freeAt = clock.now();
+  let discarded = 0;
+  on.discard = () => void discarded++;
+  on.tryAcquire = async (claim) => {
+    freeAt += 100;
+    await new Promise<void>((go) =>
+      void clock.setTimer(go, freeAt - clock.now())
+    );
+    return await tryAcquire.call(on, claim);
+  };
+  const all = Array.from(
+    { length: 30 },
+    (_, i) => acquireLock(on, `k${i}`, PATIENT),
+  );
+  await clock.advance(3_000);
+  assertEquals(discarded, 0);
+  for (const lock of await Promise.all(all)) assert(await lock.release());
+});
+
+test("no queue is kept for each label that was ever used", () => {
+  const queues = new CallerQueues();
+  const caller = { localTurns: 32, terms: { fencing: false } };
+  for (let i = 0; i < 1_000; i++) queues.find("k", caller as never, `${i}`, 0);
+  assert(queues.all().length < 100, `${queues.all().length}`);
+});
