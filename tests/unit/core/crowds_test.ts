@@ -1,7 +1,12 @@
 /** Many callers in one process cost no more each than a few do. */
-import { assert, assertEquals } from "@std/assert";
+import { assert, assertEquals, assertInstanceOf } from "@std/assert";
 
-import { acquireLock, releaseAll, withLock } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  LockNotAcquiredError,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Subscription } from "../../../src/backends/subscription.ts";
 import { CallerQueues } from "../../../src/core/wait/caller_queues.ts";
@@ -72,6 +77,34 @@ test("waiters that poll learn at once of a release in their process", async () =
   }
   assertEquals(served, all.length);
   await Promise.all(all);
+});
+
+test("one poll without an answer does not make a taken lock a failure", async () => {
+  const { clock, on } = polled();
+  await acquireLock(on, "k", { ttl: 60 });
+  let outcome: unknown;
+  acquireLock(on, "k", { waitMs: 1_000 }).catch((error) => outcome = error);
+  await clock.advance(500);
+  on.queue!.enqueue = () => new Promise(() => {});
+  await clock.advance(500);
+  assertInstanceOf(outcome, LockNotAcquiredError);
+});
+
+test("a short wait sends no question whose answer would be too late", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const queue = on.queue!;
+  const { enqueue } = queue;
+  let questions = 0;
+  queue.enqueue = async (requests) => {
+    questions++;
+    await new Promise<void>((go) => void clock.setTimer(go, 30));
+    return await enqueue.call(queue, requests);
+  };
+  await acquireLock(on, "k", { ttl: 60 });
+  const waiting = acquireLock(on, "k", { waitMs: 100, throwOnFail: false });
+  await clock.advance(200);
+  assertEquals([await waiting, questions], [null, 1]);
 });
 
 test("attempts are not given up while the client works through them", async () => {
