@@ -10,6 +10,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { Subscription } from "../../../src/backends/subscription.ts";
 import { CallerQueues } from "../../../src/core/wait/caller_queues.ts";
+import { claimOf } from "../../support/direct.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -77,6 +78,23 @@ test("waiters that poll learn at once of a release in their process", async () =
   }
   assertEquals(served, all.length);
   await Promise.all(all);
+});
+
+test("a waiter that polls far behind asks before it gives up", async () => {
+  const { clock, on } = polled();
+  const holder = await acquireLock(on, "k", { ttl: 60 });
+  // Those of another process, which go away.
+  const others = Array.from(
+    { length: 50 },
+    () => ({ ...claimOf("k"), fencing: false }),
+  );
+  await on.queue!.enqueue(others);
+  const waiting = acquireLock(on, "k", { waitMs: 400, throwOnFail: false });
+  await settle();
+  for (const request of others) on.queue!.withdraw(request);
+  await holder.release();
+  await clock.advance(400);
+  assertEquals(await (await waiting)?.release(), true);
 });
 
 test("one poll without an answer does not make a taken lock a failure", async () => {
