@@ -21,11 +21,25 @@ type Slots = [
   [host: string, port: number, id: string],
 ][];
 
-/** Asks for the masters, by a function that sends a command to any node. */
+/** A node that was removed from its Cluster, and still runs, says that there are no slots. */
+export function noSlots(): Error {
+  return new Error("CLUSTERDOWN The node knows of no slots");
+}
+
+/**
+ * Asks for the masters, by a function that sends a command to any node.
+ *
+ * @param tries How often to ask for an answer that has slots.
+ */
 export async function mastersOf(
   send: (args: string[]) => Promise<unknown>,
+  tries: number = 1,
 ): Promise<Master[]> {
   const slots = inText(await send(["CLUSTER", "SLOTS"])) as Slots;
+  if (slots.length === 0) {
+    if (tries === 1) throw noSlots();
+    return await mastersOf(send, tries - 1);
+  }
   const masters = new Map<string, Master>();
   for (const [from, to, [host, port, id]] of slots) {
     if (!masters.has(id)) {

@@ -42,13 +42,26 @@ interface Node {
   sendCommand(words: string[]): Promise<unknown>;
 }
 
-/** `port` with the differences of a Cluster client. */
-export function byCluster(port: Port, client: Cluster): Port {
+/**
+ * `port` with the differences of a Cluster client.
+ *
+ * @param scanAt Scans by the client of one node.
+ */
+export function byCluster(
+  port: Port,
+  client: Cluster,
+  scanAt: (node: object, pattern: string) => AsyncIterable<readonly string[]>,
+): Port {
   const { slotPrefix = "" } = port;
   const lookForSuccessor = successorsOf(client, slotPrefix);
   const insisting = {
     ...port,
     ...differencesOf(port, client, lookForSuccessor),
+    async *scan(pattern: string) {
+      for (const master of await learnOfMasters(client, slotPrefix)) {
+        yield* scanAt(await client.nodeClient(master), pattern);
+      }
+    },
   };
   const watched = noticingSilence(
     insisting,
@@ -142,18 +155,14 @@ function differencesOf(
       insist(keys[0], () => scripts.evalSha!(sha, keys, ...rest)),
     masterOf: (slot) => client.slots[slot]?.master.address,
     resent: () => resent,
-    async *scan(pattern) {
-      await learnOfMasters(client, slotPrefix);
-      yield* port.scan!(pattern);
-    },
   };
 }
 
-/** Has the client redirected to each master that it does not know. */
+/** Has the client redirected to each master that it does not know. Returns those to list. */
 async function learnOfMasters(
   client: Cluster,
   slotPrefix: string,
-): Promise<void> {
+): Promise<readonly Master[]> {
   const masters = await currentMasters(client);
   for (const master of masters) {
     if (client.masters.some(({ id }) => id === master.id)) continue;
@@ -166,6 +175,11 @@ async function learnOfMasters(
     // Without the right to that key, it asks the masters that it knows.
     await asking.catch(() => {});
   }
+  // Nothing redirects it away from one that was removed, and has no slots any more.
+  const known = masters.flatMap(({ id }) =>
+    client.masters.find((master) => master.id === id) ?? []
+  );
+  return known.length === masters.length ? known : [...client.masters];
 }
 
 /** The master of `slot` according to the other nodes. */

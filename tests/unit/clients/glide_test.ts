@@ -35,3 +35,25 @@ test("GLIDE: scripts that time out are not repeated, but the next finds the mast
   assertEquals(sent, ["EVAL", "EVAL", "RENAMENX k k"]);
   assertEquals(await run(), 1);
 });
+
+test("GLIDE: a node that was removed does not make a list empty", async () => {
+  const list = async (emptyAnswers: number) => {
+    const port = glide({
+      fcallWithRoute() {},
+      close() {},
+      customCommand: ([name]: string[]) =>
+        Promise.resolve(
+          name !== "CLUSTER"
+            ? ["0", ["k"]]
+            : emptyAnswers-- > 0
+            ? []
+            : [[0, 16_383, ["", 1, "a"]]],
+        ),
+    });
+    const keys: string[] = [];
+    for await (const page of port.scan!("*")) keys.push(...page);
+    return keys;
+  };
+  assertEquals(await list(2), ["k"]);
+  await assertRejects(() => list(Infinity), Error, "CLUSTERDOWN");
+});

@@ -1,4 +1,5 @@
 import { assertEquals, assertRejects } from "@std/assert";
+import { EventEmitter } from "node:events";
 
 import { acquireLock, type DistributedLock } from "@dreamer/utils/lock";
 import { prepareRelease } from "../../../src/backends/redis/release.ts";
@@ -98,4 +99,26 @@ test("ioredis: of a chain what fails is an error, and no answer", async () => {
       "READONLY",
     );
   }
+});
+
+test("a node that was removed does not make the list of a Cluster empty", async () => {
+  const list = async (emptyAnswers: number) => {
+    let masters: object[] = [];
+    const master = { scan: () => Promise.resolve(["0", ["k"]]) };
+    const port = ioredis(Object.assign(new EventEmitter(), {
+      isCluster: true,
+      status: "ready",
+      call: () => Promise.resolve([]),
+      nodes: () => masters,
+      refreshSlotsCache(done: () => void) {
+        masters = emptyAnswers-- > 0 ? [] : [master];
+        done();
+      },
+    }) as never);
+    const keys: string[] = [];
+    for await (const page of port.scan!("*")) keys.push(...page);
+    return keys;
+  };
+  assertEquals(await list(1), ["k"]);
+  await assertRejects(() => list(Infinity), Error, "CLUSTERDOWN");
 });

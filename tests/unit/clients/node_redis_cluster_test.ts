@@ -108,15 +108,17 @@ test("a list finds the successor of a first master that hangs", async () => {
   assertEquals(keys, ["c", "b"]);
 });
 
-test("a list asks no replica, also before any master is connected", async () => {
-  const masters = [{ id: "a" }, { id: "b" }];
+test("a list asks no replica, and scans no master that was removed", async () => {
+  // None is connected yet. Version 4 names a master once for each range of slots.
+  const masters = ["a", "removed", "a", "b"].map((id) => ({ id }));
   const client = {
     masters,
     replicas: [{}, {}],
     destroy() {},
     sendCommand: () => Promise.reject(new Error("It may go to a replica")),
     nodeClient: ({ id }: { id: string }) => ({
-      sendCommand: () => Promise.resolve([[0, 16_383, ["", 0, id]]]),
+      sendCommand: () =>
+        Promise.resolve([[0, 99, ["", 0, "a"]], [100, 16_383, ["", 0, "b"]]]),
       scan: () => Promise.resolve({ cursor: "0", keys: [id] }),
     }),
   };
