@@ -58,9 +58,10 @@ export function byCluster(
     ...port,
     ...differencesOf(port, client, lookForSuccessor),
     async *scan(pattern: string) {
-      for (const master of await learnOfMasters(client, slotPrefix)) {
-        yield* scanAt(await client.nodeClient(master), pattern);
-      }
+      const masters = await learnOfMasters(client, slotPrefix);
+      // All at once: later, that would open a connection to a node that it has dropped.
+      const nodes = masters.map((master) => client.nodeClient(master));
+      for (const node of await Promise.all(nodes)) yield* scanAt(node, pattern);
     },
   };
   const watched = noticingSilence(
