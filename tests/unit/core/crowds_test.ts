@@ -91,6 +91,9 @@ test("a waiter that polls far behind asks before it gives up", async () => {
   await on.queue!.enqueue(others);
   const waiting = acquireLock(on, "k", { waitMs: 400, throwOnFail: false });
   await settle();
+  // It goes along with this one, too early to learn anything.
+  acquireLock(on, "k", { waitMs: 1, permits: 2 }).catch(ignore);
+  await clock.advance(10);
   for (const request of others) on.queue!.withdraw(request);
   await holder.release();
   await clock.advance(400);
