@@ -12,6 +12,7 @@ import { Subscription } from "../../../src/backends/subscription.ts";
 import { CallerQueues } from "../../../src/core/wait/caller_queues.ts";
 import { claimOf } from "../../support/direct.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { withJitter } from "../../support/jitter.ts";
 import { test } from "../../support/test.ts";
 
 const PATIENT = { ttl: 60, waitMs: 50_000 };
@@ -35,7 +36,7 @@ function polled() {
   return { clock, on, asked };
 }
 
-test("a waiter that polls does not make all others ask", async () => {
+withJitter("a waiter that polls does not make all others ask", async () => {
   const { clock, on, asked } = polled();
   await acquireLock(on, "k", { ttl: 60 });
   const many = 300;
@@ -51,7 +52,7 @@ test("a waiter that polls does not make all others ask", async () => {
   await releaseAll(on);
 });
 
-test("waiters that poll for different keys ask together", async () => {
+withJitter("waiters that poll for different keys ask together", async () => {
   const { clock, on, asked } = polled();
   for (let i = 0; i < 100; i++) {
     await acquireLock(on, `k${i}`, { ttl: 60 });
@@ -64,52 +65,61 @@ test("waiters that poll for different keys ask together", async () => {
   await releaseAll(on);
 });
 
-test("waiters that poll learn at once of a release in their process", async () => {
-  const { on } = polled();
-  let served = 0;
-  const options = { ...PATIENT, permits: 2 };
-  const all = Array.from(
-    { length: 100 },
-    () => withLock(on, "k", () => settle().then(() => served++), options),
-  );
-  // No time goes by, so nobody's pause ends.
-  for (let turns = 0; turns < 500 && served < all.length; turns++) {
+withJitter(
+  "waiters that poll learn at once of a release in their process",
+  async () => {
+    const { on } = polled();
+    let served = 0;
+    const options = { ...PATIENT, permits: 2 };
+    const all = Array.from(
+      { length: 100 },
+      () => withLock(on, "k", () => settle().then(() => served++), options),
+    );
+    // No time goes by, so nobody's pause ends.
+    for (let turns = 0; turns < 500 && served < all.length; turns++) {
+      await settle();
+    }
+    assertEquals(served, all.length);
+    await Promise.all(all);
+  },
+);
+
+withJitter(
+  "a waiter that polls far behind asks before it gives up",
+  async () => {
+    const { clock, on } = polled();
+    const holder = await acquireLock(on, "k", { ttl: 60 });
+    // Those of another process, which go away.
+    const others = Array.from(
+      { length: 50 },
+      () => ({ ...claimOf("k"), fencing: false }),
+    );
+    await on.queue!.enqueue(others);
+    const waiting = acquireLock(on, "k", { waitMs: 400, throwOnFail: false });
     await settle();
-  }
-  assertEquals(served, all.length);
-  await Promise.all(all);
-});
+    // It goes along with this one, too early to learn anything.
+    acquireLock(on, "k", { waitMs: 1, permits: 2 }).catch(ignore);
+    await clock.advance(10);
+    for (const request of others) on.queue!.withdraw(request);
+    await holder.release();
+    await clock.advance(400);
+    assertEquals(await (await waiting)?.release(), true);
+  },
+);
 
-test("a waiter that polls far behind asks before it gives up", async () => {
-  const { clock, on } = polled();
-  const holder = await acquireLock(on, "k", { ttl: 60 });
-  // Those of another process, which go away.
-  const others = Array.from(
-    { length: 50 },
-    () => ({ ...claimOf("k"), fencing: false }),
-  );
-  await on.queue!.enqueue(others);
-  const waiting = acquireLock(on, "k", { waitMs: 400, throwOnFail: false });
-  await settle();
-  // It goes along with this one, too early to learn anything.
-  acquireLock(on, "k", { waitMs: 1, permits: 2 }).catch(ignore);
-  await clock.advance(10);
-  for (const request of others) on.queue!.withdraw(request);
-  await holder.release();
-  await clock.advance(400);
-  assertEquals(await (await waiting)?.release(), true);
-});
-
-test("one poll without an answer does not make a taken lock a failure", async () => {
-  const { clock, on } = polled();
-  await acquireLock(on, "k", { ttl: 60 });
-  let outcome: unknown;
-  acquireLock(on, "k", { waitMs: 1_000 }).catch((error) => outcome = error);
-  await clock.advance(500);
-  on.queue!.enqueue = () => new Promise(() => {});
-  await clock.advance(500);
-  assertInstanceOf(outcome, LockNotAcquiredError);
-});
+withJitter(
+  "one poll without an answer does not make a taken lock a failure",
+  async () => {
+    const { clock, on } = polled();
+    await acquireLock(on, "k", { ttl: 60 });
+    let outcome: unknown;
+    acquireLock(on, "k", { waitMs: 1_000 }).catch((error) => outcome = error);
+    await clock.advance(500);
+    on.queue!.enqueue = () => new Promise(() => {});
+    await clock.advance(500);
+    assertInstanceOf(outcome, LockNotAcquiredError);
+  },
+);
 
 test("a short wait sends no question whose answer would be too late", async () => {
   const clock = new FakeClock();

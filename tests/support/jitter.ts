@@ -1,0 +1,21 @@
+/** The random pauses of the library, from a seed. */
+import process from "node:process";
+
+import { randomBy } from "./overlap.ts";
+import { test } from "./test.ts";
+
+/** A test during which `Math.random` is seeded. A failure names the seed. */
+export function withJitter(name: string, fn: () => unknown): void {
+  test(name, async () => {
+    const { random } = Math;
+    const seed = Number(process.env.SOAK_SEED ?? random() * 2 ** 31 | 0);
+    Math.random = randomBy(seed);
+    try {
+      await fn();
+    } catch (cause) {
+      throw new Error(`With SOAK_SEED=${seed}: ${cause}`, { cause });
+    } finally {
+      Math.random = random;
+    }
+  });
+}
