@@ -1,5 +1,6 @@
 /** Turns the errors of Redis and its clients into `LockBackendError`s. */
 
+import { NOT_LOCAL } from "../../clients/masters.ts";
 import type { Port } from "../../clients/port.ts";
 import { disconnection } from "../../core/backend/timeout.ts";
 import { isWrongType } from "../../core/common/checks.ts";
@@ -66,6 +67,7 @@ function replyOf(cause: unknown): string | undefined {
   const text = cause.message.replace(REDIRECTED, "");
   const ofCommand = text.replace(IN_SCRIPT, "");
   if (DOWN_IN_SCRIPT.test(ofCommand)) return "CLUSTERDOWN";
+  if (ofCommand.startsWith(`ERR ${NOT_LOCAL}`)) return "READONLY";
   const [, word] = /^([A-Z]{2,}[A-Z0-9]*) /.exec(ofCommand) ?? [];
   // In scripts, some errors have no such word.
   return word ?? (ofCommand === text ? undefined : "ERR");

@@ -41,6 +41,11 @@ const wordings: [server: string, text: string, reply: string | undefined][] = [
     "ERR Can not execute a write command 'set' while the cluster is down and readonly script: 9ab3, on @user_script:5.",
     "CLUSTERDOWN",
   ],
+  [
+    "a replica of Valkey 9.1",
+    "ERR Attempted to access a non local key in a cluster node script: 9ab3, on @user_script:5.",
+    "READONLY",
+  ],
   ["Redis 7", "NOPERM No access to 'while the cluster is down'", "NOPERM"],
   ["no server", "@scope/package: failed", undefined],
 ];
