@@ -58,10 +58,17 @@ export function byCluster(
     ...port,
     ...differencesOf(port, client, lookForSuccessor),
     async *scan(pattern: string) {
-      const masters = await learnOfMasters(client, slotPrefix);
-      // All at once: later, that would open a connection to a node that it has dropped.
-      const nodes = masters.map((master) => client.nodeClient(master));
-      for (const node of await Promise.all(nodes)) yield* scanAt(node, pattern);
+      const scanned = new Set<string>();
+      let masters = await learnOfMasters(client, slotPrefix);
+      for (;;) {
+        const next = masters.find(({ id }) => !scanned.has(id));
+        if (next === undefined) return;
+        // To a node that it has dropped, the client opens a connection that it never closes.
+        if (client.masters.includes(next)) {
+          scanned.add(next.id);
+          yield* scanAt(await client.nodeClient(next), pattern);
+        } else masters = await learnOfMasters(client, slotPrefix);
+      }
     },
   };
   const watched = noticingSilence(

@@ -1,5 +1,5 @@
 /** How a Cluster client of node-redis is led to the successor of a master. */
-import { assertEquals, assertRejects } from "@std/assert";
+import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import { nodeRedis } from "../../../src/clients/node_redis.ts";
 import { settle } from "../../support/fake_clock.ts";
@@ -127,4 +127,30 @@ test("a list asks no replica, and scans no master that was removed", async () =>
     keys.push(...page);
   }
   assertEquals(keys, ["a", "b"]);
+});
+
+test("a list goes on at the successor of a master that was replaced meanwhile", async () => {
+  const client = {
+    masters: [{ id: "a" }, { id: "b" }],
+    destroy() {},
+    nodeClient(master: { id: string }) {
+      const isKnown = () => client.masters.includes(master);
+      assert(isKnown(), "that would open a connection that nobody closes");
+      const slots = () =>
+        client.masters.map(({ id }, slot) => [slot, slot, ["", 0, id]]);
+      return {
+        sendCommand: () => Promise.resolve(slots()),
+        scan: () =>
+          isKnown()
+            ? Promise.resolve({ cursor: "0", keys: [master.id] })
+            : Promise.reject(new Error("The client is closed")),
+      };
+    },
+  };
+  const keys: string[] = [];
+  for await (const page of nodeRedis(client as never).scan!("*")) {
+    keys.push(...page);
+    if (keys.length === 1) client.masters = [{ id: "a" }, { id: "c" }];
+  }
+  assertEquals(keys, ["a", "c"]);
 });
