@@ -150,20 +150,19 @@ END $$;
 -- Takes a request back, also one that is yet to arrive, and releases what it was granted.
 CREATE OR REPLACE FUNCTION dreamer_lock.withdraw(a text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE q jsonb := a::jsonb; o text := q->>'owner'; r dreamer_lock.locks; x record;
-  was_waiting boolean;
+  was_held boolean;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   r := dreamer_lock.open(q->>'key', true);
+  was_held := jsonb_exists(r.holders, o);
   PERFORM dreamer_lock.remember_withdrawal(r.id, o, (q->>'seq')::float8);
   x := dreamer_lock.leave(r, o);
   r := x.r;
-  was_waiting := x.ticket IS NOT NULL AND NOT jsonb_exists(r.holders, o);
   r.holders := dreamer_lock.present(r.id, dreamer_lock.without(r.id, r.holders, o), dreamer_lock.ms());
   x := dreamer_lock.grant_next(r, NULL, NULL);
   IF x.granted = 0 THEN PERFORM dreamer_lock.tell_of_bound(x.r); END IF;
-  -- Nobody would release it again after a crash. If nothing is found, this may repeat a
-  -- release that is not on the disk yet.
-  IF x.granted = 0 AND was_waiting THEN PERFORM dreamer_lock.hurry(); END IF;
+  -- Nobody would release it again after a crash.
+  IF x.granted = 0 AND NOT was_held THEN PERFORM dreamer_lock.hurry(); END IF;
   PERFORM dreamer_lock.save(x.r);
   RETURN 'null';
 END $$;
