@@ -1,7 +1,11 @@
 /** The time in which a process is blocked is not held against its server. */
 import { assert, assertEquals, assertInstanceOf } from "@std/assert";
 
-import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  LockBackendError,
+  type QueueListener,
+} from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
@@ -85,3 +89,46 @@ for (const blockedMs of [1_000, 10_000]) {
     assert(await lock.release());
   });
 }
+
+test("a waiter that was notified goes on if the server hangs, and is away then", async () => {
+  const { clock, on, holding } = distant(10);
+  const queue = on.queue!;
+  const { enqueue, subscribe, inbox } = queue;
+  let listener: QueueListener | undefined;
+  queue.subscribe = (it) => subscribe(listener = it);
+  const holder = await holding;
+  const waiting = acquireLock(on, "taken", { ttl: 5, waitMs: 20_000 });
+  const outage = async () => {
+    await clock.advance(1_000);
+    queue.enqueue = () => new Promise(() => {});
+    await holder.release();
+    await clock.advance(2_500);
+    const silence = new LockBackendError("taken", "no answer from the server");
+    queue.enqueue = () => Promise.reject(silence);
+    Object.assign(queue, { inbox: undefined });
+    listener!.onDisconnected(silence);
+    await clock.advance(500);
+    Object.assign(queue, { inbox, enqueue });
+    listener!.onResync();
+    await clock.advance(3_000);
+  };
+  const [lock] = await Promise.all([waiting, outage()]);
+  assert(await lock.release());
+});
+
+test("a grant that is read after a block is renewed, although waitMs is over", async () => {
+  const { clock, on } = distant(60);
+  const { tryAcquire } = on;
+  let answer = () => {};
+  on.tryAcquire = async (claim) => {
+    const grant = await tryAcquire(claim);
+    await new Promise<void>((go) => answer = go);
+    return grant;
+  };
+  const waiting = acquireLock(on, "k", { ttl: 5, waitMs: 10 });
+  await clock.advance(200);
+  clock.stall(4_000);
+  answer();
+  const [lock] = await Promise.all([waiting, clock.advance(200)]);
+  assert(await lock.release());
+});
