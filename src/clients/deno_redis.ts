@@ -24,7 +24,10 @@ interface Connection {
   readonly isClosed: boolean;
   readonly isConnected: boolean;
   connect(): Promise<void>;
-  addEventListener(type: "connect", listener: () => void): void;
+  addEventListener(
+    type: "connect" | "ready" | "close",
+    listener: () => void,
+  ): void;
 }
 
 /**
@@ -73,6 +76,27 @@ function rethrow(error: unknown): never {
     : error;
 }
 
+/**
+ * Watches for logins. Meanwhile the client calls itself connected, and holds nothing back: a
+ * command would get the reply to `AUTH`, or run before `SELECT`, in another database.
+ *
+ * @returns A function that returns the login under way, if there is one.
+ */
+function loginsOf(client: Connection): () => Promise<void> | undefined {
+  let login: Promise<void> | undefined;
+  let resolve = () => {};
+  const end = () => {
+    login = undefined;
+    resolve();
+  };
+  client.addEventListener("connect", () => {
+    login ??= new Promise((done) => resolve = done);
+  });
+  client.addEventListener("ready", end);
+  client.addEventListener("close", end);
+  return () => login;
+}
+
 function single(
   client: DenoRedisClient & Connection,
   send: CommandFunction,
@@ -81,17 +105,20 @@ function single(
   let connecting: Promise<void> | undefined;
   let connections: number | undefined;
   let hasFailed = false;
+  const login = loginsOf(client);
+  client.addEventListener("ready", () => hasFailed = false);
   return {
     ...inFull(async (args) => {
       if (isNew) {
         // A lazy client connects with its first command, and rejects others until then.
-        if (!client.isConnected) {
+        if (connecting !== undefined || !client.isConnected) {
           connecting ??= client.connect().catch(rethrow)
             .finally(() => connecting = undefined);
           await connecting;
         }
         isNew = false;
       }
+      while (login() !== undefined) await login();
       try {
         return await send(args);
       } catch (error) {
@@ -108,7 +135,7 @@ function single(
       }
       return Math.max(0, connections);
     },
-    onReady: (fn) => client.addEventListener("connect", fn),
+    onReady: (fn) => client.addEventListener("ready", fn),
     isClosed: () => hasFailed && client.isClosed,
   };
 }
@@ -133,7 +160,11 @@ function cluster(send: CommandFunction): Port {
   };
   const evalFor: Port["eval"] = async (lua, keys, args) => {
     const slot = slotOf(keys[0]);
-    const master = (await (known ??= mastersOf(send))).find(({ ranges }) =>
+    known ??= mastersOf(send).catch((error) => {
+      known = undefined;
+      throw error;
+    });
+    const master = (await known).find(({ ranges }) =>
       ranges.some(([from, to]) => from <= slot && slot <= to)
     );
     return await evalAt(master?.ranges[0][0] ?? slot, lua, keys, args);
@@ -145,10 +176,10 @@ function cluster(send: CommandFunction): Port {
       try {
         return await evalFor(lua, keys, args);
       } catch (error) {
-        const isKnown = known !== undefined;
+        // Only if the slot has moved: all scripts wait for the question, which always goes
+        // to the same master, and that may be down.
+        if (!/redirections/.test(String(error))) throw error;
         known = undefined;
-        // The slot has moved to another master.
-        if (!isKnown || !/redirections/.test(String(error))) throw error;
         return await evalFor(lua, keys, args);
       }
     },

@@ -8,6 +8,7 @@ import {
   LockBackendError,
   withLock,
 } from "@dreamer/utils/lock";
+import { denoRedis } from "../../src/clients/deno_redis.ts";
 import {
   connect,
   type ConnectOptions,
@@ -15,6 +16,7 @@ import {
 } from "../support/deno_redis.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -65,4 +67,76 @@ test("its pipelines and transactions are nothing that a lock can live on", async
     assertThrows(() => new DistributedLock(on, "k", "owner", 10), TypeError);
   }
   client.close();
+});
+
+/** A server with a password, where somebody holds `taken` in database 2. */
+async function withLogin() {
+  const own = await startRedis();
+  const admin = await connect({ ...to(own), db: 2 });
+  await admin.set("taken", "by somebody");
+  await admin.sendCommand("CONFIG", ["SET", "requirepass", "secret"]);
+  admin.close();
+  return Object.assign(own, {
+    options: { ...to(own), password: "secret", db: 2 },
+  });
+}
+
+test("nothing is sent while a client logs in again", async () => {
+  await using own = await withLogin();
+  const client = await connect(own.options);
+  // This release is repeated on the next connection.
+  await withLock(client, "k", () => {});
+  client.close();
+  let isConnected = false;
+  void client.connect().then(() => isConnected = true);
+  await until("it has logged in", () => isConnected);
+  assertEquals(await client.get("taken"), "by somebody");
+  client.close();
+  await timersEnd();
+});
+
+test("a call that begins while a lazy client logs in locks in its database", async () => {
+  await using own = await withLogin();
+  const client = createLazyClient(own.options);
+  const first = inspectLock(client, "k");
+  const second = new Promise((resolve) =>
+    client.addEventListener("connect", () => {
+      resolve(acquireLock(client, "taken", { throwOnFail: false }));
+    })
+  );
+  assertEquals([(await first).held, await second], [false, null]);
+  client.close();
+  await timersEnd();
+});
+
+test("a client that was connected anew is not called closed while it reconnects", async () => {
+  const client = await connect(to(server));
+  const port = denoRedis(client);
+  client.close();
+  await assertRejects(() => port.eval("return 1", [], []));
+  assertEquals(port.isClosed!(), true);
+  await client.connect();
+  // As it does itself before each new connection.
+  client.close();
+  assertEquals(port.isClosed!(), false);
+});
+
+test("a cluster is not asked for its masters after each error", async () => {
+  const sent: string[] = [];
+  const port = denoRedis({
+    get isClosed(): boolean {
+      throw new Error("Not implemented");
+    },
+    tx() {},
+    sendCommand(name: string) {
+      sent.push(name);
+      return name === "CLUSTER"
+        ? Promise.resolve([[0, 16_383, ["127.0.0.1", 1, "a"]]])
+        : Promise.reject(new Error("-CLUSTERDOWN The cluster is down"));
+    },
+  } as never);
+  for (const key of ["a", "b"]) {
+    await assertRejects(() => port.eval("", [key], []), Error, "CLUSTERDOWN");
+  }
+  assertEquals(sent, ["CLUSTER", "EVAL", "EVAL"]);
 });

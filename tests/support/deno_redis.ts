@@ -6,6 +6,7 @@
  * - one command at a time, the next one after the reply;
  * - after a cut it connects again and sends the same command again, and calls
  *   itself closed meanwhile; having tried often enough, it stays closed;
+ * - it calls itself connected before it logs in, and holds no command back then;
  * - an error reply is the line as it was sent, `-NOSCRIPT …`;
  * - a lazy client fails what is sent while its first command connects it;
  * - a pool and a cluster throw where they are asked for their connection;
@@ -22,6 +23,7 @@ export interface ConnectOptions {
   hostname: string;
   port: number;
   password?: string;
+  db?: number;
   /** 10 unless given: for each command, and for each of its connections. */
   maxRetryCount?: number;
   /** Milliseconds before the nth try. */
@@ -69,13 +71,11 @@ class Connection {
         await this.#rest(nth);
       }
     }
-    this.isClosed = false;
-    this.isConnected = true;
-    this.#events.dispatchEvent(new Event("connect"));
+    this.#events.dispatchEvent(new Event("ready"));
   }
 
   async #open(): Promise<void> {
-    const { hostname: host, port, password } = this.#options;
+    const { hostname: host, port, password, db } = this.#options;
     const socket = createConnection({ host, port });
     socket.setNoDelay(true);
     let bytes: Buffer = Buffer.alloc(0);
@@ -92,7 +92,16 @@ class Connection {
       socket.on("close", () => reject(new Error("The server hung up")));
     });
     this.#socket = socket;
-    if (password !== undefined) await this.#ask(["AUTH", password]);
+    this.isClosed = false;
+    this.isConnected = true;
+    this.#events.dispatchEvent(new Event("connect"));
+    try {
+      if (password !== undefined) await this.#ask(["AUTH", password]);
+      if (db !== undefined) await this.#ask(["SELECT", db]);
+    } catch (error) {
+      this.close();
+      throw error;
+    }
   }
 
   #rest(nth: number): Promise<void> {
@@ -145,9 +154,11 @@ class Connection {
   }
 
   close(): void {
+    const wasClosed = this.isClosed;
     this.isClosed = true;
     this.isConnected = false;
     this.#socket?.destroy();
+    if (!wasClosed) this.#events.dispatchEvent(new Event("close"));
   }
 }
 
