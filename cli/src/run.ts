@@ -1,7 +1,7 @@
 /** The commands `run` and `once`. */
 import {
   type DistributedLock,
-  LockLostError,
+  type LockLostError,
   releaseAll,
 } from "@dreamer/utils/lock";
 
@@ -10,7 +10,6 @@ import { reachAll } from "./connected.ts";
 import { EXIT } from "./failure.ts";
 import {
   LAST_MS,
-  lossOf,
   lostEarly,
   obtain,
   type Obtained,
@@ -18,6 +17,7 @@ import {
   release,
   type Wanted,
 } from "./hold.ts";
+import { keep, whenReady } from "./keep.ts";
 import { lastPartOf, storeExitCode } from "./once.ts";
 import { hearsCtrlC, type Process, programOf } from "./processes.ts";
 import { Reporter } from "./report.ts";
@@ -176,7 +176,7 @@ async function runUnder(
   const isToBeKept = isDone && leftToKeepMs > 0;
   // Without it, other hosts that wait run the command again.
   const store = () =>
-    lossOf(atPrimary(() => storeExitCode(on, lock, code, leftToKeepMs)));
+    whenReady(() => storeExitCode(on, lock, code, leftToKeepMs));
   if (isDone && !isToBeKept) await store();
   const loss = isToBeKept
     ? await keep(lock, leftToKeepMs, store)
@@ -268,42 +268,4 @@ function watch(
   lock.signal.addEventListener("abort", look);
   look();
   return end;
-}
-
-/**
- * Makes the lock last longer than this program. Returns the error if that failed.
- *
- * @param store Stores the exit code, while the lease is the longer of the two: a short one
- * may end before, and tells other hosts that the next run is due.
- */
-async function keep(
-  lock: DistributedLock,
-  keepMs: number,
-  store: () => Promise<unknown>,
-): Promise<LockLostError | undefined> {
-  const endsAt = performance.now() + keepMs;
-  const isLonger = keepMs > lock.remainingMs;
-  if (!isLonger) await store();
-  let isKept = false;
-  const extend = () => lock.extend(Math.ceil(keepMs) / 1_000);
-  // A second try can't shorten a lease.
-  const kept = (isLonger ? atPrimary(extend) : extend()).then(() => {
-    isKept = true;
-    // toJSON() ends the renewal without a release.
-    void lock.toJSON();
-  });
-  const loss = await lossOf(kept);
-  if (isLonger && isKept) await store();
-  if (loss?.reason === "deleted" || loss?.reason === "taken") return loss;
-  // The answer may take longer than what was left to keep.
-  if (isKept || !isLonger && performance.now() >= endsAt) return undefined;
-  return loss ?? new LockLostError(lock.key, "unreachable");
-}
-
-/** Asks again if a former primary has answered: the client has left it by then. */
-function atPrimary(ask: () => Promise<void>): Promise<void> {
-  return ask().catch((error) => {
-    if (error.reply === "READONLY") return ask();
-    throw error;
-  });
 }

@@ -17,14 +17,20 @@ async function startMoving() {
   const next = closing.use(await startRedis());
   await next.command("REPLICAOF", old.host, old.port);
   const wire = closing.use(await startProxy(old.port));
+  /** Fails over once the replica has `key`. */
+  const failOver = async (key: string) => {
+    await until("it is replicated", () => next.command("EXISTS", key));
+    await next.command("REPLICAOF", "NO", "ONE");
+    await old.command("REPLICAOF", next.host, next.port);
+  };
   return {
     env: { REDIS_URL: wire.url },
     next,
-    /** Fails over once the replica has `key`. Connections stay open at the old primary. */
+    wire,
+    failOver,
+    /** Also moves the address. Connections stay open at the old primary. */
     async move(key: string) {
-      await until("it is replicated", () => next.command("EXISTS", key));
-      await next.command("REPLICAOF", "NO", "ONE");
-      await old.command("REPLICAOF", next.host, next.port);
+      await failOver(key);
       wire.moveTo(next.port);
     },
     [Symbol.asyncDispose]: () => closing[Symbol.asyncDispose](),
@@ -72,6 +78,37 @@ testFew([
       assertEquals(await next.command("EXISTS", "{k}:result"), 1);
     },
   ],
+
+  ...["1h", "1m", "1ms"].map((keep) =>
+    [
+      `once --keep ${keep} outlasts an address that follows a failover late`,
+      async () => {
+        await using moving = await startMoving();
+        const { env, next, wire } = moving;
+        const args = ["once", "k", "--keep", keep, "--ttl", "2m"];
+        await using holder = await holdOn(env, args);
+        await moving.failOver("k");
+        const logins = () => wire.seen.split("hello").length;
+        const before = logins();
+        let hasEnded = false;
+        const ended = holder.end().finally(() => hasEnded = true);
+        await until(
+          "it has come back to the former primary, twice",
+          () => logins() >= before + 2 || hasEnded,
+        );
+        wire.moveTo(next.port);
+        assertEquals(await ended, 0, holder.stderr);
+        assertEquals(await next.command("EXISTS", "{k}:result"), 1);
+        const leftMs = Number(await next.command("PTTL", "k"));
+        const kept = leftMs < 0
+          ? "1ms"
+          : leftMs > 120_000
+          ? "1h"
+          : leftMs <= 60_000 && "1m";
+        assertEquals(kept, keep, `${leftMs} ms are left`);
+      },
+    ] as const
+  ),
 
   [
     "a waiter stays in its database if SELECT fails after a reconnect",

@@ -1,0 +1,69 @@
+/** `once`: what has to reach the server after the command, so that no other host runs it. */
+import {
+  type DistributedLock,
+  LockBackendError,
+  LockLostError,
+} from "@dreamer/utils/lock";
+
+import { lossOf } from "./hold.ts";
+import { after } from "./look.ts";
+
+/** The replies of a server that moves or starts: of Redis, and of PostgreSQL. */
+const NOT_READY = ["READONLY", "LOADING", "MASTERDOWN", "25006", "57P03"];
+/** For how long such a server is asked again. */
+const NOT_READY_MS = 10_000;
+/** The pause between two attempts. */
+const RETRY_MS = 100;
+
+/**
+ * Makes the lock last longer than this program. Returns the error if that failed.
+ *
+ * @param store Stores the exit code, while the lease is the longer of the two: a short one
+ * may end before, and tells other hosts that the next run is due.
+ */
+export async function keep(
+  lock: DistributedLock,
+  keepMs: number,
+  store: () => Promise<unknown>,
+): Promise<LockLostError | undefined> {
+  const endsAt = performance.now() + keepMs;
+  const isLonger = keepMs > lock.remainingMs;
+  if (!isLonger) await store();
+  let isKept = false;
+  const extend = async () => {
+    const leftMs = Math.max(1, Math.ceil(endsAt - performance.now()));
+    await lock.extend(leftMs / 1_000);
+    isKept = true;
+    // toJSON() ends the renewal without a release.
+    void lock.toJSON();
+  };
+  // A second try can't shorten a lease.
+  const loss = await (isLonger ? whenReady(extend) : lossOf(extend()));
+  if (isLonger && isKept) await store();
+  if (loss?.reason === "deleted" || loss?.reason === "taken") return loss;
+  // The answer may take longer than what was left to keep.
+  if (isKept || !isLonger && performance.now() >= endsAt) return undefined;
+  return loss ?? new LockLostError(lock.key, "unreachable");
+}
+
+/**
+ * Asks until the server is ready, as an address may follow a failover late. Returns the
+ * error if the lock was lost.
+ */
+export async function whenReady(
+  ask: () => Promise<void>,
+): Promise<LockLostError | undefined> {
+  const until = performance.now() + NOT_READY_MS;
+  for (;;) {
+    let isReady = true;
+    const loss = await lossOf(
+      ask().catch((error) => {
+        isReady = !(error instanceof LockBackendError &&
+          NOT_READY.includes(error.reply ?? ""));
+        throw error;
+      }),
+    );
+    if (isReady || performance.now() >= until) return loss;
+    await after(RETRY_MS);
+  }
+}
