@@ -1,5 +1,10 @@
 /** What is particular to `@db/redis`, by its stand-in. */
-import { assertEquals, assertRejects, assertThrows } from "@std/assert";
+import {
+  assertEquals,
+  assertInstanceOf,
+  assertRejects,
+  assertThrows,
+} from "@std/assert";
 
 import {
   acquireLock,
@@ -105,6 +110,23 @@ test("a call that begins while a lazy client logs in locks in its database", asy
     })
   );
   assertEquals([(await first).held, await second], [false, null]);
+  client.close();
+  await timersEnd();
+});
+
+test("a call that waits for a login is rejected if that fails", async () => {
+  await using own = await withLogin();
+  const client = await connect({ ...own.options, maxRetryCount: 0 });
+  await withLock(client, "k", () => {});
+  await client.sendCommand("CONFIG", ["SET", "requirepass", "another"]);
+  client.close();
+  const waiting = new Promise((resolve) =>
+    client.addEventListener("connect", () => resolve(inspectLock(client, "k")))
+  );
+  await assertRejects(() => client.connect());
+  const error = await assertRejects(() => waiting, LockBackendError);
+  // Not the limit for an answer, which has no cause.
+  assertInstanceOf(error.cause, Error);
   client.close();
   await timersEnd();
 });
