@@ -26,6 +26,9 @@ process.on("exit", () => {
   rmSync(scratch, { recursive: true, force: true });
 });
 
+// By this, the program would take itself for started by `nohup` if the tests were.
+delete process.env._;
+
 /** A path for a file of a test's own; gone when all are done. */
 export function scratchFile(name: string): string {
   return join(scratch, name);
