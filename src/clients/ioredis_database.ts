@@ -1,0 +1,25 @@
+/**
+ * Keeps an ioredis client in the database that `select()` has chosen.
+ *
+ * ioredis reconnects to the database of its options, runs the commands that came meanwhile,
+ * and only then returns to the selected one. A lock that is held there would seem free.
+ */
+
+/** The members that are used. A Cluster and some wrappers lack them. */
+export interface Selecting {
+  readonly status?: string;
+  /** The state of the connection. Each command goes to the database that it names. */
+  readonly condition?: { select: number } | null;
+  /** That of the last connection, until the next one is ready. */
+  readonly prevCondition?: { readonly select: number } | null;
+  select(database: number): Promise<unknown>;
+}
+
+/** To be called before each command, and when the client begins to connect. */
+export function keepDatabase(client: Selecting): void {
+  const { condition, prevCondition: last } = client;
+  if (!last || !condition || condition.select === last.select) return;
+  // Until it is connected, it sends SELECT itself. One in its queue would hold up quit().
+  if (client.status !== "connect") condition.select = last.select;
+  else client.select(last.select).catch(() => {});
+}
