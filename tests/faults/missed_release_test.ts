@@ -313,9 +313,10 @@ test("a lock is kept that was released and acquired by the same owner", async ()
   }
 });
 
-test("after a reconnect one command asks for all of the last releases", async () => {
+test("after a reconnect a few short scripts ask for the last releases", async () => {
   await using server = await startRedis();
-  await using opened = await clients[0].open(server.url);
+  await using wire = await startProxy(server.port);
+  await using opened = await clients[0].open(wire.url);
   const keys = Array.from({ length: 300 }, (_, i) => `many:${i}`);
   await Promise.all(keys.map((key) => withLock(opened.client, key, () => {})));
   await server.command("CONFIG", "RESETSTAT");
@@ -326,4 +327,8 @@ test("after a reconnect one command asks for all of the last releases", async ()
     .map(([, count]) => Number(count));
   const sum = calls.reduce((a, b) => a + b, 0);
   assert(sum > 0 && sum < 30, `${sum} scripts`);
+  // For a client that caches, the time of a script grows with the square of its keys.
+  const counts = wire.requests.filter(([name]) => /^eval/i.test(name))
+    .map(([, , keys]) => Number(keys));
+  assertEquals(Math.max(...counts), 200);
 });

@@ -23,6 +23,11 @@ import { define, run } from "./script.ts";
 const MISSED_MS = 15_000;
 /** How many releases to remember. */
 const MOST = 3_000;
+/**
+ * How many go into one script, which blocks the server. For a client that caches, the time of
+ * a script on Redis 7.0 grows with the square of its keys.
+ */
+const AT_ONCE = 100;
 
 /**
  * Finds the requests that the server still has: in a lock, or in the queue. For each there are
@@ -114,7 +119,14 @@ export class MissedReleases {
   /** Another server may answer from here on, which misses the last releases. */
   async repeat(): Promise<void> {
     const all = this.#recent();
-    if (all.length === 0) return;
+    const parts = [];
+    for (let i = 0; i < all.length; i += AT_ONCE) {
+      parts.push(this.#repeat(all.slice(i, i + AT_ONCE)));
+    }
+    await Promise.all(parts);
+  }
+
+  async #repeat(all: readonly Released[]): Promise<void> {
     const keys = all.flatMap(({ claim: { key } }) => [
       key,
       derivedKey(this.#port, key, "line"),
