@@ -656,7 +656,8 @@ test(
     await using wire = await startProxy(old.port);
     const client = { port: wire.port, retryStrategy: undefined };
     const mutex = new RedisMutex({ client, lockPrefix: "moved" });
-    const options = { retryOptions: { retries: 4 } };
+    // Also for a call that does not wait, as that of a scheduled job.
+    const options = { retryOptions: { retries: 0 } };
     try {
       await mutex.withLock("before", () => {}, options);
       await old.command("REPLICAOF", server.host, server.port);
