@@ -7,7 +7,7 @@ import type {
 
 import { withHeldLock } from "./held_lock.ts";
 import { InjectLock } from "./inject.ts";
-import { callDue, cronOptionsOf } from "./schedule.ts";
+import { callDue, cronOptionsOf, NotBegun } from "./schedule.ts";
 import { isRefusal, isShuttingDown, LeftToOthers } from "./shutdown.ts";
 import { lastTick } from "./tick.ts";
 
@@ -22,6 +22,8 @@ export type ScheduledMethod = () => void | Promise<void>;
  * an instance is too busy to start the job.
  */
 const KEEP_MS = 600_000;
+/** How often an instance takes a tick on, if its method can't begin. */
+const MOST_ATTEMPTS = 3;
 
 /**
  * Schedules a method like `@Cron()`, but each time it is due, one instance of the
@@ -80,8 +82,6 @@ export function OncePerTick(
       if (typeof mutex.once !== "function") {
         fail(method, `the adapter of "${lock}" must return a RedisMutex`);
       }
-      // The scheduler may still tick, but the client may be closed before the end of a run.
-      if (isShuttingDown(mutex)) return;
       const { cronTime, name } = cronOptionsOf(run)!;
       const tick = new Date(lastTick(cronTime, Date.now())).toISOString();
       let failure: { error: unknown } | undefined;
@@ -89,19 +89,27 @@ export function OncePerTick(
         try {
           const args = withHeldLock(target, method, [], { signal });
           const methods = this as Record<string | symbol, unknown>;
-          await callDue(this, methods[method] as ScheduledMethod, args);
+          await callDue(this, methods[method] as ScheduledMethod, args, signal);
         } catch (error) {
-          if (error instanceof LeftToOthers) throw error;
+          if (error instanceof LeftToOthers || error instanceof NotBegun) {
+            throw error;
+          }
           // Not thrown, as every other instance would run the method and fail, too.
           failure = { error };
         }
       };
       const options = { keepMs: KEEP_MS, retryOptions: { forever: true } };
-      try {
-        await mutex.once(`${name}:${tick}`, runHere, options);
-      } catch (error) {
-        // This instance shuts down, and another one runs the method.
-        if (!isRefusal(error)) throw error;
+      // The scheduler may still tick, but the client may be closed before the end of a run.
+      for (let attempt = 1; !isShuttingDown(mutex); attempt++) {
+        try {
+          await mutex.once(`${name}:${tick}`, runHere, options);
+          break;
+        } catch (error) {
+          // This instance shuts down, and another one runs the method.
+          if (isRefusal(error)) break;
+          if (!(error instanceof NotBegun)) throw error;
+          if (attempt === MOST_ATTEMPTS) throw error.cause;
+        }
       }
       if (failure !== undefined) throw failure.error;
     };

@@ -15,16 +15,20 @@ export function cronOptionsOf(method: object): CronOptions | undefined {
     | undefined;
 }
 
-/** The method that is being called because it is due. */
-let due: unknown;
+/** The method that is being called for a tick, and the signal of the lock on that tick. */
+let due: { readonly method: object; readonly tick: AbortSignal } | undefined;
+
+/** The method of a tick has not begun, as the server failed or the tick was lost. */
+export class NotBegun extends Error {}
 
 /** Calls `method` of `object` so that {@linkcode isDue} knows about it. */
 export function callDue<T>(
   object: object,
   method: (...args: never[]) => T,
   args: unknown[],
+  tick: AbortSignal,
 ): T {
-  due = method;
+  due = { method, tick };
   try {
     return method.apply(object, args as never[]);
   } finally {
@@ -32,9 +36,9 @@ export function callDue<T>(
   }
 }
 
-/** Whether `method`, which has to ask at once, is called by {@linkcode callDue}. */
-export function isTick(method: object): boolean {
-  return due === method;
+/** The signal of the tick, if `method`, which has to ask at once, is called for one. */
+export function tickOf(method: object): AbortSignal | undefined {
+  return due?.method === method ? due.tick : undefined;
 }
 
 /**
@@ -43,6 +47,7 @@ export function isTick(method: object): boolean {
  * that renames it, the answer is `false`.
  */
 export function isDue(method: object): boolean {
-  return isTick(method) || metadata.hasMetadata("SCHEDULER_TYPE", method) &&
+  return tickOf(method) !== undefined ||
+    metadata.hasMetadata("SCHEDULER_TYPE", method) &&
       (new Error().stack?.includes("schedule.explorer") ?? false);
 }

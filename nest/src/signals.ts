@@ -1,5 +1,5 @@
 /**
- * Joins the signal of a shutdown and that of a caller.
+ * Joins two signals, as that of a shutdown and that of a caller.
  *
  * `AbortSignal.any()` refuses polyfills, and Node 20 keeps some memory for each call of it.
  */

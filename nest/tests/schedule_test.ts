@@ -54,6 +54,7 @@ async function onTwo<T extends object>(
     due: (name: string, which?: number) => Promise<void>,
     apps: INestApplicationContext[],
   ) => Promise<void>,
+  config: { lockTimeout?: number } = {},
 ): Promise<string[]> {
   Injectable()(type);
   class AppModule {}
@@ -62,7 +63,7 @@ async function onTwo<T extends object>(
       ScheduleModule.forRoot(),
       DistributedLockModule.register({
         name: "redis",
-        config: { client: server.url, lockPrefix: type.name },
+        config: { client: server.url, lockPrefix: type.name, ...config },
         adapter: redisMutexLockAdapter,
       }),
     ],
@@ -244,6 +245,78 @@ test("an application that closes leaves a job that waits for its lock to the oth
     assertEquals([one.runs, other.runs], [0, 1]);
   });
   assertEquals(errors, []);
+});
+
+/** The key of the lock on the tick of the job of `type`. */
+const tickOf = ({ name }: { name: string }) =>
+  `${name}:lock-job:${LATER.toISOString()}`;
+
+test("a job that waits for its lock does not begin once its tick is lost", async () => {
+  class Overtaken {
+    runs = 0;
+    job(): Promise<void> {
+      this.runs++;
+      return Promise.resolve();
+    }
+  }
+  const locked = WithLock("redis", "report", { waitMs: 60_000 });
+  decorate(Overtaken, "job", OncePerTick("redis", later("job")), locked);
+  const key = "Overtaken:lock-report";
+  const isWaiting = async () =>
+    await server.command("EXISTS", `{${key}}:line`) === 1;
+  await server.command("SET", key, "other", "PX", "60000");
+  const errors = await onTwo(Overtaken, async ([one], due) => {
+    const ticking = due("job", 0);
+    await until("it waits", isWaiting);
+    const tick = tickOf(Overtaken);
+    assertEquals(await server.command("SET", tick, "other", "XX"), "OK");
+    await until("it has left the queue", async () => !await isWaiting());
+    assertEquals(one.runs, 0);
+    // The other instance has not run it either, so this one tries again.
+    await server.command("DEL", key, tick);
+    await ticking;
+    assertEquals(one.runs, 1);
+  }, { lockTimeout: 3_000 });
+  assertEquals(errors, []);
+});
+
+test("a job under WithLock() is told that its tick is lost", async () => {
+  let isTold = false;
+  class Told {
+    async job(lock?: HeldLock): Promise<void> {
+      assertEquals(await server.command("DEL", tickOf(Told)), 1);
+      await until("it is told", () => lock!.signal.aborted);
+      isTold = true;
+    }
+  }
+  HeldLock()(Told.prototype, "job", 0);
+  const locked = WithLock("redis", "report");
+  decorate(Told, "job", OncePerTick("redis", later("job")), locked);
+  const errors = await onTwo(Told, (_, due) => due("job", 0), {
+    lockTimeout: 3_000,
+  });
+  assert(isTold);
+  assertEquals(errors.map((text) => text.split(":")[0]), ["LockLostError"]);
+});
+
+test("a tick whose job could not begin is left to the other instances", async () => {
+  class Refused {
+    runs = 0;
+    job(): Promise<void> {
+      this.runs++;
+      return Promise.resolve();
+    }
+  }
+  const locked = WithLock("redis", "report");
+  decorate(Refused, "job", OncePerTick("redis", later("job")), locked);
+  await server.command("ACL", "SETUSER", "default", "resetkeys", "~*job:*");
+  const errors = await onTwo(Refused, async ([one, other], due) => {
+    await due("job", 0);
+    await server.command("ACL", "SETUSER", "default", "allkeys");
+    await due("job", 1);
+    assertEquals([one.runs, other.runs], [0, 1]);
+  });
+  assertEquals(errors.map((text) => text.split(":")[0]), ["LockBackendError"]);
 });
 
 test("WithLock() skips a due method whose lock is taken, and refuses other callers", async () => {
