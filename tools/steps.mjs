@@ -61,8 +61,10 @@ const UNDER = {
 };
 /** They have no test elsewhere, not even with `--full`. */
 const ONLY_BUN = ["tests/integration/postgres_bun_test.ts"];
-/** They wait for a minute or more. Begun late, they would end alone, with idle cores. */
+/** They mostly wait. Begun late, they would end alone, with idle cores. */
 const FIRST = [
+  "cli/tests/run_test.ts",
+  "cli/tests/servers_test.ts",
   "tests/integration/line_test.ts",
   "tests/integration/stall_test.ts",
 ];

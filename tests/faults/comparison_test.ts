@@ -31,6 +31,8 @@ const FLAWS: [flaw: string, title: string, failure: RegExp][] = [
 ];
 
 const others = scenarios.filter((it) => !failover.includes(it));
+// Each costs a second of CPU time, and most of their faults have tests of their own.
+const ours = isFull ? others : FLAWS.map(([, title]) => scenarioNamed(title));
 const tests: NamedTest[] = [
   ...FLAWS.map(([flaw, title, failure]): NamedTest => [
     `a lock with ${flaw} is caught, and a correct one is not`,
@@ -46,7 +48,7 @@ const tests: NamedTest[] = [
       assertEquals(failureOf(scenario, passed), undefined);
     },
   ]),
-  ...others.map(survives),
+  ...ours.map(survives),
   ...isFull ? surviveOnPostgres(others) : [],
 ];
 
