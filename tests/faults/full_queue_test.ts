@@ -1,0 +1,59 @@
+/** node-redis reconnects while its limited queue is full: it sends the queue, and rejects it. */
+import { assertEquals } from "@std/assert";
+
+import { acquireLock, withLock } from "@dreamer/utils/lock";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test } from "../support/test.ts";
+
+const LIMIT = 8;
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(() => server.stop());
+
+async function open(name: string, database: number) {
+  const { createClient } = await import(name);
+  const client = createClient({
+    url: server.url,
+    database,
+    name: "limited",
+    commandsQueueMaxLength: LIMIT,
+    socket: { reconnectStrategy: () => 20 },
+  }).on("error", () => {});
+  await client.connect();
+  // The server learns the scripts.
+  await withLock(client, name, () => {});
+  return {
+    client,
+    /** Cuts the connection, and calls `fn` before the client has a new one. */
+    async whileAway<T>(fn: () => Promise<T>): Promise<T> {
+      const calling = new Promise<T>((resolve) => {
+        client.once("error", () => resolve(fn()));
+      });
+      await server.command("CLIENT", "KILL", "ID", await client.clientId());
+      return await calling;
+    },
+    [Symbol.asyncDispose]: () => client.close(),
+  };
+}
+
+for (const name of ["redis", "redis5"]) {
+  test(`${name}: a release is no loss if other commands fill the queue`, async () => {
+    await using it = await open(name, 0);
+    const lock = await acquireLock(it.client, name);
+    it.client.once("connect", () => {
+      for (let i = 0; i < LIMIT; i++) it.client.ping().catch(() => {});
+    });
+    assertEquals(await it.whileAway(() => lock.release()), true);
+    assertEquals(await server.command("EXISTS", name), 0);
+  });
+
+  test(`${name}: more calls than the queue takes stay in their database`, async () => {
+    await using it = await open(name, 3);
+    const keys = Array.from({ length: 2 * LIMIT }, (_, i) => `${name}:${i}`);
+    await it.whileAway(() =>
+      Promise.all(keys.map((key) => withLock(it.client, key, () => {})))
+    );
+    assertEquals(await server.command("EXISTS", ...keys), 0);
+  });
+}
