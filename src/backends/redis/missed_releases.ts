@@ -87,6 +87,8 @@ export class MissedReleases {
   ): void {
     const at = systemClock.now();
     this.#released[this.#count++ % MOST] = { key, owner, ttlMs, at };
+    const isLost = verdict !== undefined && verdict !== "done";
+    if (isLost) this.withdraw({ key, owner });
     const former = this.#former.size > 0 && this.#former.get(owner + key);
     if (!former) return;
     this.#former.delete(owner + key);
@@ -94,9 +96,14 @@ export class MissedReleases {
     this.add(claim);
     const isDrawn = leaseIn(former) !== undefined &&
       !this.#chosen.has(former + key);
-    if (isDrawn && verdict !== undefined && verdict !== "done") {
-      this.#release(claim, "");
-    }
+    if (isDrawn && isLost) this.#release(claim, memberFor(claim));
+  }
+
+  /** A server that has missed the grant of a lock still has its request, and would grant it. */
+  withdraw({ key, owner }: Hold): void {
+    const member = memberFor({ key, owner });
+    if (member === "" || this.#chosen.has(owner + key)) return;
+    this.#release({ key, owner, ttlMs: leaseIn(owner)!.leaseMs }, member);
   }
 
   /** A lock has got another owner. If the next server misses that, too, it has the former one. */
@@ -151,11 +158,17 @@ export class MissedReleases {
       if (lease === undefined) return [];
       const claim = { key, owner, ttlMs: Math.max(ttlMs, lease.leaseMs) };
       if (now - at > Math.max(MISSED_MS, claim.ttlMs)) return [];
-      const fencing = drewToken(owner);
-      const request = { key, owner, ttlMs: lease.leaseMs, fencing };
-      return [{ claim, member: hasInbox(owner) ? memberOf(request) : "" }];
+      return [{ claim, member: memberFor(claim) }];
     });
   }
+}
+
+/** How the request of a drawn owner stood in the queue; empty if it did not. */
+function memberFor({ key, owner }: Hold): string {
+  const lease = leaseIn(owner);
+  if (lease === undefined || !hasInbox(owner)) return "";
+  const fencing = drewToken(owner);
+  return memberOf({ key, owner, ttlMs: lease.leaseMs, fencing });
 }
 
 const all = new WeakMap<Port, MissedReleases>();
