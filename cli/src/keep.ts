@@ -5,12 +5,12 @@ import {
   LockLostError,
 } from "@dreamer/utils/lock";
 
-import { lossOf } from "./hold.ts";
+import { lossOf, release } from "./hold.ts";
 import { after } from "./look.ts";
 
-/** The replies of a server that moves or starts: of Redis, and of PostgreSQL. */
-const NOT_READY = ["READONLY", "LOADING", "MASTERDOWN", "25006", "57P03"];
-/** For how long such a server is asked again. */
+/** The replies of a server that moves, stops or starts: of Redis, and of PostgreSQL. */
+const NOT_READY = /^(READONLY|LOADING|MASTERDOWN|25006|57P0[123])$/;
+/** For how long such a server is asked again, or one that does not answer. */
 const NOT_READY_MS = 10_000;
 /** The pause between two attempts. */
 const RETRY_MS = 100;
@@ -46,9 +46,21 @@ export async function keep(
   return loss ?? new LockLostError(lock.key, "unreachable");
 }
 
+/** Stores the exit code and releases the lock. Returns the error if it was lost too early. */
+export async function storeAndRelease(
+  lock: DistributedLock,
+  store: () => Promise<unknown>,
+): Promise<LockLostError | undefined> {
+  const wasHeld = !lock.signal.aborted;
+  await store();
+  const loss = await release(lock);
+  // The lease may end while that waits for the server. The command had ended by then.
+  return wasHeld && loss?.reason === "unreachable" ? undefined : loss;
+}
+
 /**
- * Asks until the server is ready, as an address may follow a failover late. Returns the
- * error if the lock was lost.
+ * Asks until the server is ready: it may restart, or its address may follow a failover late.
+ * Returns the error if the lock was lost.
  */
 export async function whenReady(
   ask: () => Promise<void>,
@@ -56,12 +68,14 @@ export async function whenReady(
   const until = performance.now() + NOT_READY_MS;
   for (;;) {
     let isReady = true;
+    const asking = ask().catch((error) => {
+      isReady = !(error instanceof LockBackendError) ||
+        error.reply !== undefined && !NOT_READY.test(error.reply);
+      throw error;
+    });
     const loss = await lossOf(
-      ask().catch((error) => {
-        isReady = !(error instanceof LockBackendError &&
-          NOT_READY.includes(error.reply ?? ""));
-        throw error;
-      }),
+      asking,
+      Math.max(RETRY_MS, until - performance.now()),
     );
     if (isReady || performance.now() >= until) return loss;
     await after(RETRY_MS);

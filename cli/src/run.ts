@@ -17,7 +17,7 @@ import {
   release,
   type Wanted,
 } from "./hold.ts";
-import { keep, whenReady } from "./keep.ts";
+import { keep, storeAndRelease, whenReady } from "./keep.ts";
 import { lastPartOf, storeExitCode } from "./once.ts";
 import { hearsCtrlC, type Process, programOf } from "./processes.ts";
 import { Reporter } from "./report.ts";
@@ -177,9 +177,10 @@ async function runUnder(
   // Without it, other hosts that wait run the command again.
   const store = () =>
     whenReady(() => storeExitCode(on, lock, code, leftToKeepMs));
-  if (isDone && !isToBeKept) await store();
   const loss = isToBeKept
     ? await keep(lock, leftToKeepMs, store)
+    : isDone
+    ? await storeAndRelease(lock, store)
     : await release(lock);
   // A release that has failed is repeated in the background.
   if (!isToBeKept && on.servers === undefined) await releaseAll(on);

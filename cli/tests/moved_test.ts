@@ -110,6 +110,30 @@ testFew([
     ] as const
   ),
 
+  ["a lease that ends after the command of once is no loss", async () => {
+    await using moving = await startMoving();
+    const { env, next, wire } = moving;
+    const args = [
+      "once",
+      "k",
+      "--keep",
+      "1ms",
+      "--ttl",
+      "5s",
+      "--grace",
+      "1ms",
+    ];
+    await using holder = await holdOn(env, args);
+    await moving.failOver("k");
+    const ended = holder.end();
+    await until(
+      "it has expired",
+      async () => !await next.command("EXISTS", "k"),
+    );
+    wire.moveTo(next.port);
+    assertEquals([await ended, holder.stderr], [0, ""]);
+  }],
+
   [
     "a waiter stays in its database if SELECT fails after a reconnect",
     async () => {

@@ -133,6 +133,32 @@ testFew([
     await watching.says(/watched free/);
   }],
 
+  ...["1h", "1ms"].map((keep) =>
+    [`once --keep ${keep} outlasts a moment without the server`, async () => {
+      await using wire = await startProxy(server.port);
+      const LOCK_SERVER = `postgres://lock@127.0.0.1:${wire.port}/lock`;
+      const args = ["once", `moment:${keep}`, "--keep", keep];
+      await using holder = await holdOn({ LOCK_SERVER }, args);
+      await using other = lockCli([
+        ...args,
+        "-v",
+        "--wait",
+        "1m",
+        "--",
+        "false",
+      ], { env });
+      await other.says(/waiting for/);
+      wire.refuse(true);
+      wire.cut();
+      let hasEnded = false;
+      const ended = holder.end().finally(() => hasEnded = true);
+      await until("it has failed", () => wire.refused > 5 || hasEnded);
+      wire.refuse(false);
+      assertEquals(await ended, 0, holder.stderr);
+      assertEquals(await other.exited, 0, other.stderr);
+    }] as const
+  ),
+
   ["a waiter that is interrupted leaves the queue", async () => {
     await using holder = await holdOn(env, ["run", "left"]);
     await using waiter = lockCli(["run", "-v", "left", "--", "true"], { env });
