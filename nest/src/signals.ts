@@ -38,6 +38,27 @@ export function join(own: AbortSignal, given: AbortSignal | undefined): Joined {
   };
 }
 
+/**
+ * Joins the signals of two locks. Like them, it checks the time whenever it is read: after a
+ * blocked event loop, that may be before any timer.
+ */
+export function joinLocks(own: AbortSignal, given: AbortSignal): Joined {
+  const joined = join(own, given);
+  const { signal } = joined;
+  if (signal === given) return joined;
+  const lost = () => [own, given].find(({ aborted }) => aborted);
+  const read = (name: "aborted" | "reason") => () => {
+    lost();
+    return Reflect.get(AbortSignal.prototype, name, signal);
+  };
+  Object.defineProperties(signal, {
+    aborted: { get: read("aborted") },
+    reason: { get: read("reason") },
+    throwIfAborted: { value: () => lost()?.throwIfAborted() },
+  });
+  return joined;
+}
+
 function listenerFor(signal: AbortSignal): Listener {
   const followers = new Set<AbortController>();
   const tell = () => followers.forEach((one) => one.abort(signal.reason));

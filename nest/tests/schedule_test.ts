@@ -17,6 +17,7 @@ import {
   type RedisServer,
   startRedis,
 } from "../../tests/support/redis_server.ts";
+import { stall } from "../../tests/support/stall.ts";
 import {
   after,
   before,
@@ -297,6 +298,22 @@ test("a job under WithLock() is told that its tick is lost", async () => {
   });
   assert(isTold);
   assertEquals(errors.map((text) => text.split(":")[0]), ["LockLostError"]);
+});
+
+test("a job under WithLock() sees its loss before any timer has run", async () => {
+  const seen: unknown[] = [];
+  class Blocked {
+    job({ signal }: HeldLock): Promise<void> {
+      stall(1_100);
+      seen.push(signal.aborted, signal.reason?.name);
+      return Promise.resolve();
+    }
+  }
+  HeldLock()(Blocked.prototype, "job", 0);
+  const locked = WithLock("redis", "report");
+  decorate(Blocked, "job", OncePerTick("redis", later("job")), locked);
+  await onTwo(Blocked, (_, due) => due("job", 0), { lockTimeout: 1_000 });
+  assertEquals(seen, [true, "LockLostError"]);
 });
 
 test("a tick whose job could not begin is left to the other instances", async () => {
