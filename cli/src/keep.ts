@@ -8,8 +8,13 @@ import {
 import { lossOf, release } from "./hold.ts";
 import { after } from "./look.ts";
 
-/** The replies of a server that moves, stops or starts: of Redis, and of PostgreSQL. */
-const NOT_READY = /^(READONLY|LOADING|MASTERDOWN|25006|57P0[123])$/;
+/** The replies of a server that may soon take writes again: of Redis, and of PostgreSQL. */
+const NOT_READY = [
+  ...["READONLY", "REDIRECT", "LOADING", "MASTERDOWN", "NOREPLICAS"],
+  ...["BUSY", "MISCONF"],
+  ...["25006", "40001", "40P01", "53100", "53200", "53300", "55P03"],
+  ...["57014", "57P01", "57P02", "57P03"],
+];
 /** For how long such a server is asked again, or one that does not answer. */
 const NOT_READY_MS = 10_000;
 /** The pause between two attempts. */
@@ -70,7 +75,7 @@ export async function whenReady(
     let isReady = true;
     const asking = ask().catch((error) => {
       isReady = !(error instanceof LockBackendError) ||
-        error.reply !== undefined && !NOT_READY.test(error.reply);
+        error.reply !== undefined && !NOT_READY.includes(error.reply);
       throw error;
     });
     const loss = await lossOf(

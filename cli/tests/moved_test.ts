@@ -110,6 +110,24 @@ testFew([
     ] as const
   ),
 
+  ["once outlasts a primary whose replicas are not back yet", async () => {
+    await using server = await startRedis();
+    await using wire = await startProxy(server.port);
+    const args = ["once", "k", "--keep", "1h", "--ttl", "2m"];
+    await using holder = await holdOn({ REDIS_URL: wire.url }, args);
+    await server.command("CONFIG", "SET", "min-replicas-to-write", 1);
+    const before = wire.requests.length;
+    let hasEnded = false;
+    const ended = holder.end().finally(() => hasEnded = true);
+    await until(
+      "it was refused",
+      () => wire.requests.length > before + 6 || hasEnded,
+    );
+    await server.command("CONFIG", "SET", "min-replicas-to-write", 0);
+    assertEquals(await ended, 0, holder.stderr);
+    assertEquals(await server.command("EXISTS", "{k}:result"), 1);
+  }],
+
   ["a lease that ends after the command of once is no loss", async () => {
     await using moving = await startMoving();
     const { env, next, wire } = moving;
