@@ -12,6 +12,7 @@ import {
   ScheduleModule,
   SchedulerRegistry,
 } from "@nestjs/schedule";
+import process from "node:process";
 
 import {
   type RedisServer,
@@ -314,6 +315,32 @@ test("a job under WithLock() sees its loss before any timer has run", async () =
   decorate(Blocked, "job", OncePerTick("redis", later("job")), locked);
   await onTwo(Blocked, (_, due) => due("job", 0), { lockTimeout: 1_000 });
   assertEquals(seen, [true, "LockLostError"]);
+});
+
+test("a job does not begin under a tick that a blocked event loop has cost", async () => {
+  const seen: boolean[] = [];
+  let isBlocked = false;
+  class Late {
+    job({ signal }: HeldLock): Promise<void> {
+      seen.push(signal.aborted);
+      return Promise.resolve();
+    }
+  }
+  HeldLock()(Late.prototype, "job", 0);
+  const name = () => {
+    // Once the request for its own lock is sent.
+    if (!isBlocked) queueMicrotask(() => process.nextTick(stall, 1_100));
+    isBlocked = true;
+    return "report";
+  };
+  decorate(
+    Late,
+    "job",
+    OncePerTick("redis", later("job")),
+    WithLock("redis", name, { lockTimeout: 60_000 }),
+  );
+  await onTwo(Late, (_, due) => due("job", 0), { lockTimeout: 1_000 });
+  assertEquals(seen, [false]);
 });
 
 test("a tick whose job could not begin is left to the other instances", async () => {
