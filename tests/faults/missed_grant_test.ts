@@ -1,5 +1,5 @@
 /** The next primary has missed a grant, so it still has the request in its queue. */
-import { assertEquals, assertRejects } from "@std/assert";
+import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
@@ -104,6 +104,21 @@ test(
       const all = await queueOf(next);
       return all.length === 1 && all[0] !== request;
     });
+    // A late question puts the first one back, and it is granted.
+    await until(
+      "it can be notified",
+      async () =>
+        String(await next.command("PUBSUB", "CHANNELS")).includes("inbox"),
+    );
+    await next.command("ZADD", QUEUE, 1, request);
+    await using moved = await clients[0].open(next.url);
+    assert(
+      await new DistributedLock(moved.client, "k", first.owner, 600).release(),
+    );
+    await until(
+      "it is given back",
+      async () => !request.endsWith(` ${await next.command("GET", "k")}`),
+    );
     end.abort();
     await assertRejects(() => waiting);
   },
