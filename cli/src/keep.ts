@@ -15,6 +15,8 @@ const NOT_READY = [
   ...["25006", "40001", "40P01", "53100", "53200", "53300", "55P03"],
   ...["57014", "57P01", "57P02", "57P03"],
 ];
+/** What Redis says beyond its `maxclients`, with the reply `ERR`. */
+const NO_ROOM = /max number of clients/;
 /** For how long such a server is asked again, or one that does not answer. */
 const NOT_READY_MS = 10_000;
 /** The pause between two attempts. */
@@ -74,8 +76,7 @@ export async function whenReady(
   for (;;) {
     let isReady = true;
     const asking = ask().catch((error) => {
-      isReady = !(error instanceof LockBackendError) ||
-        error.reply !== undefined && !NOT_READY.includes(error.reply);
+      isReady = !mayPass(error);
       throw error;
     });
     const loss = await lossOf(
@@ -85,4 +86,11 @@ export async function whenReady(
     if (isReady || performance.now() >= until) return loss;
     await after(RETRY_MS);
   }
+}
+
+function mayPass(error: unknown): boolean {
+  if (!(error instanceof LockBackendError)) return false;
+  const { reply, cause } = error;
+  return reply === undefined || NOT_READY.includes(reply) ||
+    NO_ROOM.test(String(cause));
 }

@@ -128,6 +128,23 @@ testFew([
     assertEquals(await server.command("EXISTS", "{k}:result"), 1);
   }],
 
+  ["once outlasts a server that has no room for it", async () => {
+    await using server = await startRedis();
+    const args = ["once", "k", "--keep", "1h", "--ttl", "2m"];
+    await using holder = await holdOn({ REDIS_URL: server.url }, args);
+    await server.command("CONFIG", "SET", "maxclients", 1);
+    await server.command("CLIENT", "KILL", "TYPE", "normal");
+    let hasEnded = false;
+    const ended = holder.end().finally(() => hasEnded = true);
+    await until("it was turned away", async () => {
+      const stats = String(await server.command("INFO", "stats"));
+      return Number(/rejected_connections:(\d+)/.exec(stats)![1]) > 4 ||
+        hasEnded;
+    });
+    await server.command("CONFIG", "SET", "maxclients", 100);
+    assertEquals(await ended, 0, holder.stderr);
+  }],
+
   ["a lease that ends after the command of once is no loss", async () => {
     await using moving = await startMoving();
     const { env, next, wire } = moving;
