@@ -4,8 +4,10 @@ import { assert, assertEquals, assertRejects } from "@std/assert";
 import {
   acquireLock,
   DistributedLock,
+  type IoredisClient,
   LockLostError,
   type LockTarget,
+  redis,
 } from "@dreamer/utils/lock";
 import { clients } from "../support/clients.ts";
 import { startProxy } from "../support/proxy.ts";
@@ -49,6 +51,18 @@ const ENDS: Record<
     const resumed = await DistributedLock.resume(on, lock.toJSON());
     await failOver();
     assertEquals(await resumed.release(), false);
+  },
+  async "it is given up without an answer"(on, lock, failOver) {
+    const { key, owner } = lock.toJSON();
+    await failOver();
+    redis(on as IoredisClient).discard({ key, owner, ttlMs: 600_000 });
+  },
+  async "resume() gives it up halfway"(on, lock, failOver) {
+    const { key, owner } = await DistributedLock.resume(on, lock.toJSON()).then(
+      (it) => it.toJSON(),
+    );
+    await failOver();
+    redis(on as IoredisClient).discard({ key, owner, ttlMs: 600_000 });
   },
   async "another handle releases it"(on, lock, failOver) {
     const { key, owner } = lock.toJSON();

@@ -88,7 +88,7 @@ export class MissedReleases {
     const at = systemClock.now();
     this.#released[this.#count++ % MOST] = { key, owner, ttlMs, at };
     const isLost = verdict !== undefined && verdict !== "done";
-    if (isLost) this.withdraw({ key, owner });
+    if (isLost) this.withdraw({ key, owner, ttlMs });
     const former = this.#former.size > 0 && this.#former.get(owner + key);
     if (!former) return;
     this.#former.delete(owner + key);
@@ -100,10 +100,11 @@ export class MissedReleases {
   }
 
   /** A server that has missed the grant of a lock still has its request, and would grant it. */
-  withdraw({ key, owner }: Hold): void {
+  withdraw({ key, owner, ttlMs = 0 }: Hold & Partial<Claim>): void {
     const member = memberFor({ key, owner });
     if (member === "" || this.#chosen.has(owner + key)) return;
-    this.#release({ key, owner, ttlMs: leaseIn(owner)!.leaseMs }, member);
+    const longestMs = Math.max(ttlMs, leaseIn(owner)!.leaseMs);
+    this.#release({ key, owner, ttlMs: longestMs }, member);
   }
 
   /** A lock has got another owner. If the next server misses that, too, it has the former one. */
