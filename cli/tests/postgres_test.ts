@@ -73,7 +73,7 @@ testFew([
     assertEquals([label, waiting], ["web-1", 1]);
     await using other = await holdOn(env, ["run", "ab"]);
     assertEquals((await ask("ls", "-q", "a*")).stdout, "a\nab\n");
-    assertEquals((await ask("ls", "-q", "--waiting")).stdout, "a\n");
+    assertEquals((await ask("ls", "-q", "--waiting", "a*")).stdout, "a\n");
     await using watching = lockCli(["watch", "a"], { env });
     await watching.says(/a held by web-1 for \d+m?s, 1 waiting: /);
     assertEquals((await ask("free", "a", "--yes")).code, 0);
