@@ -72,9 +72,9 @@ export async function bringDenoPackages() {
   await run(await bringDeno(), ["cache", "--frozen", "examples/cache.ts"]);
 }
 
-/** Bun, 1.3 or newer. */
+/** Bun, 1.4 or newer: before, clients do not reconnect well under it. */
 export async function bringBun() {
-  const found = await onPath("bun", [1, 3]);
+  const found = await onPath("bun", [1, 4]);
   if (found) return found;
   await install(RUNTIMES, "Deno and Bun");
   const bun = join(RUNTIMES, "node_modules", "bun");

@@ -23,6 +23,10 @@ if (binary) {
   const program = file ?? join(ROOT, "cli", "dist", "lock-cli");
   const { code, output } = await capture(await bringBun(), [
     ...["build", "--compile", "--minify-syntax", join(ROOT, "cli", "mod.ts")],
+    // So it starts in half the time.
+    ...["--bytecode", "--format", "esm"],
+    // Or the folder in which it is started would choose the server, and code to run.
+    ...["--no-compile-autoload-dotenv", "--no-compile-autoload-bunfig"],
     ...["--outfile", program],
   ]);
   if (code !== 0) throw new Error(output);

@@ -1,4 +1,8 @@
 /** How each runtime runs test files, and how it says what came of them. */
+import { join } from "node:path";
+import process from "node:process";
+
+import { bringPackages, capture } from "./bring.mjs";
 import { compile } from "./compile.mjs";
 
 export const RUNTIMES = ["deno", "bun", "node"];
@@ -31,7 +35,7 @@ const runners = {
   }),
   bun: (files) => ({
     needs: [...serversOf(files), "packages"],
-    prepare: () => ({
+    prepare: async () => ({
       // Its own limit, which comes before those of the tests: see support/test.ts.
       // With the dot they are paths; without, patterns that match more.
       args: [
@@ -40,6 +44,9 @@ const runners = {
         "130000",
         ...files.map((file) => `./${file}`),
       ],
+      env: files[0].startsWith("cli/")
+        ? { CLI_BINARY: await (building ??= buildBinary()) }
+        : {},
     }),
     count: countBun,
   }),
@@ -69,6 +76,16 @@ function serversOf(files) {
 
 /** What comes of compiling for Node: once for all processes. */
 let compiling;
+/** The same of building lock-cli as a binary. */
+let building;
+
+async function buildBinary() {
+  const program = join(await bringPackages(), ".cache", "lock-cli");
+  const args = ["tools/build_cli.mjs", "--binary", program];
+  const { code, output } = await capture(process.execPath, args);
+  if (code !== 0) throw new Error(output);
+  return program;
+}
 
 function entryOf(files) {
   return files.length === 1 ? files[0] : TOGETHER;

@@ -9,7 +9,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 
-import { lockCli, ROOT, START } from "../cli/tests/support/cli.ts";
+import { lockCli, PROGRAM, ROOT } from "../cli/tests/support/cli.ts";
 import { openTerminal, word } from "../cli/tests/support/terminal.ts";
 import { startRedis } from "../tests/support/redis_server.ts";
 
@@ -26,7 +26,7 @@ const rest = (ms: number) => new Promise((done) => setTimeout(done, ms));
 let lines: string[];
 try {
   const rc = join(folder, "rc");
-  const program = [process.execPath, ...START].map(word).join(" ");
+  const program = PROGRAM.map(word).join(" ");
   writeFileSync(
     rc,
     `PS1='$ '\nlock-cli() { ${program} "$@"; }\nbind 'set enable-bracketed-paste off'\n`,

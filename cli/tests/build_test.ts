@@ -1,7 +1,7 @@
 /** What is built: a file that npm links, and a program without a runtime. */
 import { assertEquals, assertMatch, assertStringIncludes } from "@std/assert";
 import { execFileSync } from "node:child_process";
-import { chmodSync, readFileSync, writeFileSync } from "node:fs";
+import { chmodSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import process from "node:process";
@@ -9,7 +9,7 @@ import process from "node:process";
 import { runtime } from "../../tests/support/process.ts";
 import { startRedis } from "../../tests/support/redis_server.ts";
 import { test } from "../../tests/support/test.ts";
-import { launch, ROOT, scratchFile, START } from "./support/cli.ts";
+import { binary, launch, ROOT, scratchFile, START } from "./support/cli.ts";
 import { word } from "./support/terminal.ts";
 
 /** Runs a command under the lock, by that program. */
@@ -109,9 +109,31 @@ if (runtime === "node") {
 
 if (runtime === "bun") {
   test("the program that Bun compiles needs no runtime", async () => {
-    const program = scratchFile("lock-cli");
-    const tool = join(ROOT, "tools/build_cli.mjs");
-    execFileSync("node", [tool, "--binary", program], { env: process.env });
-    await works(program);
+    await works(binary());
+  });
+
+  test("it reads no settings of Bun in the folder where it is started", async () => {
+    await using server = await startRedis();
+    await server.command("SET", "job", "somebody");
+    const files = {
+      ".env": `LOCK_SERVER=${server.url}/1\nSECRET=of the folder\n`,
+      "bunfig.toml": `preload = ["./first.js"]\n`,
+      "first.js": `console.log("preloaded");\n`,
+    };
+    const folder = scratchFile("project");
+    mkdirSync(folder);
+    for (const [name, text] of Object.entries(files)) {
+      writeFileSync(join(folder, name), text);
+    }
+    const run = async (key: string) => {
+      const line = `cd ${word(folder)} && ${word(binary())} run -n ${key} ` +
+        `-c 'echo "ran$SECRET"'`;
+      const cli = launch("sh", ["-c", line], {
+        env: { REDIS_URL: server.url },
+      });
+      return [await cli.exited, cli.stdout];
+    };
+    assertEquals(await run("job"), [75, ""]);
+    assertEquals(await run("other"), [0, "ran\n"]);
   });
 }

@@ -6,7 +6,6 @@ import {
   assertStringIncludes,
 } from "@std/assert";
 import { chmodSync, existsSync, readFileSync, writeFileSync } from "node:fs";
-import process from "node:process";
 
 import {
   type RedisServer,
@@ -28,10 +27,10 @@ import {
   asked,
   launch,
   lockCli,
+  PROGRAM,
   ran,
   ROOT,
   scratchFile,
-  START,
   testFew,
 } from "./support/cli.ts";
 import { word } from "./support/terminal.ts";
@@ -41,9 +40,7 @@ before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
 const names = Object.keys(SUBCOMMANDS);
-const lockCliFunction = `lock-cli() { ${
-  [process.execPath, ...START].map(word).join(" ")
-} "$@"; }`;
+const lockCliFunction = `lock-cli() { ${PROGRAM.map(word).join(" ")} "$@"; }`;
 
 /** What bash offers for the last of these words, once it knows `completion`. */
 async function offered(

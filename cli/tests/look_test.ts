@@ -5,7 +5,6 @@ import {
   assertMatch,
   assertStringIncludes,
 } from "@std/assert";
-import process from "node:process";
 
 import {
   acquireLock,
@@ -23,7 +22,7 @@ import { after, before, test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { locksOf, tableOf } from "../src/look.ts";
 import { showHolder } from "../src/report.ts";
-import { asked, type Cli, lockCli, START, testFew } from "./support/cli.ts";
+import { asked, type Cli, lockCli, PROGRAM, testFew } from "./support/cli.ts";
 import { openTerminal, terminalMissing, word } from "./support/terminal.ts";
 
 let server: RedisServer;
@@ -332,7 +331,7 @@ testFew([
 ]);
 
 const missing = terminalMissing();
-const program = [process.execPath, ...START].map(word).join(" ");
+const program = PROGRAM.map(word).join(" ");
 if (missing !== undefined) test.unavailable("look at a terminal", missing);
 else {
   testFew([

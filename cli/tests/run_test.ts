@@ -28,10 +28,10 @@ import {
   isGuarded,
   launch,
   lockCli,
+  PROGRAM,
   ran,
   ROOT,
   scratchFile,
-  START,
   testFew,
 } from "./support/cli.ts";
 import { holdOn, onServer } from "./support/on_server.ts";
@@ -439,7 +439,7 @@ testFew([
       writeFileSync(path, `#!/bin/sh\n${text}\n`, { mode: 0o755 });
     write(
       program,
-      `exec ${[process.execPath, ...START].map(word).join(" ")} "$@"`,
+      `exec ${PROGRAM.map(word).join(" ")} "$@"`,
     );
     write(script, `set -u\n${line}\necho "$LOCK_KEY $1"`);
     const PATH = `${dirname(program)}:${process.env.PATH}`;
@@ -467,7 +467,7 @@ async function bothUp(terminal: Terminal): Promise<number[]> {
 }
 
 const missing = terminalMissing();
-const program = [process.execPath, ...START].map(word).join(" ");
+const program = PROGRAM.map(word).join(" ");
 if (missing !== undefined) test.unavailable("run at a terminal", missing);
 else {
   testFew([

@@ -5,7 +5,7 @@ import { existsSync } from "node:fs";
 import { type AddressInfo, createConnection, createServer } from "node:net";
 import process from "node:process";
 
-import { launch, START, testFew } from "./support/cli.ts";
+import { launch, PROGRAM, testFew } from "./support/cli.ts";
 import { onServer } from "./support/on_server.ts";
 import { word } from "./support/terminal.ts";
 
@@ -32,14 +32,7 @@ testFew([
   }],
 
   ["a lock whose token can't be printed is released", async () => {
-    const words = [
-      process.execPath,
-      ...START,
-      "acquire",
-      "full",
-      "--ttl",
-      "1h",
-    ];
+    const words = [...PROGRAM, "acquire", "full", "--ttl", "1h"];
     // Without /dev/full: open for reading only.
     const to = existsSync("/dev/full") ? ">/dev/full" : "1</dev/null";
     const line = `${words.map(word).join(" ")} ${to}`;
@@ -125,7 +118,7 @@ testFew([
   }],
 
   ["a script that locks itself runs once, with its arguments", async () => {
-    const program = [process.execPath, ...START].map(word).join(" ");
+    const program = PROGRAM.map(word).join(" ");
     const script = `[ "$LOCK_KEY" = self ] || exec ${program} run self -- ` +
       `sh -c "$SCRIPT" script "$@"; echo "in $1 $LOCK_KEY"`;
     const cli = launch("sh", ["-c", script, "script", "a b"], {

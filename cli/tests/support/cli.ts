@@ -12,7 +12,7 @@ import {
   type Script,
   spawnScript,
 } from "../../../tests/support/process.ts";
-import { after, test, timersEnd } from "../../../tests/support/test.ts";
+import { after, isFull, test, timersEnd } from "../../../tests/support/test.ts";
 import { until } from "../../../tests/support/until.ts";
 import { send } from "../../src/processes.ts";
 import type { Call, Outcome } from "./caller.ts";
@@ -34,7 +34,7 @@ export function scratchFile(name: string): string {
   return join(scratch, name);
 }
 
-/** What starts the program. Node gets what its users get: one file, built. */
+/** What the runtime is started with. Node gets what its users get: one file, built. */
 export const START: readonly string[] = {
   deno: () => ["run", "-A", "--no-check", "--quiet", join(ROOT, "cli/mod.ts")],
   bun: () => [join(ROOT, "cli/mod.ts")],
@@ -48,6 +48,26 @@ function build(): string {
     file,
   ]);
   return file;
+}
+
+let compiled = process.env.CLI_BINARY;
+
+/**
+ * What starts the program. Where the gate has built the binary, it is that, which costs
+ * a third of the sources at each start; `npm run test:full` takes the sources.
+ */
+export const PROGRAM: readonly string[] = compiled === undefined || isFull
+  ? [process.execPath, ...START]
+  : [compiled];
+
+/** The program that needs no runtime; built now, unless the gate has done that. */
+export function binary(): string {
+  if (compiled === undefined) {
+    compiled = scratchFile("lock-cli");
+    const tool = join(ROOT, "tools/build_cli.mjs");
+    execFileSync("node", [tool, "--binary", compiled], { env: process.env });
+  }
+  return compiled;
 }
 
 /** How it is to be started. */
@@ -89,11 +109,8 @@ export function lockCli(
   args: readonly (string | number)[],
   { env = {}, stdin, isOpen }: CliOptions = {},
 ): Cli {
-  return launch(process.execPath, [...START, ...args.map(String)], {
-    env,
-    stdin,
-    isOpen,
-  });
+  const [program, ...words] = [...PROGRAM, ...args.map(String)];
+  return launch(program, words, { env, stdin, isOpen });
 }
 
 /** Starts any program like that. */
