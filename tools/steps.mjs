@@ -46,6 +46,7 @@ const UNDER = {
   // With `--full` only: it needs a runtime of its own, which is large.
   "tests/workers": [],
   // What has no clock and no I/O, and what reads files of the project.
+  "tests/unit/backends/redlock_fencing_test.ts": ["bun"],
   "tests/unit/core/held_lock_schedules_test.ts": ["bun"],
   "tests/unit/core/wait_schedules_test.ts": ["bun"],
   "tests/unit/api_docs_test.ts": ["bun"],
