@@ -302,3 +302,90 @@ test("a result is stored after an outage in which the wall clock was set", async
   await clock.advance(1_000);
   assertEquals(await ending, "ran");
 });
+
+/** Has the server leave requests for locks without an answer for 3 s each. Returns the undo. */
+function silence(on: Backend, clock: FakeClock) {
+  const fail = () =>
+    pause(clock, 3_000).then(() => {
+      throw new LockBackendError("k", "timeout");
+    });
+  const { tryAcquire, tryAcquireShared } = on;
+  const { enqueue } = on.queue!;
+  on.tryAcquire = on.tryAcquireShared = on.queue!.enqueue = fail;
+  return () => {
+    Object.assign(on, { tryAcquire, tryAcquireShared });
+    on.queue!.enqueue = enqueue;
+  };
+}
+
+test("a caller goes on if its client takes long to report a cut", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const comeBack = silence(on, clock);
+  const end = call();
+  await clock.advance(20_000);
+  comeBack();
+  await clock.advance(4_000);
+  assertEquals(await end(), "ran");
+});
+
+test("so does one that is to run the function after the run that it waited for", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const lock = await acquireLock(on, "k");
+  const end = call();
+  await clock.advance(100);
+  const results = on.results!;
+  const { read } = results;
+  results.read = (key) =>
+    pause(clock, 3_000).then(() => read.call(results, key));
+  await lock.release();
+  await clock.advance(100);
+  const comeBack = silence(on, clock);
+  await clock.advance(20_000);
+  comeBack();
+  await clock.advance(8_000);
+  assertEquals(await end(), "ran");
+});
+
+test("waitMs, signal and releaseAll() end a caller that goes on so", async () => {
+  const abort = new AbortController();
+  const scenes = [{ waitMs: 9_000 }, { signal: abort.signal }, {}].map(
+    (options) => {
+      const { clock, on, call } = scene(Infinity, undefined);
+      silence(on, clock);
+      return { clock, on, end: call(options) };
+    },
+  );
+  for (const { clock } of scenes) await clock.advance(8_000);
+  abort.abort();
+  const released = releaseAll(scenes[2].on);
+  for (const { clock } of scenes) await clock.advance(6_000);
+  await released;
+  assertEquals(
+    await Promise.all(scenes.map(({ end }) => end())),
+    ["LockBackendError", "AbortError", "LockBackendError"],
+  );
+});
+
+test("a late answer to a waiter does not undo a later one", async () => {
+  const { clock, on } = scene(Infinity, undefined);
+  await acquireLock(on, "other");
+  const { enqueue } = on.queue!;
+  on.queue!.enqueue = async (requests) => {
+    on.queue!.enqueue = never;
+    const answers = await enqueue.call(on.queue, requests);
+    await pause(clock, 3_000);
+    return answers;
+  };
+  void acquireLock(on, "other", { waitMs: 25_000 }).catch(() => {});
+  await clock.advance(2_900);
+  await acquireLock(on, "free");
+  on.queue!.enqueue = enqueue;
+  const comeBack = silence(on, clock);
+  await clock.advance(200);
+  const waiting = acquireLock(on, "k", { waitMs: 20_000 })
+    .then(() => "held", (error) => error.name);
+  await clock.advance(3_500);
+  comeBack();
+  await clock.advance(8_000);
+  assertEquals(await waiting, "held");
+});
