@@ -92,5 +92,7 @@ function mayPass(error: unknown): boolean {
   if (!(error instanceof LockBackendError)) return false;
   const { reply, cause } = error;
   return reply === undefined || NOT_READY.includes(reply) ||
-    NO_ROOM.test(String(cause));
+    NO_ROOM.test(String(cause)) ||
+    // That of a quorum has the error of each server.
+    cause instanceof AggregateError && cause.errors.some(mayPass);
 }

@@ -4,7 +4,11 @@ import { type AddressInfo, createServer } from "node:net";
 
 import { Closing } from "../../tests/support/closing.ts";
 import { startProxy } from "../../tests/support/proxy.ts";
-import { freePort, startRedis } from "../../tests/support/redis_server.ts";
+import {
+  freePort,
+  type RedisServer,
+  startRedis,
+} from "../../tests/support/redis_server.ts";
 import { until } from "../../tests/support/until.ts";
 import { lockCli, ran, testFew } from "./support/cli.ts";
 import { holdOn } from "./support/on_server.ts";
@@ -35,6 +39,12 @@ async function startMoving() {
     },
     [Symbol.asyncDispose]: () => closing[Symbol.asyncDispose](),
   };
+}
+
+/** How many connections the server has had no room for. */
+async function turnedAway(server: RedisServer) {
+  const stats = String(await server.command("INFO", "stats"));
+  return Number(/rejected_connections:(\d+)/.exec(stats)![1]);
 }
 
 testFew([
@@ -136,12 +146,35 @@ testFew([
     await server.command("CLIENT", "KILL", "TYPE", "normal");
     let hasEnded = false;
     const ended = holder.end().finally(() => hasEnded = true);
-    await until("it was turned away", async () => {
-      const stats = String(await server.command("INFO", "stats"));
-      return Number(/rejected_connections:(\d+)/.exec(stats)![1]) > 4 ||
-        hasEnded;
-    });
+    await until(
+      "it was turned away",
+      async () => await turnedAway(server) > 4 || hasEnded,
+    );
     await server.command("CONFIG", "SET", "maxclients", 100);
+    assertEquals(await ended, 0, holder.stderr);
+  }],
+
+  ["and a quorum of which most have none", async () => {
+    await using closing = new Closing();
+    const servers = await Promise.all(
+      [1, 2, 3].map(async () => closing.use(await startRedis())),
+    );
+    const args = ["once", "k", "--keep", "1h", "--ttl", "2m"];
+    const urls = servers.flatMap(({ url }) => ["--server", url]);
+    await using holder = await holdOn({}, [...args, ...urls]);
+    const full = servers.slice(1);
+    for (const server of full) {
+      await until("it has the lock", () => server.command("EXISTS", "k"));
+      await server.command("CONFIG", "SET", "maxclients", 1);
+      await server.command("CLIENT", "KILL", "TYPE", "normal");
+    }
+    let hasEnded = false;
+    const ended = holder.end().finally(() => hasEnded = true);
+    await until(
+      "it was turned away",
+      async () => await turnedAway(full[0]) > 4 || hasEnded,
+    );
+    for (const it of full) await it.command("CONFIG", "SET", "maxclients", 100);
     assertEquals(await ended, 0, holder.stderr);
   }],
 

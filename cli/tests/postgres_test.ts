@@ -112,6 +112,24 @@ testFew([
     },
   ],
 
+  ...["1h", "50s"].map((keep) =>
+    [
+      `once --keep ${keep} outlasts a connection that went silent`,
+      async () => {
+        await using proxy = await startProxy(server.port);
+        const LOCK_SERVER = `postgres://lock@${proxy.host}:${proxy.port}/lock`;
+        const once = ["once", `silent:${keep}`, "--keep", keep, "--ttl", "2m"];
+        const args = [...once, "--keep-failed"];
+        const shell = "echo up $$; read x; exit 3";
+        await using holder = await holdOn({ LOCK_SERVER }, args, shell);
+        proxy.freeze();
+        assertEquals(await holder.end(), 3, holder.stderr);
+        const next = await ask(...once, "--wait", "1s", "--", "true");
+        assertEquals(next.code, 3, next.stderr);
+      },
+    ] as const
+  ),
+
   ["watch goes on after a moment without the server", async () => {
     await using proxy = await startProxy(server.port);
     const { port } = proxy;
