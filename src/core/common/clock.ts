@@ -163,6 +163,7 @@ export function pause(
   ms: number,
   signal?: AbortSignal,
 ): Promise<void> {
+  if (signal?.aborted) return Promise.reject(reasonOf(signal));
   return new Promise((resolve, reject) => {
     const callOff = clock.setTimer(
       () => {

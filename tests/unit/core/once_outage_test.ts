@@ -389,3 +389,16 @@ test("a late answer to a waiter does not undo a later one", async () => {
   await clock.advance(8_000);
   assertEquals(await waiting, "held");
 });
+
+test("an abort ends a caller though its reason looks like a cut", async () => {
+  for (const healthyReads of [Infinity, 1]) {
+    const { clock, on, call } = scene(healthyReads, undefined);
+    if (healthyReads > 1) await acquireLock(on, "k");
+    const abort = new AbortController();
+    const end = call({ signal: abort.signal });
+    await clock.advance(100);
+    abort.abort(new LockBackendError("other", "cut"));
+    await clock.advance(1_000);
+    assertEquals(await end(), "LockBackendError");
+  }
+});
