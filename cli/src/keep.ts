@@ -17,8 +17,10 @@ const NOT_READY = [
 ];
 /** What Redis says beyond its `maxclients`, with the reply `ERR`. */
 const NO_ROOM = /max number of clients/;
-/** For how long such a server is asked again, or one that does not answer. */
+/** For how long after its first failure a server is asked again. */
 const NOT_READY_MS = 10_000;
+/** How long to wait for that: a silent connection to PostgreSQL fails after 10 s. */
+const FIRST_MS = 11_000;
 /** The pause between two attempts. */
 const RETRY_MS = 100;
 
@@ -72,17 +74,16 @@ export async function storeAndRelease(
 export async function whenReady(
   ask: () => Promise<void>,
 ): Promise<LockLostError | undefined> {
-  const until = performance.now() + NOT_READY_MS;
+  let until: number | undefined;
   for (;;) {
     let isReady = true;
     const asking = ask().catch((error) => {
       isReady = !mayPass(error);
       throw error;
     });
-    const loss = await lossOf(
-      asking,
-      Math.max(RETRY_MS, until - performance.now()),
-    );
+    const leftMs = until === undefined ? FIRST_MS : until - performance.now();
+    const loss = await lossOf(asking, Math.max(RETRY_MS, leftMs));
+    until ??= performance.now() + NOT_READY_MS;
     if (isReady || performance.now() >= until) return loss;
     await after(RETRY_MS);
   }

@@ -130,6 +130,19 @@ testFew([
     ] as const
   ),
 
+  ["an answer that takes 5 s still counts", async () => {
+    await using proxy = await startProxy(server.port);
+    const LOCK_SERVER = `postgres://lock@${proxy.host}:${proxy.port}/lock`;
+    const once = ["once", "slow", "--keep", "50s", "--ttl", "2m"];
+    await using holder = await holdOn({ LOCK_SERVER }, once);
+    const letGo = proxy.keepBack("SELECT 1");
+    proxy.refuse(true);
+    const ended = holder.end();
+    await new Promise((go) => setTimeout(go, 5_000));
+    letGo();
+    assertEquals([await ended, holder.stderr, proxy.refused], [0, "", 0]);
+  }],
+
   ["watch goes on after a moment without the server", async () => {
     await using proxy = await startProxy(server.port);
     const { port } = proxy;
