@@ -19,7 +19,7 @@ const NOT_READY = [
 const NO_ROOM = /max number of clients/;
 /** For how long after its first failure a server is asked again. */
 const NOT_READY_MS = 10_000;
-/** How long to wait for that: a silent connection to PostgreSQL fails after 10 s. */
+/** How long to wait for that failure: a silent connection to PostgreSQL fails after 10 s. */
 const FIRST_MS = 11_000;
 /** The pause between two attempts. */
 const RETRY_MS = 100;

@@ -11,7 +11,7 @@ import {
 } from "../../tests/support/redis_server.ts";
 import { until } from "../../tests/support/until.ts";
 import { lockCli, ran, testFew } from "./support/cli.ts";
-import { holdOn } from "./support/on_server.ts";
+import { type Holder, holdOn } from "./support/on_server.ts";
 
 /** A primary and its replica behind one address. */
 async function startMoving() {
@@ -41,10 +41,23 @@ async function startMoving() {
   };
 }
 
-/** How many connections the server has had no room for. */
-async function turnedAway(server: RedisServer) {
-  const stats = String(await server.command("INFO", "stats"));
-  return Number(/rejected_connections:(\d+)/.exec(stats)![1]);
+/** Ends the command of `holder` while `servers` have no room for it, for a while. */
+async function endWhileFull(holder: Holder, servers: readonly RedisServer[]) {
+  for (const server of servers) {
+    await until("it has the lock", () => server.command("EXISTS", "k"));
+    await server.command("CONFIG", "SET", "maxclients", 1);
+    await server.command("CLIENT", "KILL", "TYPE", "normal");
+  }
+  let hasEnded = false;
+  const ended = holder.end().finally(() => hasEnded = true);
+  await until("it was turned away", async () => {
+    const stats = String(await servers[0].command("INFO", "stats"));
+    return Number(/rejected_connections:(\d+)/.exec(stats)![1]) > 4 || hasEnded;
+  });
+  for (const server of servers) {
+    await server.command("CONFIG", "SET", "maxclients", 100);
+  }
+  return await ended;
 }
 
 testFew([
@@ -142,19 +155,10 @@ testFew([
     await using server = await startRedis();
     const args = ["once", "k", "--keep", "1h", "--ttl", "2m"];
     await using holder = await holdOn({ REDIS_URL: server.url }, args);
-    await server.command("CONFIG", "SET", "maxclients", 1);
-    await server.command("CLIENT", "KILL", "TYPE", "normal");
-    let hasEnded = false;
-    const ended = holder.end().finally(() => hasEnded = true);
-    await until(
-      "it was turned away",
-      async () => await turnedAway(server) > 4 || hasEnded,
-    );
-    await server.command("CONFIG", "SET", "maxclients", 100);
-    assertEquals(await ended, 0, holder.stderr);
+    assertEquals(await endWhileFull(holder, [server]), 0, holder.stderr);
   }],
 
-  ["and a quorum of which most have none", async () => {
+  ["once outlasts a quorum that has no room for it", async () => {
     await using closing = new Closing();
     const servers = await Promise.all(
       [1, 2, 3].map(async () => closing.use(await startRedis())),
@@ -163,19 +167,7 @@ testFew([
     const urls = servers.flatMap(({ url }) => ["--server", url]);
     await using holder = await holdOn({}, [...args, ...urls]);
     const full = servers.slice(1);
-    for (const server of full) {
-      await until("it has the lock", () => server.command("EXISTS", "k"));
-      await server.command("CONFIG", "SET", "maxclients", 1);
-      await server.command("CLIENT", "KILL", "TYPE", "normal");
-    }
-    let hasEnded = false;
-    const ended = holder.end().finally(() => hasEnded = true);
-    await until(
-      "it was turned away",
-      async () => await turnedAway(full[0]) > 4 || hasEnded,
-    );
-    for (const it of full) await it.command("CONFIG", "SET", "maxclients", 100);
-    assertEquals(await ended, 0, holder.stderr);
+    assertEquals(await endWhileFull(holder, full), 0, holder.stderr);
   }],
 
   ["a lease that ends after the command of once is no loss", async () => {
