@@ -112,7 +112,7 @@ if (runtime === "bun") {
     await works(binary());
   });
 
-  test("it reads no settings of Bun in the folder where it is started", async () => {
+  test("the binary reads no settings of Bun in the folder where it is started", async () => {
     await using server = await startRedis();
     await server.command("SET", "job", "somebody");
     const files = {

@@ -135,6 +135,7 @@ testFew([
     const LOCK_SERVER = `postgres://lock@${proxy.host}:${proxy.port}/lock`;
     const once = ["once", "slow", "--keep", "50s", "--ttl", "2m"];
     await using holder = await holdOn({ LOCK_SERVER }, once);
+    // So ends each answer with one row.
     const letGo = proxy.keepBack("SELECT 1");
     proxy.refuse(true);
     const ended = holder.end();

@@ -328,7 +328,7 @@ test("a caller goes on if its client takes long to report a cut", async () => {
   assertEquals(await end(), "ran");
 });
 
-test("so does one that is to run the function after the run that it waited for", async () => {
+test("a caller goes on through a slow cut after the run that it waited for has failed", async () => {
   const { clock, on, call } = scene(Infinity, undefined);
   const lock = await acquireLock(on, "k");
   const end = call();
@@ -346,7 +346,7 @@ test("so does one that is to run the function after the run that it waited for",
   assertEquals(await end(), "ran");
 });
 
-test("waitMs, signal and releaseAll() end a caller that goes on so", async () => {
+test("waitMs, signal and releaseAll() end a caller whose requests time out", async () => {
   const abort = new AbortController();
   const scenes = [{ waitMs: 9_000 }, { signal: abort.signal }, {}].map(
     (options) => {
