@@ -216,6 +216,13 @@ test("a sentinel in place of its server is suspected", async () => {
     LockBackendError,
     "the server answered ERR; it does not know EVALSHA: is it a sentinel?",
   );
+  for (const options of [{}, { waitMs: 10_000 }, { permits: 2 }]) {
+    await assertRejects(
+      () => acquireLock(on, "k", options),
+      LockBackendError,
+      "which locks need; it does not know EVAL: is it a sentinel?",
+    );
+  }
   on.disconnect();
 });
 

@@ -160,13 +160,17 @@ function missingRight(
   }
   const [, command] = /no permissions to run the '([^']+)'/.exec(text) ?? [];
   if (command !== undefined) return `; its user may not run ${command}`;
-  const [, unknown] = /unknown command ['`](\w+)/.exec(text) ?? [];
-  if (unknown !== undefined) {
-    return `; it does not know ${unknown.toUpperCase()}: is it a sentinel?`;
-  }
   return /can't run this command/.test(text)
     ? "; its user may not run a command of the script"
-    : "";
+    : unknownCommand(cause);
+}
+
+/** The command that the server does not know, if that is the reason. */
+export function unknownCommand(cause: unknown): string {
+  const [, command] = /unknown command ['`](\w+)/.exec(String(cause)) ?? [];
+  return command === undefined
+    ? ""
+    : `; it does not know ${command.toUpperCase()}: is it a sentinel?`;
 }
 
 /** A handler for `catch()` that throws that error. */

@@ -36,11 +36,15 @@ const cases: [what: string, answer: unknown, plain: string, waiting: string][] =
       return [`DEL refused: ${text}`, [`DEL ${text}`, "heeded"], what, what];
     }),
     ...[
-      "ERR unknown command 'EVALSHA', with args beginning with: '9ab3'",
-      "NOPERM User app has no permissions to run the 'evalsha' command",
-      "ERR This instance has Lua scripting support disabled",
-    ].map((text): [string, unknown, string, string] => {
-      const what = "the server refuses EVAL and EVALSHA, which locks need";
+      [
+        "ERR unknown command 'EVALSHA', with args beginning with: '9ab3'",
+        "; it does not know EVALSHA: is it a sentinel?",
+      ],
+      ["NOPERM User app has no permissions to run the 'evalsha' command"],
+      ["ERR This instance has Lua scripting support disabled"],
+    ].map(([text, why = ""]): [string, unknown, string, string] => {
+      const what =
+        `the server refuses EVAL and EVALSHA, which locks need${why}`;
       return [text, new Error(text), what, what];
     }),
     [
