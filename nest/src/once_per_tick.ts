@@ -82,8 +82,8 @@ export function OncePerTick(
       if (typeof mutex.once !== "function") {
         fail(method, `the adapter of "${lock}" must return a RedisMutex`);
       }
-      const { cronTime, name } = cronOptionsOf(run)!;
-      const tick = new Date(lastTick(cronTime, Date.now())).toISOString();
+      const { cronTime, name, ...zone } = cronOptionsOf(run)!;
+      const tick = new Date(lastTick(cronTime, Date.now(), zone)).toISOString();
       let failure: { error: unknown } | undefined;
       const runHere = async (signal: AbortSignal): Promise<void> => {
         try {

@@ -1,9 +1,10 @@
 /** What `@Cron()` of `@nestjs/schedule` says about a method, and which calls are its own. */
 
 import { metadata } from "./metadata.ts";
+import type { Zone } from "./tick.ts";
 
 /** What `Cron()` was given. */
-export interface CronOptions {
+export interface CronOptions extends Zone {
   readonly cronTime: unknown;
   readonly name?: string | undefined;
 }

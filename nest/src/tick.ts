@@ -4,33 +4,75 @@
  * The time for which `@nestjs/schedule` calls a job at `now`, in milliseconds.
  *
  * Each host calls the job when its own clock reaches that time, or a little later if it is
- * busy. So all hosts find the same time, however much their clocks differ. The fields
- * beyond the seconds are not needed: within a minute they do not change.
+ * busy. So all hosts find the same time, however much their clocks differ. A call may be
+ * minutes late, if the host was suspended or its clock was set. The fields beyond the
+ * minutes are not read: they matter only for a call that is later than the job's interval.
  *
  * @param cronTime What `Cron()` was given: a pattern, or a single date.
  * @param now The time of this host, in milliseconds.
+ * @param zone Where the pattern is meant, if not in the time zone of this host.
  */
-export function lastTick(cronTime: unknown, now: number): number {
+export function lastTick(
+  cronTime: unknown,
+  now: number,
+  zone: Zone = {},
+): number {
   if (typeof cronTime !== "string") return Number(cronTime);
-  const fields = cronTime.trim().split(/\s+/);
-  const field = fields.length === 6
-    ? fields[0]
-    : cronTime.trim().toLowerCase() === "@secondly"
-    ? "*"
-    : "0";
+  const [seconds, minutes] = fieldsOf(cronTime);
   const second = Math.floor(now / 1_000);
-  for (let late = 0; late < 60; late++) {
-    if (isIn(field, (second - late) % 60)) return (second - late) * 1_000;
+  const shift = shiftOf(zone, now);
+  const isDue = (time: number) =>
+    isIn(seconds, time % 60) &&
+    (shift === undefined ||
+      isIn(minutes, (Math.floor(time / 60) + shift) % 60));
+  for (let late = 0; late < 3_600; late++) {
+    if (isDue(second - late)) return (second - late) * 1_000;
   }
   return second * 1_000;
 }
 
-/** Whether the field of a pattern, such as `*` or `0,30-45/5`, contains `second`. */
-function isIn(field: string, second: number): boolean {
+/** The options of `Cron()` that say where its pattern is meant. */
+export interface Zone {
+  readonly timeZone?: string | undefined;
+  /** In minutes. */
+  readonly utcOffset?: unknown;
+}
+
+/** The fields of a pattern, from that of the seconds. */
+function fieldsOf(pattern: string): string[] {
+  const fields = pattern.trim().toLowerCase().split(/\s+/);
+  if (fields[0] === "@secondly") return ["*", "*"];
+  if (fields[0] === "@minutely") return ["0", "*"];
+  if (fields[0].startsWith("@")) return ["0", "0"];
+  return fields.length === 6 ? fields : ["0", ...fields];
+}
+
+/** By how many minutes `zone` differs from UTC, but for whole hours, if that is known. */
+function shiftOf(
+  { timeZone, utcOffset }: Zone,
+  now: number,
+): number | undefined {
+  if (utcOffset !== undefined) {
+    // Older schedulers also take hours, and text.
+    const isMinutes = typeof utcOffset === "number" && utcOffset % 15 === 0;
+    return isMinutes ? utcOffset : undefined;
+  }
+  try {
+    const minute = new Date(now)
+      .toLocaleString("en", { timeZone, minute: "numeric" });
+    return Number(minute) - new Date(now).getUTCMinutes();
+  } catch {
+    // A zone that only the scheduler knows, such as "UTC+3".
+    return undefined;
+  }
+}
+
+/** Whether the field of a pattern, such as `*` or `0,30-45/5`, contains `value`. */
+function isIn(field: string, value: number): boolean {
   return field.replaceAll("*", "0-59").split(",").some((range) => {
     const [bounds, step] = range.split("/");
     const [first, last = step === undefined ? first : 59] = bounds.split("-");
-    return second >= Number(first) && second <= Number(last) &&
-      (second - Number(first)) % Number(step ?? 1) === 0;
+    return value >= Number(first) && value <= Number(last) &&
+      (value - Number(first)) % Number(step ?? 1) === 0;
   });
 }

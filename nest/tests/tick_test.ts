@@ -18,13 +18,31 @@ for (
     ["10-12,40 * * * * *", "03:00:20", "03:00:12"],
     ["@hourly", "03:00:02", "03:00:00"],
     ["@secondly", "03:00:02.5", "03:00:02"],
+    ["0 3 * * *", "03:01:03", "03:00:00"],
+    ["20 55 2 * * *", "03:04:03", "02:55:20"],
+    ["0 */5 * * * *", "03:09:59", "03:05:00"],
+    ["@daily", "00:02:00", "00:00:00"],
+    ["@minutely", "03:02:30", "03:02:00"],
   ]
 ) {
   test(`a call of "${pattern}" at ${now} is that of ${tick}`, () => {
-    assertEquals(lastTick(pattern, at(now)), at(tick));
+    assertEquals(lastTick(pattern, at(now), { timeZone: "UTC" }), at(tick));
   });
 }
 
 test("a job for a single date has that date as its time", () => {
   assertEquals(lastTick(new Date(at("03:00:00")), 0), at("03:00:00"));
+});
+
+test("a late call finds its time in a zone that is half an hour off", () => {
+  const zones = [{ timeZone: "Asia/Kolkata" }, { utcOffset: -210 }];
+  for (const zone of zones) {
+    assertEquals(lastTick("0 * * * *", at("03:32:10"), zone), at("03:30:00"));
+  }
+});
+
+test("in a zone that is not understood, a call is at most a minute late", () => {
+  for (const zone of [{ timeZone: "UTC+5:30" }, { utcOffset: "+05:30" }]) {
+    assertEquals(lastTick("0 * * * *", at("03:30:10"), zone), at("03:30:00"));
+  }
 });
