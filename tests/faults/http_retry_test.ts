@@ -2,10 +2,12 @@
  * A client over HTTP sends a command again when the answer was lost, and does not say so. The
  * second answer to a release is that the lock is gone: it was released, and not lost.
  */
-import { assertEquals } from "@std/assert";
+import { assert, assertEquals } from "@std/assert";
 import { Redis } from "@upstash/redis";
 
 import { acquireLock, redis, withLock } from "@dreamer/utils/lock";
+import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
+import { Closing } from "../support/closing.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -81,3 +83,112 @@ test("an attempt over HTTP that arrives after the release locks nobody out", asy
   }
   await timersEnd();
 });
+
+/** Upstash's client, whose next request with a certain text takes another course. */
+async function startTampering() {
+  const closing = new Closing();
+  const server = closing.use(await startRedis());
+  const { url, token } = closing.use(await startUpstash(server.url));
+  const { fetch } = globalThis;
+  const closed = new AbortController();
+  type Course = (send: () => Promise<Response>) => Promise<Response>;
+  let next: { text: string; course: Course } | undefined;
+  globalThis.fetch = (url, init) => {
+    const send = () => fetch(url, init);
+    if (!next || !String(init?.body).includes(next.text)) return send();
+    const { course } = next;
+    next = undefined;
+    return course(send);
+  };
+  return {
+    server,
+    open: () => new Redis({ url, token, signal: closed.signal }),
+    /** Resolves when the request has come. */
+    divert: (text: string, course: Course) =>
+      new Promise<void>((done) => {
+        next = { text, course: (send) => (done(), course(send)) };
+      }),
+    async [Symbol.asyncDispose]() {
+      closed.abort();
+      globalThis.fetch = fetch;
+      await timersEnd();
+      await closing[Symbol.asyncDispose]();
+    },
+  };
+}
+
+/** A promise, and the function that resolves it. */
+function gate(): [Promise<void>, () => void] {
+  let open = () => {};
+  return [new Promise<void>((done) => open = done), () => open()];
+}
+
+test("a lock by a uuid is not acquired for nobody by a late copy", async () => {
+  await using http = await startTampering();
+  const lock = new Lock({ id: "named", redis: http.open(), lease: 600_000 });
+  assert(await lock.acquire() && await lock.release());
+  let deliver!: () => Promise<Response>;
+  void http.divert("named", (send) => {
+    deliver = send;
+    return Promise.reject(new TypeError("fetch failed"));
+  });
+  assert(await lock.acquire({ uuid: "mine" }) && await lock.release());
+  await (await deliver()).text();
+  const isFree = async () => await http.server.command("EXISTS", "named") === 0;
+  assertEquals(await isFree(), false, "the copy has acquired it");
+  await until("it is free", isFree);
+});
+
+test("nor by a question of its wait that was slow", async () => {
+  await using http = await startTampering();
+  const holder = await acquireLock(http.open(), "named");
+  const retry = { attempts: Infinity };
+  const redis = http.open();
+  const lock = new Lock({ id: "named", redis, lease: 600_000, retry });
+  const acquired = lock.acquire({ uuid: "mine" });
+  await until("it waits", () => http.server.command("EXISTS", "{named}:line"));
+  const [released, release] = gate();
+  let answered!: Promise<Response>;
+  await http.divert("{named}:fence", (send) => answered = released.then(send));
+  await holder.release();
+  assert(await acquired && await lock.release());
+  release();
+  await answered;
+  await until(
+    "it is free",
+    async () => await http.server.command("EXISTS", "named") === 0,
+  );
+});
+
+for (const fault of ["is overtaken", "is sent again"]) {
+  test(`the last call of Debounce runs though the one before ${fault}`, async () => {
+    await using http = await startTampering();
+    const ran: string[] = [];
+    const open = () =>
+      new Debounce({
+        ...{ id: "save", redis: http.open(), wait: 500 },
+        callback: (text: string) => void ran.push(text),
+      });
+    const here = open();
+    // The order of two processes is that in which the server has seen them first.
+    const there = fault === "is overtaken" ? here : open();
+    await here.call("first");
+    const lastOf = () => http.server.command("HGET", "{save}:burst", "last");
+    const [joined, join] = gate();
+    const [seen, see] = gate();
+    void http.divert("{save}:burst", async (send) => {
+      if (fault === "is sent again") await (await send()).text();
+      see();
+      await joined;
+      return await send();
+    });
+    const older = here.call("older");
+    await seen;
+    const before = await lastOf();
+    const last = there.call("last");
+    await until("it has joined", async () => await lastOf() !== before);
+    join();
+    await Promise.all([older, last]);
+    assertEquals(ran.at(-1), "last");
+  });
+}

@@ -148,7 +148,12 @@ export class Attempts {
   /** A hold or a request is over. What a late copy acquires from here on is released. */
   end(hold: Hold): void {
     this.#notes?.remove(hold);
-    this.#lateCopies.end(hold.owner + hold.key);
+    const copies = this.#lateCopies;
+    if (copies.isEmpty) return;
+    copies.end(hold.owner + hold.key);
+    // It was asked for under that owner.
+    const former = this.missed.formerOf(hold);
+    if (former !== undefined) copies.end(former + hold.key);
   }
 
   /** Keeps clean-ups from overtaking the release of `hold`. Returns that. */
