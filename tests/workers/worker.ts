@@ -12,6 +12,7 @@ import {
   redlock,
   withLock,
 } from "@dreamer/utils/lock";
+import { Lock } from "@dreamer/utils/lock/upstash";
 
 /** The addresses of three servers. */
 declare const UPSTASH_URLS: string;
@@ -42,6 +43,9 @@ const targets = {
   quorum: redlock(clients),
 };
 
+/** A lock that all requests share. */
+const shared = new Lock({ id: "shared", redis: client, lease: 600_000 });
+
 /** What a request asks for. */
 export interface Job {
   on: keyof typeof targets;
@@ -54,6 +58,11 @@ export interface Job {
 
 export default {
   async fetch(request: Request): Promise<Response> {
+    const verb = new URL(request.url).pathname.slice(1);
+    if (verb === "acquire" || verb === "getStatus" || verb === "extend") {
+      const answer = verb === "extend" ? shared.extend(1) : shared[verb]();
+      return new Response(await answer.then(String, ({ name }) => name));
+    }
     if (request.method !== "POST") return new Response(`${events} events`);
     const { on, key, workMs, options, result } = await request.json() as Job;
     try {

@@ -61,6 +61,19 @@ test(
       result: "d",
     };
     assertEquals(await request({ on: "client", key: "stale", ...hung }), "c");
+    const ask = async (verb: string, afterMs = 0) => {
+      await new Promise((done) => setTimeout(done, afterMs));
+      return await (await fetch(new URL(verb, worker.url))).text();
+    };
+    assertEquals(await ask("acquire"), "true");
+    servers[0].freeze();
+    const verbs = ["getStatus", "getStatus", "extend"];
+    assertEquals(
+      await Promise.all(verbs.map((verb, i) => ask(verb, i * 1_000))),
+      verbs.map(() => "LockBackendError"),
+      "each call of a shared Lock ends at a silent server",
+    );
+    servers[0].thaw();
     await Promise.all([...rest, ...servers].map((server) => server.stop()));
   },
   { timeoutMs: 120_000 },
