@@ -993,6 +993,22 @@ both("withLock() keeps its lock for longer than lockTimeout", async (world) => {
   await lock.checkLock(["a", "b"]);
 });
 
+test("withLock() renews as soon as the threshold is left", async () => {
+  const clock = new FakeClock();
+  const client = memory({ clock });
+  const mutex = new RedisMutex({
+    ...{ client, lockPrefix: "p", lockTimeout: 10_000 },
+    automaticExtensionThreshold: 9_000,
+  });
+  for (const ms of [undefined, 8_000]) {
+    await mutex.withLock("a", async () => {
+      await clock.advance(ms === undefined ? 1_100 : 2_100);
+      const { remainingMs } = await inspectLock(client, "p:lock-a");
+      assertEquals(remainingMs, 9_900);
+    }, { automaticExtensionThreshold: ms });
+  }
+});
+
 test("withLock() renews a few times per lockTimeout, and not after its end", async () => {
   await using proxy = await startProxy(server.port);
   const client = { port: proxy.port };
