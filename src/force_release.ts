@@ -108,5 +108,7 @@ async function releaseById(
       ? await backend.forceReleaseOwner({ key, owner })
       : await backend.release({ key, owner }) === "done";
   }
+  // A replica that is behind answers the inspection, but rejects this.
+  await backend.inquire({ key, owner: "nobody" });
   return false;
 }

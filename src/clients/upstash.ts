@@ -144,7 +144,9 @@ const IN_PIPELINE = /^Command \d+ \[ \w+ \] failed: /;
 /** Removes the command from an error, as it contains the owner. */
 function withoutCommand(error: unknown): unknown {
   if (!(error instanceof Error)) return error;
-  const text = error.message.replace(IN_PIPELINE, "");
+  // Without a code, the refusal of a token would count as no answer.
+  const text = error.message.replace(IN_PIPELINE, "")
+    .replace(/^Unauthorized\b/, "NOAUTH $&");
   const at = text.indexOf(", command was: ");
   if (at < 0 && text === error.message) return error;
   const clean = new Error(at < 0 ? text : text.slice(0, at));

@@ -10,6 +10,7 @@ import {
 } from "@std/assert";
 import { Buffer } from "node:buffer";
 import { createServer } from "node:http";
+import { Redis as Upstash } from "@upstash/redis";
 import { GlideClient } from "@valkey/valkey-glide";
 import { Redis } from "ioredis";
 import { createClient } from "redis";
@@ -23,8 +24,10 @@ import {
   LockReplicationError,
   type LockTarget,
   redis,
+  redlock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { sameAsTheLast } from "../support/clients.ts";
 import {
   freePort,
@@ -206,6 +209,48 @@ test("a missing right is named with the prefix of the client", async () => {
   }
   ioredis.disconnect();
   nodeRedis.destroy();
+});
+
+test("a replica does not say that the hold to release by force is over", async () => {
+  await using replica = await startRedis();
+  await replica.command("REPLICAOF", replica.host, await freePort());
+  const on = new Redis(replica.url);
+  const error = await forceRelease(on, "k", { id: "0" }).catch((it) => it);
+  on.disconnect();
+  assertEquals(error.reply, "READONLY");
+});
+
+test("a key without an expiry is named on a quorum, and by a mutex", async () => {
+  await using second = await startRedis();
+  const clients = [client, new Redis(second.url)];
+  const key = "p:lock-endless";
+  for (const one of clients) await one.set(key, "of the user");
+  const mutex = new RedisMutex({ client, lockPrefix: "p" });
+  const errors = await Promise.all([
+    acquireLock(redlock([...clients, memory()]), key).catch((it) => it),
+    mutex.lock("endless", { retryOptions: { retries: 0 } }).catch((it) => it),
+  ]);
+  clients[1].disconnect();
+  await client.del(key);
+  assertEquals(errors.map(({ cause }) => /no expiry/.test(cause)), [
+    true,
+    true,
+  ]);
+});
+
+test("Upstash's refusal of a token is no silence, also without a code", async () => {
+  let requests = 0;
+  const http = createServer((_, response) => {
+    requests++;
+    response.writeHead(401).end('{"error":"Unauthorized"}');
+  });
+  await new Promise<void>((done) => http.listen(0, "127.0.0.1", done));
+  const { port } = http.address() as { port: number };
+  const on = new Upstash({ url: `http://127.0.0.1:${port}`, token: "wrong" });
+  const error = await acquireLock(on, "k").catch((it) => it);
+  http.close();
+  http.closeAllConnections();
+  assertEquals([error.reply, requests], ["NOAUTH", 1]);
 });
 
 test("a sentinel in place of its server is suspected", async () => {

@@ -8,6 +8,7 @@ import {
   type Refusal,
 } from "../../core/backend/backend.ts";
 import {
+  answersIn,
   failureOf,
   type Heard,
   isFailure,
@@ -110,6 +111,10 @@ export function attempting(
 
 /** A refusal that says after how long a majority could be free. */
 function refusalOf(heard: Heard<Vote>): Refusal {
+  const endless = answersIn(heard).filter((it) => !it.granted && it.isEndless);
+  if (heard.length - endless.length < majorityOf(heard.length)) {
+    return { granted: false, isEndless: true };
+  }
   const left = heard.map((answer) =>
     // What was granted is given back at once; a missing answer may be a grant.
     answer === undefined || !isFailure(answer) && answer.granted
