@@ -117,9 +117,11 @@ export async function free(
     if (answer === "no") return EXIT.notHeld;
   }
   // By its id, as the next holder may have got the lock since the question.
-  const freed = before.held && await ask(
+  // Also if there is none, which a replica that is behind may have said.
+  const { id } = before.held ? before : { id: "" };
+  const freed = await ask(
     servers,
-    () => forceRelease(servers.on, key, { id: before.id }),
+    () => forceRelease(servers.on, key, { id }),
   );
   // The waiters of a quorum may be on a server that has not answered yet.
   if (freed) await releaseAll(servers.on);

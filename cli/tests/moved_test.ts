@@ -275,6 +275,15 @@ testFew([
     },
   ],
 
+  ["free does not believe a replica that nobody holds a lock", async () => {
+    await using server = await startRedis();
+    await server.command("REPLICAOF", server.host, await freePort());
+    const env = { REDIS_URL: server.url };
+    const { code, stderr } = await ran(["free", "--yes", "k"], { env });
+    assertEquals(code, 69, stderr);
+    assertStringIncludes(stderr, "it is a replica");
+  }],
+
   ["acquire says if the server may have granted its lock", async () => {
     await using server = await startRedis();
     await using wire = await startProxy(server.port);
