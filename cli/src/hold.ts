@@ -22,6 +22,7 @@ import { unavailable } from "./unavailable.ts";
 import { userName } from "./user_name.ts";
 import { Interruption, type Signals } from "./signals.ts";
 import { plain, showDuration } from "./text.ts";
+import { within } from "./timers.ts";
 import { findHeld, Waiting } from "./waiting.ts";
 
 /** The lock to acquire, and its options. */
@@ -168,10 +169,7 @@ async function refused(
     return exitCode;
   }
   if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
-    const limit = new Promise<undefined>((done) =>
-      setTimeout(() => done(undefined), LOOK_LIMIT_MS)
-    );
-    const info = await Promise.race([findHeld(wanted.keys, servers), limit]);
+    const info = await within(LOOK_LIMIT_MS, findHeld(wanted.keys, servers));
     const key = info?.key ?? wanted.keys[0];
     const isRun = error instanceof RunByAnother;
     const reached = isRun ? undefined : error.place;
@@ -255,9 +253,8 @@ export async function lossOf(
   end: Promise<unknown>,
   limitMs: number = RELEASE_MS,
 ): Promise<LockLostError | undefined> {
-  const limit = new Promise((done) => setTimeout(done, limitMs));
   try {
-    await Promise.race([end, limit]);
+    await within(limitMs, end);
   } catch (error) {
     if (error instanceof LockLostError) return error;
     // The server can't be reached, so the lock expires by itself.

@@ -6,7 +6,7 @@ import {
 } from "@dreamer/utils/lock";
 
 import { lossOf, release } from "./hold.ts";
-import { after } from "./look.ts";
+import { after } from "./timers.ts";
 
 /** The replies of a server that may soon take writes again: of Redis, and of PostgreSQL. */
 const NOT_READY = [

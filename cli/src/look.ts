@@ -19,7 +19,6 @@ import type { Servers } from "./connected.ts";
 import { unavailable } from "./unavailable.ts";
 import { stderr, stdout } from "./streams.ts";
 import {
-  FURTHEST_MS,
   jsonLine,
   plain,
   safe,
@@ -27,6 +26,7 @@ import {
   showSince,
   table,
 } from "./text.ts";
+import { after, within } from "./timers.ts";
 
 /** How long to wait for an answer of the server. */
 const ANSWER_MS = 10_000;
@@ -167,13 +167,6 @@ export async function locksOf(
   return locks.sort((a, b) => a.key < b.key ? -1 : 1);
 }
 
-/** Resolves after `ms`; never if that is `Infinity`. */
-export function after(ms: number): Promise<void> {
-  return new Promise((done) => {
-    if (ms < Infinity) setTimeout(done, Math.min(ms, FURTHEST_MS));
-  });
-}
-
 /**
  * The state of one lock. With a server of a quorum away, that is unknown for a moment while
  * the lock changes hands.
@@ -198,16 +191,12 @@ export async function ask<T>(
   servers: Servers,
   question: () => Promise<T>,
 ): Promise<T> {
-  let timer: ReturnType<typeof setTimeout> | undefined;
-  const limit = new Promise<never>((_, reject) => {
-    timer = setTimeout(() => reject(unavailable(servers)), ANSWER_MS);
-  });
   try {
-    return await Promise.race([question(), limit]);
+    const answer = await within(ANSWER_MS, question().then((it) => ({ it })));
+    if (answer === undefined) throw unavailable(servers);
+    return answer.it;
   } catch (error) {
     throw explained(servers, error);
-  } finally {
-    clearTimeout(timer);
   }
 }
 

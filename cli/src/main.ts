@@ -6,7 +6,8 @@ import { EXIT, Failure, misused } from "./failure.ts";
 import { helpOf } from "./help.ts";
 import { labelFor, type Wanted } from "./hold.ts";
 import { passesDescriptors } from "./inherited.ts";
-import { after, free, ls, show } from "./look.ts";
+import { free, ls, show } from "./look.ts";
+import { after } from "./timers.ts";
 import { acquire, extend, release } from "./manual.ts";
 import {
   putNameFirst,

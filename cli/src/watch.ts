@@ -4,7 +4,6 @@ import type { LockInfo } from "@dreamer/utils/lock";
 import { codeOf } from "./command.ts";
 import { Failure } from "./failure.ts";
 import {
-  after,
   locksOf,
   page,
   print,
@@ -13,6 +12,7 @@ import {
   type View,
   widthOf,
 } from "./look.ts";
+import { after } from "./timers.ts";
 import process from "./process.ts";
 import { canRedraw, showHolder } from "./report.ts";
 import type { Servers } from "./connected.ts";
