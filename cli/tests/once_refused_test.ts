@@ -4,7 +4,7 @@ import { assertEquals, assertRejects } from "@std/assert";
 import { acquireLock, LockNotAcquiredError } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
-import { acquireOnce } from "../src/once.ts";
+import { acquireOnce, storeExitCode } from "../src/once.ts";
 
 test("once ends though the exit code of the other run never arrives", async () => {
   const on = memory();
@@ -24,4 +24,29 @@ test("once runs if --keep ends right after its refusal", async () => {
   const job = { key: "k", keepMs: 60_000, waitMs: 0 };
   const lock = await acquireOnce(on, job, acquire);
   assertEquals(await lock.release(), true);
-}, { allowTimers: "the limit of a read ends with the program" });
+});
+
+for (const failures of [1, 2]) {
+  test(`once takes no earlier run for this one after ${failures} failed reads`, async () => {
+    const on = memory();
+    const options = { ttl: 600, fencing: true };
+    const earlier = await acquireLock(on, "k", options);
+    await storeExitCode(on, earlier, 0, 0);
+    await earlier.release();
+    const failing = await acquireLock(on, "k", options);
+    const results = on.results!;
+    const read = results.read.bind(results);
+    let reads = 0;
+    results.read = async (key) => {
+      if (++reads <= failures) throw new Error("The connection was cut");
+      if (reads === 4) await failing.release();
+      return await read(key);
+    };
+    const lock = await acquireOnce(
+      on,
+      { key: "k", keepMs: 1_000, waitMs: 60_000 },
+      (waitMs, [signal]) => acquireLock(on, "k", { waitMs, signal }),
+    );
+    assertEquals(await lock.release(), true);
+  });
+}
