@@ -12,7 +12,7 @@ import {
 } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
-import { EXIT } from "./failure.ts";
+import { EXIT, Failure } from "./failure.ts";
 import { acquireOnce, RunByAnother } from "./once.ts";
 import { nameOf, type Reporter, showHolderSince } from "./report.ts";
 import type { Place } from "./places.ts";
@@ -171,6 +171,11 @@ async function refused(
   if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
     const info = await within(LOOK_LIMIT_MS, findHeld(wanted.keys, servers));
     const key = info?.key ?? wanted.keys[0];
+    // Otherwise the command would never run, and nobody would be told.
+    if (wanted.isTakenFine && info && info.remainingMs === undefined) {
+      const why = "has no expiry, so it may hold other data than a lock";
+      throw new Failure(EXIT.unavailable, `"${plain(key)}" ${why}`);
+    }
     const isRun = error instanceof RunByAnother;
     const reached = isRun ? undefined : error.place;
     const place = reached ?? positionOf(info);

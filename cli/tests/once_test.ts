@@ -34,6 +34,19 @@ testFew([
     assert(leftMs > mostMs - (Date.now() - begunAt) - 1_000, `${leftMs} ms`);
   }],
 
+  ["a key that never expires is not taken for a run", async () => {
+    await redis("SET", "setting", "of the user");
+    const { code, stderr } = await once(
+      "setting",
+      "--keep",
+      "1h",
+      "-c",
+      "true",
+    );
+    assertEquals(code, 69);
+    assertMatch(stderr, /^lock-cli: "setting" has no expiry, so it may hold/);
+  }],
+
   ["who was not first can be told, in words or by an exit code", async () => {
     const keep = ["--keep", "1m", "--label", "web-1"];
     assertEquals((await once("tell", ...keep, "--", "true")).code, 0);
