@@ -74,6 +74,9 @@ export function OncePerTick(
     const injected = Symbol(`lock ${lock}`);
     InjectLock(lock)(target, injected);
 
+    /** The time of the last call for each instance. */
+    const lastTimes = new WeakMap<object, number>();
+
     /** What the scheduler calls. */
     const run = async function (
       this: { [injected]: DistributedLock },
@@ -83,7 +86,9 @@ export function OncePerTick(
         fail(method, `the adapter of "${lock}" must return a RedisMutex`);
       }
       const { cronTime, name, ...zone } = cronOptionsOf(run)!;
-      const tick = new Date(lastTick(cronTime, Date.now(), zone)).toISOString();
+      const time = lastTick(cronTime, Date.now(), zone, lastTimes.get(this));
+      lastTimes.set(this, time);
+      const tick = new Date(time).toISOString();
       let failure: { error: unknown } | undefined;
       const runHere = async (signal: AbortSignal): Promise<void> => {
         try {

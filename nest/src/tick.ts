@@ -1,21 +1,27 @@
 /** Finds out which run of a cron job is due, by its pattern. */
 
+/** How many seconds a call may be late: no run is remembered for longer. */
+const LATEST_S = 600;
+
 /**
  * The time for which `@nestjs/schedule` calls a job at `now`, in milliseconds.
  *
  * Each host calls the job when its own clock reaches that time, or a little later if it is
  * busy. So all hosts find the same time, however much their clocks differ. A call may be
- * minutes late, if the host was suspended or its clock was set. The fields beyond the
+ * up to 10 minutes late, if the host was suspended or its clock was set. The fields beyond the
  * minutes are not read: they matter only for a call that is later than the job's interval.
  *
  * @param cronTime What `Cron()` was given: a pattern, or a single date.
  * @param now The time of this host, in milliseconds.
  * @param zone Where the pattern is meant, if not in the time zone of this host.
+ * @param before What this returned for the last call on this host. The next call is not a
+ * late one for the same time: the scheduler has moved it, for summer time or by `setTime()`.
  */
 export function lastTick(
   cronTime: unknown,
   now: number,
   zone: Zone = {},
+  before: number = -Infinity,
 ): number {
   if (typeof cronTime !== "string") return Number(cronTime);
   const [seconds, minutes] = fieldsOf(cronTime);
@@ -25,8 +31,13 @@ export function lastTick(
     isIn(seconds, time % 60) &&
     (shift === undefined ||
       isIn(minutes, (Math.floor(time / 60) + shift) % 60));
-  for (let late = 0; late < 3_600; late++) {
-    if (isDue(second - late)) return (second - late) * 1_000;
+  const first = Math.max(second - LATEST_S, before / 1_000) + 1;
+  for (let time = second; time >= first; time--) {
+    if (isDue(time)) return time * 1_000;
+  }
+  // The call is not one of the pattern.
+  for (let time = second; time > second - 60; time--) {
+    if (isIn(seconds, time % 60)) return time * 1_000;
   }
   return second * 1_000;
 }

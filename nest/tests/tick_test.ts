@@ -46,3 +46,12 @@ test("in a zone that is not understood, a call is at most a minute late", () => 
     assertEquals(lastTick("0 * * * *", at("03:30:10"), zone), at("03:30:00"));
   }
 });
+
+test("a call that the scheduler has moved is not taken for the last one", () => {
+  const zone = { timeZone: "UTC" };
+  assertEquals(
+    lastTick("59 1,2 * * *", at("02:00:00.004"), zone, at("01:59:00")),
+    at("02:00:00"),
+  );
+  assertEquals(lastTick("0 3 * * *", at("10:20:00"), zone), at("10:20:00"));
+});
