@@ -192,3 +192,20 @@ for (const fault of ["is overtaken", "is sent again"]) {
     assertEquals(ran.at(-1), "last");
   });
 }
+
+test("a call of Debounce without an answer does not hold up the next", async () => {
+  await using http = await startTampering();
+  const ran: string[] = [];
+  const save = new Debounce({
+    ...{ id: "save", redis: http.open(), wait: 10 },
+    callback: (text: string) => void ran.push(text),
+  });
+  const [hasRun, run] = gate();
+  const isUnderWay = http.divert("{save}:burst", (send) => hasRun.then(send));
+  const older = save.call("older");
+  await isUnderWay;
+  await save.call("last");
+  run();
+  await older;
+  assertEquals(ran, ["last"]);
+});
