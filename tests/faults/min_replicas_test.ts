@@ -5,6 +5,7 @@
 import { assertEquals, assertRejects } from "@std/assert";
 
 import { acquireLock, LockBackendError, withLock } from "@dreamer/utils/lock";
+import { RedisBackend } from "../../src/backends/redis.ts";
 import type { Port } from "../../src/clients/port.ts";
 import { clients } from "../support/clients.ts";
 import { claimOf, direct } from "../support/direct.ts";
@@ -169,3 +170,13 @@ for (const first of ["rename", "shorten"] as const) {
     }
   });
 }
+
+test("an old server is not sent one more guard for each backend of a client", async () => {
+  const port = oldServer([]) as Port;
+  for (let i = 0; i < 200; i++) {
+    const backend = new RedisBackend(port);
+    const claim = claimOf("many backends");
+    assertEquals((await backend.tryAcquire(claim)).granted, true);
+    await backend.release(claim);
+  }
+});

@@ -32,6 +32,9 @@ const NOT_RUN = "min-replicas-to-write";
 /** The guarded scripts, by the text that they guard. */
 const guardedScripts = new Map<string, Source>();
 
+/** The backends of one client share its port, and each would add another guard. */
+const heeding = new WeakSet<Port>();
+
 /** A script that runs `lua` unless the server may want replicas. */
 function guarded(lua: string): Source {
   let script = guardedScripts.get(lua);
@@ -50,6 +53,8 @@ function guarded(lua: string): Source {
  * @param mayBeSet Whether that is known already, so that no script has to find out.
  */
 export function heedMinReplicas(port: Port, mayBeSet: boolean): void {
+  if (heeding.has(port)) return;
+  heeding.add(port);
   const { eval: evalInFull, evalSha } = port;
   let acceptedAt = -Infinity;
   const writeAhead = async (key: string) => {
