@@ -23,6 +23,11 @@ const NOT_READY_MS = 10_000;
 const FIRST_MS = 11_000;
 /** The pause between two attempts. */
 const RETRY_MS = 100;
+/**
+ * A shorter rest of `--keep` is waited out. A lease that short would be renewed, or given up by
+ * a quorum, before the answer has come.
+ */
+const SHORTEST_MS = 750;
 
 /**
  * Makes the lock last longer than this program. Returns the error if that failed.
@@ -36,23 +41,32 @@ export async function keep(
   store: () => Promise<unknown>,
 ): Promise<LockLostError | undefined> {
   const endsAt = performance.now() + keepMs;
-  const isLonger = keepMs > lock.remainingMs;
-  if (!isLonger) await store();
+  const leftMs = () => Math.max(1, Math.ceil(endsAt - performance.now()));
   let isKept = false;
   const extend = async () => {
-    const leftMs = Math.max(1, Math.ceil(endsAt - performance.now()));
-    await lock.extend(leftMs / 1_000);
+    await lock.extend(leftMs() / 1_000);
     isKept = true;
     // toJSON() ends the renewal without a release.
     void lock.toJSON();
   };
-  // A second try can't shorten a lease.
-  const loss = await (isLonger ? whenReady(extend) : lossOf(extend()));
-  if (isLonger && isKept) await store();
-  if (loss?.reason === "deleted" || loss?.reason === "taken") return loss;
-  // The answer may take longer than what was left to keep.
-  if (isKept || !isLonger && performance.now() >= endsAt) return undefined;
-  return loss ?? new LockLostError(lock.key, "unreachable");
+  if (keepMs > lock.remainingMs) {
+    const loss = await whenReady(extend);
+    if (isKept) await store();
+    if (isTakenAway(loss)) return loss;
+    return isKept
+      ? undefined
+      : loss ?? new LockLostError(lock.key, "unreachable");
+  }
+  await store();
+  // Only one try, as a second can't shorten a lease. Without an answer it lasts long enough.
+  const loss = leftMs() >= SHORTEST_MS
+    ? await lossOf(extend())
+    : await after(leftMs()).then(() => release(lock));
+  return isTakenAway(loss) ? loss : undefined;
+}
+
+function isTakenAway(loss: LockLostError | undefined): boolean {
+  return loss?.reason === "deleted" || loss?.reason === "taken";
 }
 
 /** Stores the exit code and releases the lock. Returns the error if it was lost too early. */

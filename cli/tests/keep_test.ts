@@ -1,0 +1,32 @@
+/** What `once` makes of a lease that is longer than the rest of `--keep`. */
+import { assertEquals } from "@std/assert";
+
+import {
+  acquireLock,
+  inspectLock,
+  LockBackendError,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { test } from "../../tests/support/test.ts";
+import { until } from "../../tests/support/until.ts";
+import { keep } from "../src/keep.ts";
+import { after } from "../src/timers.ts";
+
+const HELD = { ttl: 600, autoExtend: true };
+const store = () => Promise.resolve();
+
+test("a short rest does not become a whole lease at a distant server", async () => {
+  const on = memory();
+  const extend = on.extend.bind(on);
+  on.extend = (...args) => extend(...args).finally(() => after(250));
+  const lock = await acquireLock(on, "k", HELD);
+  assertEquals(await keep(lock, 500, store), undefined);
+  await until("it is free", async () => !(await inspectLock(on, "k")).held);
+});
+
+test("a lease that could not be shortened is kept long enough", async () => {
+  const on = memory();
+  on.extend = () => Promise.reject(new LockBackendError("k", "No answer"));
+  await using lock = await acquireLock(on, "k", HELD);
+  assertEquals(await keep(lock, 60_000, store), undefined);
+});
