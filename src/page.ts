@@ -87,9 +87,9 @@ export function lockPage(
     if (!isFromPage(request) || !await canRelease(request)) {
       return json({ error: "You may not release locks here." }, 403);
     }
-    const { lock } = await overview.look(key);
     // Keys that the page does not show are not released either.
-    const isReleased = lock.held && await forceRelease(on, key, { id });
+    const isReleased = overview.isShown(key) &&
+      await forceRelease(on, key, { id });
     await overview.look(key);
     return isReleased
       ? json({})

@@ -12,6 +12,7 @@ import {
   redlock,
   withLock,
 } from "@dreamer/utils/lock";
+import { lockPage } from "@dreamer/utils/lock/page";
 import { Lock } from "@dreamer/utils/lock/upstash";
 
 /** The addresses of three servers. */
@@ -46,6 +47,8 @@ const targets = {
 /** A lock that all requests share. */
 const shared = new Lock({ id: "shared", redis: client, lease: 600_000 });
 
+const page = lockPage(client, { pattern: "*" });
+
 /** What a request asks for. */
 export interface Job {
   on: keyof typeof targets;
@@ -59,6 +62,7 @@ export interface Job {
 export default {
   async fetch(request: Request): Promise<Response> {
     const verb = new URL(request.url).pathname.slice(1);
+    if (verb === "page") return new Response(`${(await page(request)).status}`);
     if (verb === "acquire" || verb === "getStatus" || verb === "extend") {
       const answer = verb === "extend" ? shared.extend(1) : shared[verb]();
       return new Response(await answer.then(String, ({ name }) => name));

@@ -73,7 +73,13 @@ test(
       verbs.map(() => "LockBackendError"),
       "each call of a shared Lock ends at a silent server",
     );
+    assertEquals(
+      await Promise.all([0, 1_000].map((ms) => ask("page?part=data", ms))),
+      ["503", "503"],
+      "and so does each request for the page",
+    );
     servers[0].thaw();
+    assertEquals(await ask("page?part=data"), "200");
     await Promise.all([...rest, ...servers].map((server) => server.stop()));
   },
   { timeoutMs: 120_000 },

@@ -1,0 +1,49 @@
+/** The page goes on showing new locks, whatever happens to the time. */
+import FakeTimers from "@sinonjs/fake-timers";
+import { assertEquals } from "@std/assert";
+
+import { acquireLock, inspectLock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { lockPage } from "@dreamer/utils/lock/page";
+import { FakeClock } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+for (const fault of ["its clock was set back", "one search met a stall"]) {
+  test(`the page shows a new lock after ${fault}`, async () => {
+    const here = memory({ clock: new FakeClock() });
+    const page = lockPage(here);
+    const clock = FakeTimers.install({ toFake: ["performance", "Date"] });
+    const totalAfter = async (ms: number) => {
+      clock.tick(ms);
+      const answer = await page(new Request("http://locks.example/?part=data"));
+      return (await answer.json()).total;
+    };
+    try {
+      await totalAfter(0);
+      const scan = here.scan!.bind(here);
+      here.scan = (pattern) => {
+        if (fault.includes("stall")) clock.tick(2_000);
+        return scan(pattern);
+      };
+      await totalAfter(5_000);
+      if (fault.includes("clock")) clock.setSystemTime(Date.now() - 3_600_000);
+      await using _ = await acquireLock(here, "lock:new");
+      assertEquals(await totalAfter(5_000), 1);
+    } finally {
+      clock.uninstall();
+    }
+  });
+}
+
+test("no hold or wait has lasted less than nothing, by a clock that was set back", async () => {
+  const here = memory();
+  const owner = "somebody";
+  const line = [{ owner, waitedMs: -5 }];
+  const holders = [{ owner, leftMs: 9, heldMs: -5 }];
+  here.inspect = () => Promise.resolve({ owner, heldMs: -5, line, holders });
+  const info = await inspectLock(here, "k");
+  assertEquals(
+    [info.heldMs, info.holders![0].heldMs, info.line![0].waitedMs],
+    [0, 0, 0],
+  );
+});
