@@ -4,6 +4,7 @@ import { inspection } from "./backends/redis/inspect.ts";
 import { able } from "./capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import type { Backend } from "./core/backend/backend.ts";
+import { isReleased } from "./core/backend/claim.ts";
 import { answered } from "./core/backend/timeout.ts";
 import { checkKey, checkOptions, wrongType } from "./core/common/checks.ts";
 import { idOf } from "./core/common/hold_id.ts";
@@ -106,7 +107,7 @@ async function releaseById(
     if (owner === undefined || await idOf(owner) !== id) continue;
     return backend.forceReleaseOwner !== undefined
       ? await backend.forceReleaseOwner({ key, owner })
-      : await backend.release({ key, owner }) === "done";
+      : isReleased(await backend.release({ key, owner }));
   }
   // A replica that is behind answers the inspection, but rejects this.
   await backend.inquire({ key, owner: "nobody" });

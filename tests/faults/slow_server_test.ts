@@ -2,11 +2,19 @@
  * A server that answers more slowly than a caller wants to wait: `waitMs` is about a
  * lock that is taken, so that the first answer counts even if it comes later.
  */
-import { assert, assertEquals, assertRejects } from "@std/assert";
+import {
+  assert,
+  assertEquals,
+  assertNotEquals,
+  assertRejects,
+} from "@std/assert";
 
 import {
   acquireLock,
+  type DistributedLock,
+  forceRelease,
   LockNotAcquiredError,
+  type LockTarget,
   redlock,
   withLock,
 } from "@dreamer/utils/lock";
@@ -77,6 +85,33 @@ const quorums = direct.map(({ name, open }) =>
   }] as const
 );
 
+const calls = {
+  "shortens a lease": (_: LockTarget, lock: DistributedLock) => lock.extend(60),
+  "releases by force": (on: LockTarget) => forceRelease(on, "k"),
+};
+const steps = Object.entries(calls).map(([what, call]) =>
+  [`a slow quorum ${what}, though that takes several answers`, async () => {
+    await using all = new Closing();
+    const wires = [];
+    const on = [];
+    for (let i = 0; i < 3; i++) {
+      const server = all.use(await startRedis());
+      wires.push(all.use(await startProxy(server.port)));
+      on.push(all.use(await direct[0].open(wires[i].url)).client);
+    }
+    const quorum = redlock(on, { serverTimeoutMs: SERVER_TIMEOUT_MS });
+    // So that the servers know the scripts.
+    const first = await acquireLock(quorum, "k", { ttl: 600 });
+    await call(quorum, first);
+    await first.release();
+    const lock = await acquireLock(quorum, "k", { ttl: 600 });
+    for (const wire of wires) wire.delayReplies(QUORUM_SLOW_MS);
+    assertNotEquals(await call(quorum, lock), false);
+    for (const wire of wires) wire.delayReplies(0);
+    await lock.release();
+  }] as const
+);
+
 const later = clients.map(({ name, open }) =>
   [`${name}: a slow server's answer is not taken for none`, async () => {
     await using server = await startRedis();
@@ -118,7 +153,7 @@ const later = clients.map(({ name, open }) =>
 );
 
 // An HTTP client does not show that it was closed, so what is cleaned up through it goes on.
-test.sideBySide([...first, ...quorums, ...later], () => timersEnd(), {
+test.sideBySide([...first, ...quorums, ...steps, ...later], () => timersEnd(), {
   atOnce: 6,
   allowTimers: "who waited listens on for a second",
 });

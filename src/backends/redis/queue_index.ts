@@ -10,7 +10,7 @@ import type { QueueRequest } from "../../core/backend/server_queue.ts";
 import { define, run } from "./script.ts";
 
 /** The name of the index. Users have the rights to keys that begin with `lock:`. */
-const INDEX = "lock:inbox:queues";
+export const INDEX = "lock:inbox:queues";
 /** How long a key stays there unless it is added again. */
 const INDEXED_MS = 30_000;
 /** How many keys are read at most: the last ones. */

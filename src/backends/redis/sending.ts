@@ -15,7 +15,8 @@ class Unsent {
 /** How many connections each client has made since it was first seen without one. */
 const counters = new WeakMap<Port, { count: number }>();
 
-function connectionsOf(port: Port): number {
+/** That number, for a port that has `onReady`. */
+export function connectionsOf(port: Port): number {
   let counter = counters.get(port);
   if (counter === undefined) {
     const made = counter = { count: 0 };
