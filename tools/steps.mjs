@@ -27,14 +27,12 @@ const UNDER = {
   // With the client that only Bun has.
   "tests/integration/postgres_bun_test.ts": ["bun"],
   // They start many processes, and Bun does that fastest.
-  "tests/faults/comparison_test.ts": ["bun"],
   "tests/faults/comparison_failover_test.ts": ["bun"],
   "tests/faults/soak_test.ts": ["bun"],
   "tests/faults/line_test.ts": ["bun"],
   // With one more client.
   "tests/clients/refused_subscription_test.ts": ["bun"],
   "tests/faults/missed_release_test.ts": ["bun"],
-  "tests/integration/demo_test.ts": ["bun"],
   "tests/integration/examples_test.ts": ["bun"],
   "tests/integration/hand_over_test.ts": ["bun"],
   "tests/integration/line_test.ts": ["bun"],
@@ -45,6 +43,9 @@ const UNDER = {
   "tests/unit": RUNTIMES,
   // With `--full` only: it needs a runtime of its own, which is large.
   "tests/workers": [],
+  // With `--full` only: they are costly, and mostly about tools, not the library.
+  "tests/faults/comparison_test.ts": [],
+  "tests/integration/demo_test.ts": [],
   // What has no clock and no I/O, and what reads files of the project.
   "tests/unit/backends/redlock_fencing_test.ts": ["bun"],
   "tests/unit/core/held_lock_schedules_test.ts": ["bun"],
@@ -57,7 +58,6 @@ const UNDER = {
   "tests/unit/packages_test.ts": ["bun"],
   "cli/tests": ["bun"],
   "cli/tests/build_test.ts": RUNTIMES,
-  "cli/tests/help_test.ts": RUNTIMES,
   "nest/tests": ["node"],
 };
 /** They have no test elsewhere, not even with `--full`. */

@@ -15,7 +15,6 @@ import {
   surviveOnPostgres,
   survives,
 } from "../support/scenarios.ts";
-import { isFull } from "../support/test.ts";
 
 function scenarioNamed(text: string): Scenario {
   const scenario = scenarios.find(({ title }) => title.includes(text));
@@ -31,8 +30,6 @@ const FLAWS: [flaw: string, title: string, failure: RegExp][] = [
 ];
 
 const others = scenarios.filter((it) => !failover.includes(it));
-// Each costs a second of CPU time, and most of their faults have tests of their own.
-const ours = isFull ? others : FLAWS.map(([, title]) => scenarioNamed(title));
 const tests: NamedTest[] = [
   ...FLAWS.map(([flaw, title, failure]): NamedTest => [
     `a lock with ${flaw} is caught, and a correct one is not`,
@@ -48,8 +45,8 @@ const tests: NamedTest[] = [
       assertEquals(failureOf(scenario, passed), undefined);
     },
   ]),
-  ...ours.map(survives),
-  ...isFull ? surviveOnPostgres(others) : [],
+  ...others.map(survives),
+  ...surviveOnPostgres(others),
 ];
 
 runAll("the fault comparison", tests);
