@@ -1,11 +1,13 @@
 /** `once`: what has to reach the server after the command, so that no other host runs it. */
 import {
+  type Backend,
   type DistributedLock,
   LockBackendError,
   LockLostError,
 } from "@dreamer/utils/lock";
 
 import { lossOf, release } from "./hold.ts";
+import { setLease } from "./lease.ts";
 import { after } from "./timers.ts";
 
 /** The replies of a server that may soon take writes again: of Redis, and of PostgreSQL. */
@@ -23,11 +25,6 @@ const NOT_READY_MS = 10_000;
 const FIRST_MS = 11_000;
 /** The pause between two attempts. */
 const RETRY_MS = 100;
-/**
- * A shorter rest of `--keep` is waited out. A lease that short would be renewed, or given up by
- * a quorum, before the answer has come.
- */
-const SHORTEST_MS = 750;
 
 /**
  * Makes the lock last longer than this program. Returns the error if that failed.
@@ -36,33 +33,54 @@ const SHORTEST_MS = 750;
  * may end before, and tells other hosts that the next run is due.
  */
 export async function keep(
+  on: Backend,
   lock: DistributedLock,
   keepMs: number,
   store: () => Promise<unknown>,
 ): Promise<LockLostError | undefined> {
   const endsAt = performance.now() + keepMs;
-  const leftMs = () => Math.max(1, Math.ceil(endsAt - performance.now()));
+  if (keepMs <= lock.remainingMs) {
+    await store();
+    // Only one try, as a second can't shorten a lease. Without an answer it lasts long enough.
+    const loss = await lossOf(shorten(on, lock, endsAt));
+    return isTakenAway(loss) ? loss : undefined;
+  }
   let isKept = false;
-  const extend = async () => {
-    await lock.extend(leftMs() / 1_000);
+  const loss = await whenReady(async () => {
+    await lock.extend(msUntil(endsAt) / 1_000);
     isKept = true;
     // toJSON() ends the renewal without a release.
     void lock.toJSON();
-  };
-  if (keepMs > lock.remainingMs) {
-    const loss = await whenReady(extend);
-    if (isKept) await store();
-    if (isTakenAway(loss)) return loss;
-    return isKept
-      ? undefined
-      : loss ?? new LockLostError(lock.key, "unreachable");
+  });
+  if (isKept) await store();
+  if (isTakenAway(loss)) return loss;
+  return isKept
+    ? undefined
+    : loss ?? new LockLostError(lock.key, "unreachable");
+}
+
+async function shorten(
+  on: Backend,
+  lock: DistributedLock,
+  endsAt: number,
+): Promise<void> {
+  lock.signal.throwIfAborted();
+  // The renewal ends first, or it would make a short lease a whole one before the answer.
+  const { key, owner } = lock.toJSON();
+  const { verdict } = await setLease(on, {
+    key,
+    owner,
+    ttlMs: msUntil(endsAt),
+  });
+  const isGone = verdict === "taken" || verdict === "absent";
+  // The answer may take longer than what was left to keep.
+  if (isGone && performance.now() < endsAt) {
+    throw new LockLostError(key, verdict === "taken" ? "taken" : "deleted");
   }
-  await store();
-  // Only one try, as a second can't shorten a lease. Without an answer it lasts long enough.
-  const loss = leftMs() >= SHORTEST_MS
-    ? await lossOf(extend())
-    : await after(leftMs()).then(() => release(lock));
-  return isTakenAway(loss) ? loss : undefined;
+}
+
+function msUntil(time: number): number {
+  return Math.max(1, Math.ceil(time - performance.now()));
 }
 
 function isTakenAway(loss: LockLostError | undefined): boolean {

@@ -4,7 +4,7 @@
  */
 import { Buffer } from "node:buffer";
 
-import { LockBackendError, type Verdict } from "@dreamer/utils/lock";
+import type { Verdict } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
 import { EXIT, Failure, misused } from "./failure.ts";
@@ -15,6 +15,7 @@ import {
   release as giveBack,
   type Wanted,
 } from "./hold.ts";
+import { setLease } from "./lease.ts";
 import { ask } from "./look.ts";
 import { Reporter, type Verbosity } from "./report.ts";
 import { reachAll, type Servers } from "./connected.ts";
@@ -85,16 +86,10 @@ export async function extend(
 ): Promise<number> {
   const owner = ownerOf(token);
   const askedAtMs = Date.now();
-  const { verdict, leftMs } = await ask(servers, async () => {
-    const claim = { key, owner, ttlMs };
-    // Unlike a plain extension, a copy of this that arrives late shortens no later one.
-    if (servers.on.shorten !== undefined) {
-      return await servers.on.shorten(claim);
-    }
-    const [answer] = await servers.on.extend([claim]);
-    if (answer instanceof LockBackendError) throw answer;
-    return { verdict: answer, leftMs: ttlMs };
-  });
+  const { verdict, leftMs } = await ask(
+    servers,
+    () => setLease(servers.on, { key, owner, ttlMs }),
+  );
   await reachAll(servers);
   const expiresAtMs = askedAtMs + Math.min(ttlMs, leftMs);
   return conclude(verdict, key, json, { expiresAtMs });

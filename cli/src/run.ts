@@ -178,7 +178,7 @@ async function runUnder(
   const store = () =>
     whenReady(() => storeExitCode(on, lock, code, leftToKeepMs));
   const loss = isToBeKept
-    ? await keep(lock, leftToKeepMs, store)
+    ? await keep(on, lock, leftToKeepMs, store)
     : isDone
     ? await storeAndRelease(lock, store)
     : await release(lock);

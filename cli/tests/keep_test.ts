@@ -1,5 +1,5 @@
 /** What `once` makes of a lease that is longer than the rest of `--keep`. */
-import { assertEquals } from "@std/assert";
+import { assert, assertEquals } from "@std/assert";
 
 import {
   acquireLock,
@@ -7,6 +7,7 @@ import {
   LockBackendError,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock } from "../../tests/support/fake_clock.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { keep } from "../src/keep.ts";
@@ -20,13 +21,22 @@ test("a short rest does not become a whole lease at a distant server", async () 
   const extend = on.extend.bind(on);
   on.extend = (...args) => extend(...args).finally(() => after(250));
   const lock = await acquireLock(on, "k", HELD);
-  assertEquals(await keep(lock, 500, store), undefined);
+  assertEquals(await keep(on, lock, 500, store), undefined);
   await until("it is free", async () => !(await inspectLock(on, "k")).held);
+});
+
+test("a start in the last part of --keep finds a lease that ends with it", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, "k", HELD);
+  assertEquals(await keep(on, lock, 700, store), undefined);
+  const { remainingMs } = await inspectLock(on, "k");
+  assert(remainingMs !== undefined && remainingMs <= 700, `${remainingMs} ms`);
 });
 
 test("a lease that could not be shortened is kept long enough", async () => {
   const on = memory();
   on.extend = () => Promise.reject(new LockBackendError("k", "No answer"));
-  await using lock = await acquireLock(on, "k", HELD);
-  assertEquals(await keep(lock, 60_000, store), undefined);
+  const lock = await acquireLock(on, "k", HELD);
+  assertEquals(await keep(on, lock, 60_000, store), undefined);
 });

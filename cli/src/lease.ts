@@ -1,0 +1,16 @@
+/** Sets the lease of a lock that this program does not renew. */
+import {
+  type Backend,
+  type Claim,
+  LockBackendError,
+  type Standing,
+} from "@dreamer/utils/lock";
+
+/** Makes the lock of `claim` last for its `ttlMs` from now. */
+export async function setLease(on: Backend, claim: Claim): Promise<Standing> {
+  // Unlike a plain extension, a copy of this that arrives late shortens no later one.
+  if (on.shorten !== undefined) return await on.shorten(claim);
+  const [answer] = await on.extend([claim]);
+  if (answer instanceof LockBackendError) throw answer;
+  return { verdict: answer, leftMs: claim.ttlMs };
+}
