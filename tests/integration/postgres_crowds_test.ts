@@ -2,7 +2,8 @@
 import { assert, assertEquals } from "@std/assert";
 import pg from "pg";
 
-import { SETUP } from "@dreamer/utils/lock/postgres";
+import { acquireLock, listLocks, releaseAll } from "@dreamer/utils/lock";
+import { postgres, SETUP } from "@dreamer/utils/lock/postgres";
 import { claimOf } from "../support/direct.ts";
 import {
   type PostgresServer,
@@ -147,5 +148,25 @@ test("waiters for an exclusive holder leave its row to its renewals", async () =
     }]);
   } finally {
     await Promise.all([client.query("COMMIT"), other.end()]);
+  }
+});
+
+test("many locks are listed by few statements, which leave the pool to renewals", async () => {
+  const pool = new pg.Pool({ connectionString: url(), max: 1 });
+  const on = postgres(pool);
+  try {
+    const keys = Array.from({ length: MANY }, (_, i) => `listed:${i}`);
+    for (const key of keys) await acquireLock(on, key, { label: key });
+    let statements = 0;
+    pool.on("acquire", () => statements++);
+    const listed = [];
+    for await (const { key, label } of listLocks(on, "listed:*")) {
+      assertEquals(label, key);
+      listed.push(key);
+    }
+    assertEquals([listed.sort(), statements], [keys.sort(), 2]);
+  } finally {
+    await releaseAll(on);
+    await pool.end();
   }
 });
