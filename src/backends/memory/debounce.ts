@@ -74,7 +74,10 @@ function decide(
   if (now >= dueAt && now < isOverAt) return take(number);
   const endsAt = Math.max(isOverAt, soonest);
   const isDeadAt = endsAt + graceMs(state.waitMs);
-  if (now >= isDeadAt) return take(Math.max(state.last, number));
+  if (now >= isDeadAt) {
+    // A question that was held up leaves the run to a later call of its process.
+    return nextMs < Infinity ? "done" : take(Math.max(state.last, number));
+  }
   const askAt = now < dueAt && dueAt < isOverAt
     ? dueAt
     : now < endsAt
