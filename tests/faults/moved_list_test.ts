@@ -62,6 +62,23 @@ test("listLocks() misses no lock across a failover", async () => {
   assertEquals(listed, LOCKS);
 });
 
+test("nor if its connection breaks again and again", async () => {
+  await using all = new Closing();
+  const { primary } = await startWithLocks(all, 0);
+  const client = new Redis(primary.url).on("error", () => {});
+  const scan = client.scan.bind(client) as (...args: unknown[]) => unknown;
+  Object.assign(client, {
+    async scan(...args: unknown[]) {
+      await client.ping();
+      const isBack = new Promise((done) => client.once("ready", done));
+      await primary.command("CLIENT", "KILL", "TYPE", "normal");
+      await isBack;
+      return await scan(...args);
+    },
+  });
+  assertEquals(await count(client).finally(() => client.disconnect()), LOCKS);
+});
+
 test("nor through GLIDE, if that reads from several replicas", async () => {
   await using all = new Closing();
   const { primary, replicas } = await startWithLocks(all, 2);

@@ -13,6 +13,7 @@ import {
   acquireLock,
   type DistributedLock,
   forceRelease,
+  listLocks,
   LockNotAcquiredError,
   type LockTarget,
   redlock,
@@ -88,6 +89,8 @@ const quorums = direct.map(({ name, open }) =>
 const calls = {
   "shortens a lease": (_: LockTarget, lock: DistributedLock) => lock.extend(60),
   "releases by force": (on: LockTarget) => forceRelease(on, "k"),
+  "lists its locks": async (on: LockTarget) =>
+    !(await listLocks(on, "k*", { foreign: false }).next()).done,
 };
 const steps = Object.entries(calls).map(([what, call]) =>
   [`a slow quorum ${what}, though that takes several answers`, async () => {

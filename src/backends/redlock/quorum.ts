@@ -70,7 +70,7 @@ function leftForBacklogMs(server: Backend, limitMs: number): number {
 }
 
 /** How many answers of a server one question may take at most. */
-const MOST_ANSWERS = 8;
+export const MOST_ANSWERS = 8;
 
 /** For each server its answer, its error, or `undefined` as long as there is neither. */
 export type Heard<Answer> = readonly (Answer | LockBackendError | undefined)[];
