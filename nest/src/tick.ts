@@ -1,6 +1,6 @@
 /** Finds out which run of a cron job is due, by its pattern. */
 
-/** How many seconds a call may be late: no run is remembered for longer. */
+/** How many seconds a call may be late: for so long a run is remembered after its end. */
 const LATEST_S = 600;
 
 /**
