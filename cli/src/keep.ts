@@ -4,6 +4,7 @@ import {
   type DistributedLock,
   LockBackendError,
   LockLostError,
+  type Verdict,
 } from "@dreamer/utils/lock";
 
 import { lossOf, release } from "./hold.ts";
@@ -41,6 +42,9 @@ export async function keep(
   const endsAt = performance.now() + keepMs;
   if (keepMs <= lock.remainingMs) {
     await store();
+    // Asked now, as later nobody can tell a loss from the end of a short lease.
+    const before = await lossOf(confirm(on, lock));
+    if (isTakenAway(before)) return before;
     // Only one try, as a second can't shorten a lease. Without an answer it lasts long enough.
     const loss = await lossOf(shorten(on, lock, endsAt));
     return isTakenAway(loss) ? loss : undefined;
@@ -59,6 +63,12 @@ export async function keep(
     : loss ?? new LockLostError(lock.key, "unreachable");
 }
 
+async function confirm(on: Backend, lock: DistributedLock): Promise<void> {
+  lock.signal.throwIfAborted();
+  const { key, owner } = lock;
+  assertOurs(key, (await on.inquire({ key, owner })).verdict);
+}
+
 async function shorten(
   on: Backend,
   lock: DistributedLock,
@@ -72,11 +82,13 @@ async function shorten(
     owner,
     ttlMs: msUntil(endsAt),
   });
-  const isGone = verdict === "taken" || verdict === "absent";
   // The answer may take longer than what was left to keep.
-  if (isGone && performance.now() < endsAt) {
-    throw new LockLostError(key, verdict === "taken" ? "taken" : "deleted");
-  }
+  if (performance.now() < endsAt) assertOurs(key, verdict);
+}
+
+function assertOurs(key: string, verdict: Verdict): void {
+  if (verdict === "taken") throw new LockLostError(key, "taken");
+  if (verdict === "absent") throw new LockLostError(key, "deleted");
 }
 
 function msUntil(time: number): number {

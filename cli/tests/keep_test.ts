@@ -3,6 +3,7 @@ import { assert, assertEquals } from "@std/assert";
 
 import {
   acquireLock,
+  forceRelease,
   inspectLock,
   LockBackendError,
 } from "@dreamer/utils/lock";
@@ -39,4 +40,14 @@ test("a lease that could not be shortened is kept long enough", async () => {
   on.extend = () => Promise.reject(new LockBackendError("k", "No answer"));
   const lock = await acquireLock(on, "k", HELD);
   assertEquals(await keep(on, lock, 60_000, store), undefined);
+});
+
+test("a loss is reported though --keep ends before the lease is shortened", async () => {
+  const on = memory({ clock: new FakeClock() });
+  const lock = await acquireLock(on, "k", HELD);
+  await forceRelease(on, "k");
+  await using _next = await acquireLock(on, "k");
+  const loss = await keep(on, lock, 1, () => after(5));
+  await lock.release();
+  assertEquals(loss?.reason, "taken");
 });
