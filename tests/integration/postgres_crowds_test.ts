@@ -2,7 +2,13 @@
 import { assert, assertEquals } from "@std/assert";
 import pg from "pg";
 
-import { acquireLock, listLocks, releaseAll } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  listLocks,
+  redlock,
+  releaseAll,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
 import { postgres, SETUP } from "@dreamer/utils/lock/postgres";
 import { claimOf } from "../support/direct.ts";
 import {
@@ -10,6 +16,7 @@ import {
   startPostgres,
 } from "../support/postgres_server.ts";
 import { after, before, test } from "../support/test.ts";
+import { until } from "../support/until.ts";
 
 const MANY = 100;
 
@@ -151,22 +158,31 @@ test("waiters for an exclusive holder leave its row to its renewals", async () =
   }
 });
 
-test("many locks are listed by few statements, which leave the pool to renewals", async () => {
-  const pool = new pg.Pool({ connectionString: url(), max: 1 });
-  const on = postgres(pool);
-  try {
-    const keys = Array.from({ length: MANY }, (_, i) => `listed:${i}`);
-    for (const key of keys) await acquireLock(on, key, { label: key });
-    let statements = 0;
-    pool.on("acquire", () => statements++);
-    const listed = [];
-    for await (const { key, label } of listLocks(on, "listed:*")) {
-      assertEquals(label, key);
-      listed.push(key);
+for (const where of ["alone", "in a quorum"]) {
+  test(`${where}: many locks are listed by few statements, which leave the pool to renewals`, async () => {
+    const pool = new pg.Pool({ connectionString: url(), max: 1 });
+    const one = postgres(pool);
+    const on = where === "alone"
+      ? one
+      : redlock([one, memory(), memory()], { serverTimeoutMs: 10_000 });
+    try {
+      const keys = Array.from({ length: MANY }, (_, i) => `listed:${i}`);
+      for (const key of keys) await acquireLock(on, key, { label: key });
+      // A quorum does not wait for its slowest server.
+      const isIdle = () => pool.idleCount === 1 && pool.waitingCount === 0;
+      await until("the pool is idle", isIdle);
+      let statements = 0;
+      pool.on("acquire", () => statements++);
+      const listed = [];
+      for await (const { key, label } of listLocks(on, "listed:*")) {
+        assertEquals(label, key);
+        listed.push(key);
+      }
+      await until("the pool is idle", isIdle);
+      assertEquals([listed.sort(), statements], [keys.sort(), 2]);
+    } finally {
+      await releaseAll(on);
+      await pool.end();
     }
-    assertEquals([listed.sort(), statements], [keys.sort(), 2]);
-  } finally {
-    await releaseAll(on);
-    await pool.end();
-  }
-});
+  });
+}
