@@ -117,7 +117,7 @@ export async function free(
     if (answer === "no") return EXIT.notHeld;
   }
   // By its id, as the next holder may have got the lock since the question.
-  // Also if there is none, which a replica that is behind may have said.
+  // Also if nobody seems to hold it: a replica that is behind rejects the release.
   const { id } = before.held ? before : { id: "" };
   const freed = await ask(
     servers,

@@ -49,7 +49,7 @@ export interface Zone {
   readonly utcOffset?: unknown;
 }
 
-/** The fields of a pattern, from that of the seconds. */
+/** The fields of a pattern. The first is that of the seconds, also if it was left out. */
 function fieldsOf(pattern: string): string[] {
   const fields = pattern.trim().toLowerCase().split(/\s+/);
   if (fields[0] === "@secondly") return ["*", "*"];

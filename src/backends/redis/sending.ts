@@ -15,7 +15,7 @@ class Unsent {
 /** How many connections each client has made since it was first seen without one. */
 const counters = new WeakMap<Port, { count: number }>();
 
-/** That number, for a port that has `onReady`. */
+/** How many connections `port` has made since the first call. It must have `onReady`. */
 export function connectionsOf(port: Port): number {
   let counter = counters.get(port);
   if (counter === undefined) {
