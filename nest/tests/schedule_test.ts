@@ -1,5 +1,11 @@
 /** Scheduled methods on two instances of an application. */
-import { assert, assertEquals, assertRejects, assertThrows } from "@std/assert";
+import {
+  assert,
+  assertEquals,
+  assertNotEquals,
+  assertRejects,
+  assertThrows,
+} from "@std/assert";
 import {
   type INestApplicationContext,
   Injectable,
@@ -118,6 +124,36 @@ test("OncePerTick() runs a job on one instance, also if another is late", async 
     // Other code that calls the method wants it to run.
     await Promise.all([one.job(), other.job()]);
     assertEquals(runs, 3);
+  });
+  assertEquals(errors, []);
+});
+
+test("OncePerTick() finds the tick of a late call in the job's zone, and only once", async () => {
+  const tick = new Date(Date.now() - 180_000);
+  tick.setUTCSeconds(0, 0);
+  // The day is not read, and keeps the scheduler from calling the job itself.
+  const day = (tick.getUTCDate() + 9) % 28 + 1;
+  const pattern = `${(tick.getUTCMinutes() + 30) % 60} 0 ${day} * *`;
+  let runs = 0;
+  class Late {
+    job(): void {
+      runs++;
+    }
+  }
+  const schedule = Cron(pattern, {
+    name: "job",
+    timeZone: "Asia/Kolkata",
+    waitForCompletion: true,
+  });
+  decorate(Late, "job", OncePerTick("redis", schedule));
+  const errors = await onTwo(Late, async (_, due) => {
+    await due("job");
+    assertEquals(runs, 1);
+    const keys = await server.command("KEYS", `*Late*${tick.toISOString()}*`);
+    assertNotEquals(keys, []);
+    // The scheduler has moved this call: it is not a late one.
+    await due("job", 0);
+    assertEquals(runs, 2);
   });
   assertEquals(errors, []);
 });

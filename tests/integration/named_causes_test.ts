@@ -211,6 +211,18 @@ test("a missing right is named with the prefix of the client", async () => {
   nodeRedis.destroy();
 });
 
+test("a list of queues names the key whose right is missing", async () => {
+  const rights = ["~jobs:*", "&*", "+@all"];
+  await server.command("ACL", "SETUSER", "bob", "on", ">secret", ...rights);
+  const bob = new Redis(server.url.replace("//", "//bob:secret@"));
+  await assertRejects(
+    () => listLocks(bob, "jobs:*", { waiting: true }).next(),
+    LockBackendError,
+    'needs the right to "lock:inbox:queues"',
+  );
+  bob.disconnect();
+});
+
 test("a replica does not say that the hold to release by force is over", async () => {
   await using replica = await startRedis();
   await replica.command("REPLICAOF", replica.host, await freePort());
