@@ -65,6 +65,7 @@ const LOOK_LIMIT_MS = 2_000;
 /** Shorter waits are not reported. */
 const SHORT_MS = 1_000;
 const LONGEST_LABEL = 200;
+const ENDLESS = "has no expiry, so it may hold other data than a lock";
 
 /** Acquires the lock. Returns it, or the exit code. */
 export async function obtain(
@@ -171,10 +172,10 @@ async function refused(
   if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
     const info = await within(LOOK_LIMIT_MS, findHeld(wanted.keys, servers));
     const key = info?.key ?? wanted.keys[0];
+    const isEndless = info !== undefined && info.remainingMs === undefined;
     // Otherwise the command would never run, and nobody would be told.
-    if (wanted.isTakenFine && info && info.remainingMs === undefined) {
-      const why = "has no expiry, so it may hold other data than a lock";
-      throw new Failure(EXIT.unavailable, `"${plain(key)}" ${why}`);
+    if (isEndless && wanted.isTakenFine) {
+      throw new Failure(EXIT.unavailable, `"${plain(key)}" ${ENDLESS}`);
     }
     const isRun = error instanceof RunByAnother;
     const reached = isRun ? undefined : error.place;
@@ -194,7 +195,8 @@ async function refused(
           // Without waiting, there was no position.
           : info?.waiting
           ? `; ${info.waiting} waiting`
-          : "");
+          : "") +
+        (isEndless ? `; it ${ENDLESS}` : "");
     const happening = {
       ...{ event: "taken", key, label, heldMs, remainingMs, place },
       waitedMs,

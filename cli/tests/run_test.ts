@@ -119,6 +119,13 @@ testFew([
     assert(heldMs > 0 && told.place === 2, stderr);
   }],
 
+  ["a key that never expires is called so", async () => {
+    await redis("SET", "setting", "of the user");
+    const { code, stderr } = await ask("run", "-n", "setting", "--", "true");
+    assertEquals(code, 75);
+    assertMatch(stderr, /held by another program; it has no expiry, so it may/);
+  }],
+
   ["a label of several lines can't pretend to be a message", async () => {
     const label = "nice\nlock-cli: \x1b[2Jred";
     await using _ = await hold("sly", "--label", label);
