@@ -1,6 +1,6 @@
 /** Clients of a Cluster whose idea of it is out of date, or wrong. */
 import { assertEquals, assertRejects } from "@std/assert";
-import { Cluster } from "ioredis";
+import { Cluster, Redis } from "ioredis";
 
 import { acquireLock, listLocks, type LockTarget } from "@dreamer/utils/lock";
 import { slotOf } from "../../src/clients/slots.ts";
@@ -25,9 +25,13 @@ after(() => cluster.stop());
 const keysOf = (name: string) =>
   ["a", "b", "c"].map((tag) => `${name}:{${tag}}`);
 
-async function listed(on: LockTarget, pattern: string): Promise<string[]> {
+async function listed(
+  on: LockTarget,
+  pattern: string,
+  options = {},
+): Promise<string[]> {
   const keys = [];
-  for await (const { key } of listLocks(on, pattern)) keys.push(key);
+  for await (const { key } of listLocks(on, pattern, options)) keys.push(key);
   return keys.sort();
 }
 
@@ -175,6 +179,25 @@ test("GLIDE lists the locks of a node that does not tell its address", async () 
   )!;
   await using it = await open([node.url]);
   assertEquals(await listed(it.client, "*"), ["k"]);
+});
+
+test("locks are listed behind a proxy that refuses keys of several slots", async () => {
+  // A plain client takes this node for one server, as it would such a proxy.
+  await using node = await startNode();
+  await node.command("CLUSTER", "ADDSLOTS", ...slotRange());
+  await until(
+    "it serves",
+    () => node.command("DEL", "k").then(() => true, () => false),
+  );
+  const client = new Redis(node.url);
+  try {
+    const keys = keysOf("sharded");
+    for (const key of keys) await acquireLock(client, key, { ttl: 600 });
+    assertEquals(await listed(client, "*"), keys);
+    assertEquals(await listed(client, "*", { foreign: false }), keys);
+  } finally {
+    client.disconnect();
+  }
 });
 
 test("locks are listed on a master that has joined since the client connected", async () => {
