@@ -9,6 +9,7 @@ import type { Clock } from "../../src/core/common/clock.ts";
 interface Timer {
   readonly at: number;
   readonly callback: () => void;
+  readonly isAwaited: boolean;
 }
 
 /** A hand-cranked {@linkcode Clock}. */
@@ -34,9 +35,9 @@ export class FakeClock implements Clock {
   }
 
   /** Calls back once, `ms` from now; the result takes it back. */
-  setTimer(callback: () => void, ms: number): () => void {
+  setTimer(callback: () => void, ms: number, isAwaited = false): () => void {
     // As setTimeout does it: what is overdue or no number is due at once.
-    const timer = { at: this.#now + (ms > 0 ? ms : 0), callback };
+    const timer = { at: this.#now + (ms > 0 ? ms : 0), callback, isAwaited };
     this.#timers.add(timer);
     return () => void this.#timers.delete(timer);
   }
@@ -44,6 +45,11 @@ export class FakeClock implements Clock {
   /** How many timers are neither fired nor taken back. */
   get pending(): number {
     return this.#timers.size;
+  }
+
+  /** Whether one of them would keep the process alive. */
+  get keepsAlive(): boolean {
+    return [...this.#timers].some(({ isAwaited }) => isAwaited);
   }
 
   /** In how many ms the next timer is due (0 when overdue), if there is one. */

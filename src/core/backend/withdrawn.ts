@@ -1,7 +1,7 @@
 /** Waits for a moment until nothing is left of a call that got no lock. */
 
 import { type Backend, clockOf } from "./backend.ts";
-import { within } from "../common/clock.ts";
+import { type Clock, within } from "../common/clock.ts";
 
 /** For how long a caller that gives up is held up at most, in milliseconds. */
 export const HOLD_UP_MS = 100;
@@ -14,7 +14,19 @@ export const HOLD_UP_MS = 100;
 export async function withdrawn(backend: Backend): Promise<void> {
   const { discarded } = backend;
   if (discarded === undefined || backend.isClosed?.()) return;
-  await within(clockOf(backend), HOLD_UP_MS, async () => {
+  await holdUp(clockOf(backend), async () => {
     await discarded.call(backend, HOLD_UP_MS);
-  }).catch(() => {});
+  });
+}
+
+/**
+ * Waits until `cleanUp` has succeeded or failed, for `limitMs` at most. The timer keeps the
+ * process alive: in an outage the client may have no socket, and the call would never end.
+ */
+export async function holdUp(
+  clock: Clock,
+  cleanUp: () => Promise<unknown>,
+  limitMs: number = HOLD_UP_MS,
+): Promise<void> {
+  await within(clock, limitMs, cleanUp, true).catch(() => {});
 }

@@ -141,17 +141,21 @@ export function whenLate(
 /**
  * The result of `attempt`, or an error if it takes longer than `limitMs`. The attempt
  * itself can't be cancelled.
+ *
+ * @param isAwaited Whether the timer keeps the process alive.
  */
 export function within<T>(
   clock: Clock,
   limitMs: number,
   attempt: () => Promise<T>,
+  isAwaited?: boolean,
 ): Promise<T> {
   return new Promise((resolve, reject) => {
     const callOff = whenLate(
       clock,
       () => reject(new Error(`No answer in ${Math.round(limitMs)} ms`)),
       limitMs,
+      isAwaited,
     );
     attempt().then(resolve, reject).finally(callOff);
   });
