@@ -24,6 +24,8 @@ const MOST_NAMED = 5;
 /** For how long to ask a server that fails, and after what pause. */
 const OUTAGE_MS = 5_000;
 const RETRY_MS = 250;
+/** For how long the output may hold up the end after a signal. */
+const OUTPUT_MS = 1_000;
 
 /** Shows held locks and updates them, until a signal ends it. */
 export async function watch(
@@ -38,10 +40,16 @@ export async function watch(
   const screen = isLive
     ? new Screen(isKey ? pageOf : listOf(pattern))
     : new Changes(view.json);
-  const look = () =>
-    isKey
-      ? stateOf(servers, pattern).then((info) => [info])
-      : locksOf(servers, pattern, view);
+  const look = async () => {
+    if (isKey) return [await stateOf(servers, pattern)];
+    const listed = await locksOf(servers, pattern, view);
+    if (!view.waiting || screen instanceof Screen) return listed;
+    // A lock whose last waiter has left is not listed, but may still be held.
+    const others = screen.heldBesides(listed).map((key) =>
+      stateOf(servers, key)
+    );
+    return [...listed, ...await Promise.all(others)];
+  };
   let isFirst = true;
   let wake = () => {};
   let ended: string | undefined;
@@ -52,7 +60,11 @@ export async function watch(
     wake();
   };
   for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) {
-    process.on(signal, () => stop(signal));
+    process.on(signal, () => {
+      stop(signal);
+      // A full pipe may never be read.
+      setTimeout(() => dieOf(signal), OUTPUT_MS);
+    });
   }
   if (isLive) process.on("SIGWINCH", () => wake());
   // The reader of a pipe may close it.
@@ -83,13 +95,21 @@ export async function watch(
   return ended === "SIGINT" ? 0 : codeOf(ended ?? "");
 }
 
+/** Ends the program. `process.exit()` would wait for a write that is blocked. */
+function dieOf(signal: NodeJS.Signals): void {
+  process.removeAllListeners(signal);
+  process.kill(process.pid, signal);
+}
+
 /** Repeats `look` for a moment while the server can't be asked, as during a restart. */
 async function insist<T>(look: () => Promise<T>): Promise<T> {
-  const until = performance.now() + OUTAGE_MS;
+  let until: number | undefined;
   for (;;) {
     try {
       return await look();
     } catch (error) {
+      // From the first failure, which takes as long if the connection is silent.
+      until ??= performance.now() + OUTAGE_MS;
       if (!(error instanceof Failure) || performance.now() >= until) {
         throw error;
       }
@@ -156,7 +176,6 @@ class Changes {
 
   show(locks: readonly LockInfo[]): void {
     const held = locks.filter((info) => info.held);
-    const here = new Set(held.map(({ key }) => key));
     for (const info of held) {
       const before = this.#known.get(info.key);
       this.#known.set(info.key, info);
@@ -166,8 +185,8 @@ class Changes {
         this.#tell("line", info);
       }
     }
-    for (const [key, { label }] of this.#known) {
-      if (here.has(key)) continue;
+    for (const key of this.heldBesides(held)) {
+      const { label } = this.#known.get(key)!;
       this.#known.delete(key);
       this.#tell("free", {
         key,
@@ -179,14 +198,21 @@ class Changes {
 
   end(): void {}
 
+  /** The keys that were last shown as held, but for those of `locks`. */
+  heldBesides(locks: readonly LockInfo[]): string[] {
+    const keys = new Set(locks.map(({ key }) => key));
+    return [...this.#known.keys()].filter((key) => !keys.has(key));
+  }
+
   #tell(event: "held" | "line" | "free", info: LockInfo): void {
     if (this.#json) return print(jsonLine({ event, ...info }));
     const key = plain(info.key);
+    // A quorum does not know its waiters.
+    const waiters = info.waiting === undefined ? "" : `, ${waitersOf(info)}`;
     print(
       event === "free"
         ? `${showSince(0)} ${key} free\n`
-        : `${showSince(0)} ${key} held by ${showHolder(info)}, ` +
-          `${waitersOf(info)}\n`,
+        : `${showSince(0)} ${key} held by ${showHolder(info)}${waiters}\n`,
     );
   }
 }

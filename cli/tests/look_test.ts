@@ -14,6 +14,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { clients, type OpenClient } from "../../tests/support/clients.ts";
+import { runtime } from "../../tests/support/process.ts";
 import {
   type RedisServer,
   startRedis,
@@ -22,7 +23,17 @@ import { after, before, test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { locksOf, tableOf } from "../src/look.ts";
 import { showHolder } from "../src/report.ts";
-import { asked, type Cli, lockCli, PROGRAM, testFew } from "./support/cli.ts";
+import {
+  asked,
+  binary,
+  type Cli,
+  isAlive,
+  launch,
+  lockCli,
+  PROGRAM,
+  scratchFile,
+  testFew,
+} from "./support/cli.ts";
 import { openTerminal, terminalMissing, word } from "./support/terminal.ts";
 
 let server: RedisServer;
@@ -327,6 +338,52 @@ testFew([
     const told = json.stdout.trim().split("\n").map((line) => JSON.parse(line));
     assertEquals([told[0].event, told[0].label], ["held", "web-1"]);
     assertEquals(plain.stderr, "");
+  }],
+
+  ["watch --waiting calls no lock free whose waiter has left", async () => {
+    const args = ["watch", "left:*", "--waiting", "--every", "100ms"];
+    await using watching = lockCli(args, { env });
+    await using lock = await hold("left:1", "web-1");
+    {
+      await using _ = await wait("left:1", "web-2");
+      await watching.says(/1 waiting/);
+    }
+    await watching.says(/0 waiting|free/);
+    assert(!watching.stdout.includes("free"), watching.stdout);
+    await lock.release();
+    await watching.says(/left:1 free/);
+  }],
+
+  ["watch names no number of waiters on a quorum", async () => {
+    await using _ = await hold("voted", "web-1");
+    await using second = await startRedis();
+    await using third = await startRedis();
+    const owner = String(await server.command("GET", "voted"));
+    for (const one of [second, third]) {
+      await one.command("SET", "voted", owner, "EX", 60);
+    }
+    const REDIS_URL = [server, second, third].map(({ url }) => url).join();
+    await using watching = lockCli(["watch", "voted"], { env: { REDIS_URL } });
+    await watching.says(/held by .*\n/);
+    assert(!watching.stdout.includes("waiting"), watching.stdout);
+  }],
+
+  ["a signal ends watch at a pipe that nobody reads", async () => {
+    await using own = await startRedis();
+    const fill = `for i = 1, 300 do redis.call("SET", ARGV[1] .. i, i) end`;
+    await own.command("EVAL", fill, 0, "k".repeat(500));
+    const pipe = scratchFile("unread");
+    const shell =
+      'mkfifo "$0"; exec 3<>"$0"; (head -c 1 <&3 &); exec "$@" watch -a >&3';
+    // Deno blocks in the write, and handles no signal then.
+    const program = runtime === "deno" ? [binary()] : PROGRAM;
+    await using watching = launch("sh", ["-c", shell, pipe, ...program], {
+      env: { REDIS_URL: own.url },
+    });
+    await watching.says(/./);
+    watching.kill("SIGTERM");
+    await until("it has ended", () => !isAlive(watching.pid));
+    assertEquals([await watching.exited, watching.stderr], [143, ""]);
   }],
 ]);
 

@@ -165,6 +165,18 @@ testFew([
     await watching.says(/watched free/);
   }],
 
+  ["watch replaces a connection that is silent", async () => {
+    await using holder = await holdOn(env, ["run", "muted"]);
+    await using wire = await startProxy(server.port);
+    await using watching = lockCli(["watch", "muted", "--every", "100ms"], {
+      env: { LOCK_SERVER: `postgres://lock@127.0.0.1:${wire.port}/lock` },
+    });
+    await watching.says(/muted held/);
+    wire.freeze();
+    assertEquals(await holder.end(), 0);
+    await watching.says(/muted free/);
+  }],
+
   ...["1h", "1ms"].map((keep) =>
     [`once --keep ${keep} outlasts a moment without the server`, async () => {
       await using wire = await startProxy(server.port);
