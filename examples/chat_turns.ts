@@ -15,7 +15,10 @@ import process from "node:process";
 import { text } from "node:stream/consumers";
 import { setTimeout } from "node:timers/promises";
 
-const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379");
+const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
+  // After a failover, the connection may stay open at the former primary.
+  reconnectOnError: (error) => error.message.includes("READONLY") && 2,
+});
 
 /** Stands for a language model. */
 async function answer(history: string[], signal: AbortSignal): Promise<string> {
@@ -26,11 +29,11 @@ async function answer(history: string[], signal: AbortSignal): Promise<string> {
 const server = createServer(async (request, response) => {
   const chat = request.url?.match(/^\/chats\/(\w+)$/)?.[1];
   if (chat === undefined) return void response.writeHead(404).end();
-  const question = await text(request);
   // Who hangs up stops waiting. A turn that has begun goes on.
   const gone = new AbortController();
   response.once("close", () => gone.abort());
   try {
+    const question = await text(request);
     const reply = await withLock(redis, lockKey("chat", chat), async (lock) => {
       const history = await redis.lrange(`chat:${chat}`, 0, -1);
       const reply = await answer([...history, question], lock.signal);

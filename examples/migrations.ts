@@ -12,7 +12,10 @@ import { withLock } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
 import process from "node:process";
 
-const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379");
+const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
+  // After a failover, the connection may stay open at the former primary.
+  reconnectOnError: (error) => error.message.includes("READONLY") && 2,
+});
 
 /** Stand for yours. Only ever add to the end. */
 const migrations: (() => Promise<unknown>)[] = [
@@ -32,6 +35,8 @@ async function migrate(): Promise<void> {
       if (index < done) continue;
       lock.assertHeld();
       await migration();
+      // After a long pause, another server may have got further.
+      lock.assertHeld();
       await redis.set("schema:version", index + 1);
       console.log(`migrated to ${index + 1}`);
     }

@@ -11,7 +11,10 @@ import { Redis } from "ioredis";
 import { schedule, setRunCoordinator } from "node-cron";
 import process from "node:process";
 
-const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379");
+const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
+  // After a failover, the connection may stay open at the former primary.
+  reconnectOnError: (error) => error.message.includes("READONLY") && 2,
+});
 
 setRunCoordinator({
   /** `run` is the name of the task and its time; `leaseMs` is `distributedLease`. */

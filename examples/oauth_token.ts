@@ -12,7 +12,10 @@ import { Redis } from "ioredis";
 import { createHash } from "node:crypto";
 import process from "node:process";
 
-const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379");
+const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
+  // After a failover, the connection may stay open at the former primary.
+  reconnectOnError: (error) => error.message.includes("READONLY") && 2,
+});
 
 interface Tokens {
   access: string;

@@ -10,7 +10,10 @@ import { lockKey, withLock } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
 import process from "node:process";
 
-const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379");
+const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
+  // After a failover, the connection may stay open at the former primary.
+  reconnectOnError: (error) => error.message.includes("READONLY") && 2,
+});
 
 /** Runs `call` as one of two for `tenant`, and of four in all. */
 function limited<T>(tenant: string, call: () => Promise<T>): Promise<T> {

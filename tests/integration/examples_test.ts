@@ -1,10 +1,12 @@
 /** The example programs do what they say, also among several processes. */
 import { assert, assertEquals, assertMatch } from "@std/assert";
+import { once } from "node:events";
 import { createServer, type IncomingMessage } from "node:http";
-import type { AddressInfo } from "node:net";
+import { type AddressInfo, connect } from "node:net";
 
 import { Closing } from "../support/closing.ts";
 import { type Script, spawnScript } from "../support/process.ts";
+import { startProxy } from "../support/proxy.ts";
 import {
   redisMissing,
   type RedisServer,
@@ -161,10 +163,11 @@ example("withdrawal: two servers never overdraw an account", async (start) => {
 });
 
 example(
-  "withdrawal: without Redis it is 503, and works again with it",
+  "withdrawal: without Redis it is 503, and works again after a restart or a failover",
   async (start, env) => {
     await using own = await startRedis();
-    env.REDIS_URL = own.url;
+    await using address = await startProxy(own.port);
+    env.REDIS_URL = address.url;
     const program = start("withdrawal.ts");
     const url = await addressOf(program);
     const withdraw = async () =>
@@ -176,6 +179,12 @@ example(
     await own.restart();
     await own.command("SET", "balance:ann", 100);
     await until("it works", async () => await withdraw() === 200);
+    // A failover that keeps connections open.
+    await using next = await startRedis();
+    await next.command("SET", "balance:ann", 100);
+    await own.command("REPLICAOF", next.host, next.port);
+    address.moveTo(next.port);
+    await until("it has moved", async () => await withdraw() === 200);
     program.kill();
     await program.exited;
   },
@@ -240,22 +249,27 @@ example(
 );
 
 example(
-  "while Redis is silent, the cache has its old value, and the leader can stop",
+  "while Redis is silent, the cache has its old value, and leader and workers can stop",
   async (start, env) => {
     await using own = await startRedis();
     env.REDIS_URL = own.url;
     const cache = start("cache.ts");
     const leader = start("leader.ts");
+    const workers = start("worker_pool.ts");
+    await own.command("RPUSH", "jobs", "ann:1");
+    await whoPrints([workers], "done ann:1");
     const url = `${await addressOf(cache)}/rates/EUR`;
     const before = await request(url);
     assertEquals(before.status, 200, cache.stderr);
     await whoPrints([leader], "poll 1 ");
     own.freeze();
     leader.kill("SIGTERM");
+    workers.kill("SIGTERM");
     assertEquals([await request(url), await request(url)], [before, before]);
     assertEquals((await leader.exited).code, 0, leader.stderr);
     cache.kill("SIGTERM");
     assertEquals((await cache.exited).code, 0, cache.stderr);
+    await whoPrints([workers], "stopped");
   },
 );
 
@@ -348,10 +362,21 @@ example(
     const urls = await Promise.all(programs.map(addressOf));
     const ask = (index: number, body: string) =>
       request(`${urls[index]}/chats/7`, { method: "POST", body });
+    // A client hangs up in the middle of its question.
+    const half = connect(Number(new URL(urls[1]).port), "127.0.0.1").resume();
+    half.end(
+      "POST /chats/7 HTTP/1.1\r\nHost: h\r\nContent-Length: 9\r\n\r\nhalf",
+    );
+    await once(half, "close");
     const asked = ["a", "b", "c", "d"].map((text, i) => ask(i % 2, text));
     await Promise.all(asked);
-    const lost = ask(0, "e").catch(() => {});
-    await until("it answers", () => server.command("EXISTS", "lock:chat:7"));
+    // A busy machine may not look while it answers.
+    let isAnswered = false;
+    const lost = ask(0, "e").then(() => isAnswered = true, () => {});
+    await until(
+      "it answers",
+      () => isAnswered || server.command("EXISTS", "lock:chat:7"),
+    );
     programs[0].kill();
     await lost;
     assertEquals((await ask(1, "f")).text, "You said: f\n");
