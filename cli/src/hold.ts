@@ -14,7 +14,13 @@ import {
 import { codeOf } from "./command.ts";
 import { EXIT, Failure } from "./failure.ts";
 import { acquireOnce, RunByAnother } from "./once.ts";
-import { nameOf, type Reporter, showHolderSince } from "./report.ts";
+import {
+  ENDLESS,
+  isEndless,
+  nameOf,
+  type Reporter,
+  showHolderSince,
+} from "./report.ts";
 import type { Place } from "./places.ts";
 import type { Servers } from "./connected.ts";
 import { connectTo } from "./servers.ts";
@@ -65,7 +71,6 @@ const LOOK_LIMIT_MS = 2_000;
 /** Shorter waits are not reported. */
 const SHORT_MS = 1_000;
 const LONGEST_LABEL = 200;
-const ENDLESS = "has no expiry, so it may hold other data than a lock";
 
 /** Acquires the lock. Returns it, or the exit code. */
 export async function obtain(
@@ -172,9 +177,8 @@ async function refused(
   if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
     const info = await within(LOOK_LIMIT_MS, findHeld(wanted.keys, servers));
     const key = info?.key ?? wanted.keys[0];
-    const isEndless = info !== undefined && info.remainingMs === undefined;
     // Otherwise the command would never run, and nobody would be told.
-    if (isEndless && wanted.isTakenFine) {
+    if (isEndless(info) && wanted.isTakenFine) {
       throw new Failure(EXIT.unavailable, `"${plain(key)}" ${ENDLESS}`);
     }
     const isRun = error instanceof RunByAnother;
@@ -196,7 +200,7 @@ async function refused(
           : info?.waiting
           ? `; ${info.waiting} waiting`
           : "") +
-        (isEndless ? `; it ${ENDLESS}` : "");
+        (isEndless(info) ? `; it ${ENDLESS}` : "");
     const happening = {
       ...{ event: "taken", key, label, heldMs, remainingMs, place },
       waitedMs,

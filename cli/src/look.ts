@@ -12,9 +12,9 @@ import {
 } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
-import { EXIT, misused } from "./failure.ts";
+import { EXIT, Failure, misused } from "./failure.ts";
 import process from "./process.ts";
-import { heldMsOf, nameOf, showHolder } from "./report.ts";
+import { ENDLESS, heldMsOf, isEndless, nameOf, showHolder } from "./report.ts";
 import type { Servers } from "./connected.ts";
 import { unavailable } from "./unavailable.ts";
 import { stderr, stdout } from "./streams.ts";
@@ -34,6 +34,11 @@ const ANSWER_MS = 10_000;
 /** How often to look at a lock of a quorum whose state is unknown, and after what pause. */
 const MOST_LOOKS = 6;
 const LOOK_AGAIN_MS = 30;
+
+/** How many holders `inspectLock` lists. */
+const MOST_LISTED = 100;
+/** How many questions to have under way, as the limit of each counts from its start. */
+const MOST_AT_ONCE = 10;
 
 /** After how long `ls` says why it takes so long. */
 const HINT_MS = 5_000;
@@ -88,14 +93,15 @@ export async function show(
 
 /**
  * Names a lock that the user may mean if nobody holds `key`: the library's `lockKey()`
- * puts `lock:` before a key.
+ * puts `lock:` before a key. Returns whether there is one.
  */
-export async function hintAt(servers: Servers, key: string): Promise<void> {
+export async function hintAt(servers: Servers, key: string): Promise<boolean> {
   const other = key.startsWith("lock:") ? key.slice(5) : `lock:${key}`;
-  if (other === "") return;
+  if (other === "") return false;
   const info = await inspectLock(servers.on, other).catch(() => undefined);
-  if (!info?.held || info.isForeign) return;
+  if (!info?.held || info.isForeign) return false;
   stderr.write(`lock-cli: but "${plain(other)}" is held\n`);
+  return true;
 }
 
 /** Releases one lock by force, after a confirmation. */
@@ -105,24 +111,23 @@ export async function free(
   { json, yes }: { json: boolean; yes: boolean },
 ): Promise<number> {
   const before = await stateOf(servers, key);
+  // The data that a lock protects, not the lock.
+  if (isEndless(before) && await hintAt(servers, key)) {
+    throw new Failure(EXIT.unavailable, `"${plain(key)}" ${ENDLESS}`);
+  }
   if (before.held && !yes) {
     if (!isatty(0)) {
       misused("free asks before it does so: at a terminal, or say --yes");
     }
-    const question = `"${plain(key)}" is held by ${
-      showHolder(before)
-    }. Free it?`;
-    const answer = await confirm(`${question} [y/N] `);
+    const state = `"${plain(key)}" is held by ${showHolder(before)}` +
+      (isEndless(before) ? `; it ${ENDLESS}` : "");
+    const answer = await confirm(`${state}. Free it? [y/N] `);
     if (answer === "interrupted") return codeOf("SIGINT");
     if (answer === "no") return EXIT.notHeld;
   }
-  // By its id, as the next holder may have got the lock since the question.
-  // Also if nobody seems to hold it: a replica that is behind rejects the release.
-  const { id } = before.held ? before : { id: "" };
-  const freed = await ask(
-    servers,
-    () => forceRelease(servers.on, key, { id }),
-  );
+  const release = (id: string | undefined) =>
+    ask(servers, () => forceRelease(servers.on, key, { id }));
+  const freed = (await inBatches(idsOf(before), release)).includes(true);
   // The waiters of a quorum may be on a server that has not answered yet.
   if (freed) await releaseAll(servers.on);
   if (json) {
@@ -132,6 +137,30 @@ export async function free(
   else print(`nobody holds "${plain(key)}"\n`);
   if (!before.held) await hintAt(servers, key);
   return freed ? 0 : EXIT.notHeld;
+}
+
+/** The holds to release: those that were seen, as others may have got the lock since. */
+function idsOf({ held, id, holders }: LockInfo): (string | undefined)[] {
+  // A replica that is behind shows no holder, but rejects the release.
+  if (!held) return [""];
+  if (holders === undefined) return [id];
+  // No id stands for all holders, also for those that are not listed.
+  return holders.length < MOST_LISTED
+    ? holders.map(({ id }) => id)
+    : [undefined];
+}
+
+/** The answer to `question` for each of `items`. */
+export async function inBatches<T, Answer>(
+  items: readonly T[],
+  question: (item: T) => Promise<Answer>,
+): Promise<Answer[]> {
+  const answers: Answer[] = [];
+  for (let i = 0; i < items.length; i += MOST_AT_ONCE) {
+    const batch = items.slice(i, i + MOST_AT_ONCE);
+    answers.push(...await Promise.all(batch.map((item) => question(item))));
+  }
+  return answers;
 }
 
 /**

@@ -137,3 +137,11 @@ export function nameOf(
   if (name !== "") return safe(name);
   return isForeign ? "another program" : "somebody without a label";
 }
+
+/** What is said of a key that {@linkcode isEndless}. */
+export const ENDLESS = "has no expiry, so it may hold other data than a lock";
+
+/** Whether the key is set, and never expires. */
+export function isEndless(info: LockInfo | undefined): boolean {
+  return info?.held === true && info.remainingMs === undefined;
+}

@@ -4,6 +4,7 @@ import type { LockInfo } from "@dreamer/utils/lock";
 import { codeOf } from "./command.ts";
 import { Failure } from "./failure.ts";
 import {
+  inBatches,
   locksOf,
   page,
   print,
@@ -45,10 +46,10 @@ export async function watch(
     const listed = await locksOf(servers, pattern, view);
     if (!view.waiting || screen instanceof Screen) return listed;
     // A lock whose last waiter has left is not listed, but may still be held.
-    const others = screen.heldBesides(listed).map((key) =>
-      stateOf(servers, key)
+    const others = screen.heldBesides(listed);
+    return listed.concat(
+      await inBatches(others, (key) => stateOf(servers, key)),
     );
-    return [...listed, ...await Promise.all(others)];
   };
   let isFirst = true;
   let wake = () => {};

@@ -271,6 +271,15 @@ testFew([
     }
   }],
 
+  ["free keeps the data of a lock that may be meant", async () => {
+    await using _ = await hold("lock:customer:18", "web-1");
+    await server.command("SET", "customer:18", "Ann");
+    const { code, stderr } = await look("free", "-y", "customer:18");
+    assertEquals(code, 69);
+    assertMatch(stderr, /"lock:customer:18" is held\n.*has no expiry/);
+    assertEquals(await server.command("GETDEL", "customer:18"), "Ann");
+  }],
+
   ["show says of what is no lock that it is none", async () => {
     await server.command("LPUSH", "list", "x");
     const { code, stderr } = await look("show", "list");
@@ -463,6 +472,16 @@ else {
         assertEquals(isHeld, answer !== "y");
       }
       assertEquals(await holder.exited, 76);
+    }],
+
+    ["free spares the writer that has followed a reader", async () => {
+      const reader = await acquireLock(other.client, "read", { shared: true });
+      await using terminal = openTerminal(`exec ${program} free read`, { env });
+      await terminal.shows(/Free it\?/);
+      await reader.release();
+      const writer = await hold("read", "web-2");
+      terminal.type("y\n");
+      assertEquals([await terminal.exited, await writer.release()], [1, true]);
     }],
   ]);
 }
