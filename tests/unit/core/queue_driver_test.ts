@@ -95,6 +95,26 @@ function intercept(
   return () => listener!;
 }
 
+test("a waiter whose machine has slept does not believe an old notification", async () => {
+  const { clock, on, queue, wait } = start();
+  const late: (() => void)[] = [];
+  intercept(queue, (deliver) => late.push(deliver) > 0);
+  const holder = await acquireLock(on, "k");
+  const waiting = wait();
+  await clock.advance(100);
+  await holder.release();
+  await settle();
+  // Its lease runs out, and another process takes the lock.
+  clock.suspend(2 * TTL * 1_000);
+  await on.forceRelease!("k");
+  const next = await acquireLock(on, "k");
+  late[0]();
+  assertEquals(await outcomeOf(waiting), undefined);
+  await next.release();
+  await clock.advance(LOST_MS);
+  await (await held(waiting)).release();
+});
+
 for (const isTaken of [false, true]) {
   const what = isTaken ? "refused" : "granted";
   test(`waiters that come during a first attempt, which is ${what}, stay behind it`, async () => {
