@@ -200,3 +200,24 @@ test("a lock with graceMs is held while its lease is being shortened", async () 
   const extending = lock.extend(2).catch(String);
   assertEquals([lock.isAcquired(), await extending], [true, undefined]);
 });
+
+for (
+  const [what, release, reason] of [
+    ["fails", () => Promise.reject(new Error("ENETUNREACH")), "unreachable"],
+    ["is sent twice", () => Promise.resolve("unclear"), "unreachable"],
+    ["finds no lock", () => Promise.resolve("absent"), "expired"],
+  ] as const
+) {
+  test(`withLock() reports a loss if the machine has slept, and its release ${what}`, async () => {
+    const { clock, on } = start();
+    Object.assign(on, { release, inquire: () => new Promise(() => {}) });
+    const running = withLock(on, "k", () => clock.suspend(60_000));
+    const error = await assertRejects(() => running, LockLostError);
+    assertEquals(error.reason, reason);
+  });
+}
+
+test("withLock() reports no loss if only the clock was set", async () => {
+  const { clock, on } = start();
+  assertEquals(await withLock(on, "k", () => (clock.stepWall(60_000), 7)), 7);
+});
