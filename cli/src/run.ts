@@ -1,9 +1,5 @@
 /** The commands `run` and `once`. */
-import {
-  type DistributedLock,
-  type LockLostError,
-  releaseAll,
-} from "@dreamer/utils/lock";
+import { type DistributedLock, releaseAll } from "@dreamer/utils/lock";
 
 import { codeOf, type Command, start } from "./command.ts";
 import { reachAll } from "./connected.ts";
@@ -18,12 +14,13 @@ import {
   type Wanted,
 } from "./hold.ts";
 import { keep, storeAndRelease, whenReady } from "./keep.ts";
+import { SPARE_MS, watchLease } from "./lease_watch.ts";
 import { lastPartOf, storeExitCode } from "./once.ts";
 import { hearsCtrlC, type Process, programOf } from "./processes.ts";
 import { Reporter } from "./report.ts";
 import { Interruption, Signals } from "./signals.ts";
-import { Suspension, UNCERTAIN_MS } from "./suspension.ts";
-import { FURTHEST_MS, plain } from "./text.ts";
+import { Suspension } from "./suspension.ts";
+import { plain } from "./text.ts";
 
 /** The options of one call. */
 export interface Errand extends Wanted {
@@ -35,13 +32,6 @@ export interface Errand extends Wanted {
   readonly json: boolean;
   readonly verbose: boolean;
 }
-
-/** How long before the end of the lease the last SIGKILL is sent, as it may be late. */
-const SPARE_MS = 500;
-/** A timer that is later than this shows that this program was suspended. */
-const LATE_MS = 100;
-/** How long a renewal gets to be answered after that. */
-const RENEWAL_MS = 500;
 
 /** The signals that ask a command to end. */
 const TO_END = ["SIGINT", "SIGQUIT", "SIGTERM", "SIGHUP"];
@@ -109,7 +99,7 @@ async function runUnder(
   let isTold = false;
   const spareMs = Math.min(SPARE_MS, errand.ttlMs / 10);
   const neededMs = onLost === "stop" ? graceMs + spareMs : 0;
-  const endWatch = watch(lock, neededMs, (reason) => {
+  const endWatch = watchLease(lock, neededMs, (reason) => {
     const leftMs = lock.remainingMs;
     const happening = { event: "lost", keys, reason };
     isTold = true;
@@ -220,53 +210,4 @@ function environment(
       LOCK_FENCING_TOKENS: JSON.stringify(Object.fromEntries(fencingTokens)),
     },
   };
-}
-
-/**
- * Calls `then` once: when the lock is lost, or `neededMs` before its lease ends without a
- * renewal. Returns a function that ends the watch.
- */
-function watch(
-  lock: DistributedLock,
-  neededMs: number,
-  then: (reason: string) => void,
-): () => void {
-  let timer: ReturnType<typeof setTimeout>;
-  let isOver = false;
-  // The first look counts as late: this program may have been suspended before it.
-  let lookAt = -Infinity;
-  const lookIn = (ms: number) => {
-    lookAt = performance.now() + ms;
-    timer = setTimeout(look, ms);
-  };
-  const end = () => {
-    isOver = true;
-    clearTimeout(timer);
-    lock.signal.removeEventListener("abort", look);
-  };
-  const look = () => {
-    if (isOver) return;
-    clearTimeout(timer);
-    // Reading it may abort the signal, which calls this function again.
-    const leftMs = lock.remainingMs;
-    if (isOver) return;
-    if (lock.signal.aborted) {
-      const { reason } = lock.signal.reason as LockLostError;
-      end();
-      return then(reason);
-    }
-    // The state is uncertain, and the server is being asked.
-    if (leftMs === 0) return lookIn(UNCERTAIN_MS);
-    if (leftMs > neededMs) {
-      return lookIn(Math.min(leftMs - neededMs, FURTHEST_MS));
-    }
-    // If this timer is late, so is that of the renewal.
-    const isLate = performance.now() - lookAt > LATE_MS;
-    if (isLate && leftMs > RENEWAL_MS + SPARE_MS) return lookIn(RENEWAL_MS);
-    end();
-    then("unreachable");
-  };
-  lock.signal.addEventListener("abort", look);
-  look();
-  return end;
 }

@@ -1,0 +1,67 @@
+/** Finds out when a command has to be stopped, so that it ends before its lease does. */
+import type { DistributedLock, LockLostError } from "@dreamer/utils/lock";
+
+import { UNCERTAIN_MS } from "./suspension.ts";
+import { FURTHEST_MS } from "./text.ts";
+
+/** How long before the end of the lease the last SIGKILL is sent, as it may be late. */
+export const SPARE_MS = 500;
+/** A timer that is later than this shows that this program was suspended. */
+const LATE_MS = 100;
+/** How long a renewal gets to be answered after that. */
+const RENEWAL_MS = 500;
+
+/**
+ * Calls `then` once: when the lock is lost, or `neededMs` before its lease ends without a
+ * renewal. Returns a function that ends the watch.
+ */
+export function watchLease(
+  lock: DistributedLock,
+  neededMs: number,
+  then: (reason: string) => void,
+): () => void {
+  let timer: ReturnType<typeof setTimeout>;
+  let isOver = false;
+  // The first look counts as late: this program may have been suspended before it.
+  let lookAt = -Infinity;
+  const aheadMs = () => Date.now() - performance.now();
+  let wasAheadMs = aheadMs();
+  const lookIn = (ms: number) => {
+    wasAheadMs = aheadMs();
+    lookAt = performance.now() + ms;
+    timer = setTimeout(look, ms);
+  };
+  const end = () => {
+    isOver = true;
+    clearTimeout(timer);
+    lock.signal.removeEventListener("abort", look);
+  };
+  const look = () => {
+    if (isOver) return;
+    clearTimeout(timer);
+    // Reading it may abort the signal, which calls this function again.
+    const leftMs = lock.remainingMs;
+    if (isOver) return;
+    if (lock.signal.aborted) {
+      const { reason } = lock.signal.reason as LockLostError;
+      end();
+      return then(reason);
+    }
+    // The state is uncertain, and the server is being asked.
+    if (leftMs === 0) return lookIn(UNCERTAIN_MS);
+    // A sleep of the machine, or a set clock, shortens the lease, but hastens no renewal.
+    const hasSlept = aheadMs() - wasAheadMs > LATE_MS;
+    if (hasSlept) lock.extend().catch(() => {});
+    if (leftMs > neededMs) {
+      return lookIn(Math.min(leftMs - neededMs, FURTHEST_MS));
+    }
+    // If this timer is late, so is that of the renewal.
+    const isLate = hasSlept || performance.now() - lookAt > LATE_MS;
+    if (isLate && leftMs > RENEWAL_MS + SPARE_MS) return lookIn(RENEWAL_MS);
+    end();
+    then("unreachable");
+  };
+  lock.signal.addEventListener("abort", look);
+  look();
+  return end;
+}
