@@ -40,10 +40,14 @@ export interface Telemetry {
 
 /** A hold that nobody has heard the end of. */
 interface OpenHold {
+  key: string;
   span: Span;
   /** Milliseconds since 1970. */
   since: number;
 }
+
+/** How many spans of one key stay open. No event ends a hold that was handed over. */
+const MOST_OPEN = 100;
 
 /** Seconds, from a round trip to a batch job. */
 const explicitBucketBoundaries = [
@@ -70,14 +74,29 @@ export function telemetry(
     description: "Extensions and releases without an answer",
   });
 
-  // An event does not say of which hold it is. But a key has one at a time.
-  const open = new Map<string, OpenHold>();
+  // A key may have several holds: with `permits` or `shared`, or as the next one is granted
+  // before the release is answered.
+  const open = new Map<string, OpenHold[]>();
 
-  /** Ends the span of the key's hold, `heldMs` after it began. */
-  function end(key: string, outcome: string, heldMs?: number): void {
-    const hold = open.get(key);
+  /** An event does not name its hold, so it is found by its start; or else it is the latest. */
+  function holdOf(event: LockEvent | RefreshFailedEvent): OpenHold | undefined {
+    const heldMs = "heldMs" in event ? event.heldMs : 0;
+    const start = Date.now() - heldMs - ("tookMs" in event ? event.tookMs : 0);
+    const offMs = ({ since }: OpenHold) => Math.abs(since - start);
+    return open.get(event.key)?.reduce((a, b) => offMs(b) <= offMs(a) ? b : a);
+  }
+
+  /** Ends the span of `hold`, `heldMs` after it began. */
+  function end(
+    hold: OpenHold | undefined,
+    outcome: string,
+    heldMs?: number,
+  ): void {
     if (hold === undefined) return; // Ended before: lost, and then released.
-    open.delete(key);
+    const { key } = hold;
+    const others = open.get(key)!.filter((other) => other !== hold);
+    if (others.length > 0) open.set(key, others);
+    else open.delete(key);
     hold.span.setAttribute("lock.outcome", outcome);
     hold.span.end(heldMs === undefined ? Date.now() : hold.since + heldMs);
     if (heldMs === undefined) return;
@@ -89,20 +108,22 @@ export function telemetry(
     const kind: Attributes = { "lock.kind": kindOf(key) };
     const attributes: Attributes = { ...kind, "lock.key": key };
     if (label !== undefined) attributes["lock.label"] = label;
-    const span = open.get(key)?.span;
+    const hold = holdOf(event);
+    const span = hold?.span;
 
     switch (event.type) {
       case "acquired": {
         acquiring.record(event.tookMs / 1000, { ...kind, outcome: type });
-        // Handed to another process, and now it is back.
-        end(key, "unknown");
-        const since = Date.now() - event.tookMs;
+        const since = Date.now();
         if (event.fencingToken !== undefined) {
           attributes["lock.fencing_token"] = event.fencingToken;
         }
         // Of the span that is active here: the request that wants the lock.
         const options = { startTime: since, attributes };
-        open.set(key, { span: tracer.startSpan("lock.hold", options), since });
+        const span = tracer.startSpan("lock.hold", options);
+        const holds = [...open.get(key) ?? [], { key, span, since }];
+        open.set(key, holds);
+        if (holds.length > MOST_OPEN) end(holds[0], "unknown");
         break;
       }
       case "refused": {
@@ -131,14 +152,14 @@ export function telemetry(
           code: SpanStatusCode.ERROR,
           message: event.error.message,
         });
-        end(key, event.reason, event.heldMs);
+        end(hold, event.reason, event.heldMs);
         break;
       case "refresh-failed":
         // Callers of once() still get the old result.
         failures.add(1, { ...kind, operation: "refresh" });
         break;
       case "released":
-        end(key, type, event.heldMs);
+        end(hold, type, event.heldMs);
         break;
       case "release-failed":
         // Others may have to wait for the end of the lease, but no longer.
@@ -148,7 +169,7 @@ export function telemetry(
           code: SpanStatusCode.ERROR,
           message: "The release failed",
         });
-        end(key, type, event.heldMs);
+        end(hold, type, event.heldMs);
         break;
     }
   };

@@ -173,6 +173,7 @@ example(
     const withdraw = async () =>
       (await request(`${url}/?account=ann&amount=30`, { method: "POST" }))
         .status;
+    assertEquals((await request(`${url}//`)).status, 409);
     assertEquals(await withdraw(), 409);
     await own.kill();
     assertEquals(await withdraw(), 503);

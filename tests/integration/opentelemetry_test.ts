@@ -33,6 +33,7 @@ import { diagnostics, lockChannels } from "@dreamer/utils/lock/diagnostics";
 import { memory } from "@dreamer/utils/lock/memory";
 import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { telemetry } from "../../examples/opentelemetry.ts";
+import { pause } from "../../src/core/common/clock.ts";
 import { FakeClock } from "../support/fake_clock.ts";
 import { spawnScript } from "../support/process.ts";
 import { redisMissing, startRedis } from "../support/redis_server.ts";
@@ -190,17 +191,51 @@ test("otel: what fails is an exception of the span, and counted", async () => {
   assertFalse(JSON.stringify([attributes, events]).includes(owner));
 });
 
-test("otel: a hold that went away untold ends when the key is next held", async () => {
+test("otel: holds that went away untold do not add up", async () => {
   await using seen = open();
   const on = memory({ onEvent: seen.onEvent });
-  const json = (await acquireLock(on, KEY)).toJSON();
-  await on.release(json); // By the process that it was handed to.
+  for (let i = 0; i < 100; i++) {
+    const json = (await acquireLock(on, KEY)).toJSON();
+    await on.release(json); // By the process that it was handed to.
+  }
   await withLock(on, KEY, () => {});
   const outcomes = (await seen.spans())
     .map(({ attributes }) => attributes["lock.outcome"]);
   assertEquals(outcomes, ["unknown", "released"]);
   const [{ value }] = await seen.points("lock.hold.duration");
   assertEquals((value as Histogram).count, 1, "nobody knows how long");
+});
+
+test("otel: each holder has a span of its own, which begins after its wait", async () => {
+  await using seen = open();
+  const clock = new FakeClock();
+  const on = memory({ clock, onEvent: seen.onEvent });
+  const { now } = Date;
+  const begunAt = clock.wall();
+  Date.now = () => clock.wall();
+  try {
+    const holds = [];
+    for (
+      const [label, ms] of [["a", 5_000], ["b", 2_000], ["c", 1_000]] as const
+    ) {
+      const work = () => pause(clock, ms);
+      holds.push(withLock(on, KEY, work, { permits: 2, waitMs: 9_000, label }));
+      await clock.advance(1_000);
+    }
+    await Promise.all([...holds, clock.advance(5_000)]);
+  } finally {
+    Date.now = now;
+  }
+  const spans = (await seen.spans()).map((span) => [
+    span.attributes["lock.label"],
+    span.startTime[0] * 1_000 - begunAt,
+    lengthOf(span),
+  ]);
+  assertEquals(spans, [["b", 1_000, 2_000], ["c", 3_000, 1_000], [
+    "a",
+    0,
+    5_000,
+  ]]);
 });
 
 test("otel: events come by way of channels just as well", async () => {
