@@ -2,13 +2,14 @@
 import { assertEquals, assertStringIncludes } from "@std/assert";
 import express from "express";
 import { Hono } from "hono";
+import { once } from "node:events";
 import { createServer, type RequestListener } from "node:http";
-import type { AddressInfo } from "node:net";
+import { type AddressInfo, connect } from "node:net";
 
 import { acquireLock, inspectLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
-import { toNode } from "../support/page_server.ts";
+import { servePage, toNode } from "../support/page_server.ts";
 import { test } from "../support/test.ts";
 
 const PATH = "/admin/locks";
@@ -77,6 +78,17 @@ test("the page in Express without toNode() says what is missing", async () => {
 });
 
 test("the page in node:http", () => isServed((page) => listen(toNode(page))));
+
+test("the page in node:http answers a path that is no URL", async () => {
+  const served = await servePage(lockPage(memory()));
+  // Not by fetch(): that of Bun mends the path.
+  const socket = connect(Number(new URL(served.url).port), "127.0.0.1");
+  socket.write("GET // HTTP/1.1\r\nHost: here\r\n\r\n");
+  const [answer] = await once(socket, "data");
+  socket.destroy();
+  served.close();
+  assertStringIncludes(String(answer), "HTTP/1.1 400");
+});
 
 test("the page as a route of Next.js, which exports a function for each method", () =>
   isServed((page) => {

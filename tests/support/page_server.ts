@@ -17,10 +17,16 @@ export interface PageServer {
 /** A listener for Express and `node:http`, for requests without a body. */
 export function toNode(page: Page): RequestListener {
   return async (req: IncomingMessage & { originalUrl?: string }, res) => {
-    const { originalUrl = req.url!, method } = req;
-    const url = new URL(originalUrl, `http://${req.headers.host}`);
-    const headers = new Headers(req.headers as Record<string, string>);
-    const answer = await page(new Request(url, { method: method!, headers }));
+    const { originalUrl = req.url! } = req;
+    let request: Request;
+    try {
+      const url = new URL(originalUrl, `http://${req.headers.host}`);
+      const headers = new Headers(req.headers as Record<string, string>);
+      request = new Request(url, { method: req.method!, headers });
+    } catch {
+      return void res.writeHead(400).end(); // a bad path, host or method
+    }
+    const answer = await page(request);
     res.writeHead(answer.status, Object.fromEntries(answer.headers));
     res.end(await answer.text());
   };
