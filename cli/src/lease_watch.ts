@@ -2,7 +2,6 @@
 import type { DistributedLock, LockLostError } from "@dreamer/utils/lock";
 
 import { UNCERTAIN_MS } from "./suspension.ts";
-import { FURTHEST_MS } from "./text.ts";
 
 /** How long before the end of the lease the last SIGKILL is sent, as it may be late. */
 export const SPARE_MS = 500;
@@ -10,6 +9,13 @@ export const SPARE_MS = 500;
 const LATE_MS = 100;
 /** How long a renewal gets to be answered after that. */
 const RENEWAL_MS = 500;
+/** How often to look at the clocks: no timer tells that the machine has slept. */
+const LOOK_MS = 250;
+
+/** By how much the wall clock is ahead of the monotonic one. */
+const aheadMs = () => Date.now() - performance.now();
+/** Also a sleep before the first look shortens the lease. */
+const AHEAD_AT_START_MS = aheadMs();
 
 /**
  * Calls `then` once: when the lock is lost, or `neededMs` before its lease ends without a
@@ -24,8 +30,7 @@ export function watchLease(
   let isOver = false;
   // The first look counts as late: this program may have been suspended before it.
   let lookAt = -Infinity;
-  const aheadMs = () => Date.now() - performance.now();
-  let wasAheadMs = aheadMs();
+  let wasAheadMs = AHEAD_AT_START_MS;
   const lookIn = (ms: number) => {
     wasAheadMs = aheadMs();
     lookAt = performance.now() + ms;
@@ -53,7 +58,7 @@ export function watchLease(
     const hasSlept = aheadMs() - wasAheadMs > LATE_MS;
     if (hasSlept) lock.extend().catch(() => {});
     if (leftMs > neededMs) {
-      return lookIn(Math.min(leftMs - neededMs, FURTHEST_MS));
+      return lookIn(Math.min(leftMs - neededMs, LOOK_MS));
     }
     // If this timer is late, so is that of the renewal.
     const isLate = hasSlept || performance.now() - lookAt > LATE_MS;

@@ -8,18 +8,19 @@ import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { watchLease } from "../src/lease_watch.ts";
 
-test("a clock that is set forward within the lease leads to a renewal, and stops nothing", async () => {
+test("a sleep within the lease leads to a renewal, and stops nothing", async () => {
   // No renewal is ever due by this clock.
   const clock = new FakeClock();
-  const lock = await acquireLock(memory({ clock }), "k", { autoExtend: true });
+  const options = { ttl: 3_600, autoExtend: true };
+  const lock = await acquireLock(memory({ clock }), "k", options);
   const wholeMs = lock.remainingMs;
   const reasons: string[] = [];
-  const end = watchLease(lock, wholeMs - 10, (why) => reasons.push(why));
+  const end = watchLease(lock, 20_000, (why) => reasons.push(why));
   const { now } = Date;
   try {
-    Date.now = () => now() + 20_000;
+    Date.now = () => now() + 3_590_000;
     clock.stall(1);
-    clock.stepWall(20_000);
+    clock.suspend(3_590_000);
     await until(
       "it has looked",
       () => lock.remainingMs === wholeMs || reasons[0],
