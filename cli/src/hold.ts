@@ -256,7 +256,11 @@ export async function release(
   lock: DistributedLock,
   limitMs: number = RELEASE_MS,
 ): Promise<LockLostError | undefined> {
-  return await lossOf(lock[Symbol.asyncDispose](), limitMs);
+  // After a sleep of the machine, only the answer shows that it was still held.
+  let isUncertain = !lock.isAcquired() && !lock.signal.aborted;
+  const released = lock[Symbol.asyncDispose]().then(() => isUncertain = false);
+  return await lossOf(released, limitMs) ??
+    (isUncertain ? new LockLostError(lock.key, "unreachable") : undefined);
 }
 
 /** Waits for `end`, for `limitMs` at most. Returns its error if the lock was lost. */

@@ -1,4 +1,4 @@
-/** When `run` stops its command, although the lock is not lost yet. */
+/** What `run` makes of a sleep of the machine. */
 import { assertEquals } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
@@ -6,6 +6,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock } from "../../tests/support/fake_clock.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
+import { release } from "../src/hold.ts";
 import { watchLease } from "../src/lease_watch.ts";
 
 test("a sleep within the lease leads to a renewal, and stops nothing", async () => {
@@ -31,4 +32,13 @@ test("a sleep within the lease leads to a renewal, and stops nothing", async () 
     end();
     await lock.release();
   }
+});
+
+test("after a sleep beyond the lease, a release without an answer is a loss", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, "k");
+  on.release = on.inquire = () => new Promise<never>(() => {});
+  clock.suspend(60_000);
+  assertEquals((await release(lock, 1))?.reason, "unreachable");
 });
