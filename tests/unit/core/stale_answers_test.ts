@@ -12,6 +12,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../../src/core/common/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -221,3 +222,54 @@ test("withLock() reports no loss if only the clock was set", async () => {
   const { clock, on } = start();
   assertEquals(await withLock(on, "k", () => (clock.stepWall(60_000), 7)), 7);
 });
+
+test("after a sleep, a slow answer to the release is a loss, and is told once", async () => {
+  for (const answerMs of [3_990, 6_000]) {
+    const clock = new FakeClock();
+    const events: string[] = [];
+    const on = memory({ clock, onEvent: ({ type }) => events.push(type) });
+    const release = () => pause(clock, answerMs).then(() => "absent");
+    const inquire = () => new Promise(() => {});
+    Object.assign(on, { release, inquire, isLocal: false });
+    const running = withLock(on, "k", () => clock.suspend(60_000), { ttl: 4 });
+    await Promise.all([
+      assertRejects(() => running, LockLostError),
+      clock.advance(7_000),
+    ]);
+    assertEquals(events, ["acquired", "lost"]);
+  }
+});
+
+for (const hasSlept of [true, false]) {
+  const what = hasSlept
+    ? "does not begin after a sleep"
+    : "begins after a set clock";
+  /** Lets the time jump; in a sleep the lease runs out. */
+  const jump = async (clock: FakeClock, on: Backend) => {
+    if (hasSlept) await on.forceRelease!("k");
+    clock.suspend(60_000);
+  };
+  const end = async (clock: FakeClock, running: Promise<unknown>) => {
+    const ended = running.catch((error) =>
+      assertInstanceOf(error, LockLostError)
+    );
+    await Promise.all([ended, clock.advance(100)]);
+  };
+
+  test(`withLock() ${what} between its request and the grant`, async () => {
+    const { clock, on } = start();
+    const tryAcquire = on.tryAcquire.bind(on);
+    on.tryAcquire = (claim) => tryAcquire(claim).finally(() => jump(clock, on));
+    let runs = 0;
+    await end(clock, withLock(on, "k", () => runs++));
+    assertEquals(runs, hasSlept ? 0 : 1);
+  });
+
+  test(`once() ${what} while it looks for a result`, async () => {
+    const { clock, on } = start();
+    on.results!.read = () => jump(clock, on).then(() => undefined);
+    let runs = 0;
+    await end(clock, once(on, "k", () => runs++));
+    assertEquals(runs, hasSlept ? 0 : 1);
+  });
+}
