@@ -249,19 +249,16 @@ for (const hasSlept of [true, false]) {
     if (hasSlept) await on.forceRelease!("k");
     clock.suspend(60_000);
   };
-  const end = async (clock: FakeClock, running: Promise<unknown>) => {
-    const ended = running.catch((error) =>
-      assertInstanceOf(error, LockLostError)
-    );
-    await Promise.all([ended, clock.advance(100)]);
-  };
+  // No timer fires: those of a user's test may be fake.
+  const end = (running: Promise<unknown>) =>
+    running.catch((error) => assertInstanceOf(error, LockLostError));
 
   test(`withLock() ${what} between its request and the grant`, async () => {
     const { clock, on } = start();
     const tryAcquire = on.tryAcquire.bind(on);
     on.tryAcquire = (claim) => tryAcquire(claim).finally(() => jump(clock, on));
     let runs = 0;
-    await end(clock, withLock(on, "k", () => runs++));
+    await end(withLock(on, "k", () => runs++));
     assertEquals(runs, hasSlept ? 0 : 1);
   });
 
@@ -269,7 +266,21 @@ for (const hasSlept of [true, false]) {
     const { clock, on } = start();
     on.results!.read = () => jump(clock, on).then(() => undefined);
     let runs = 0;
-    await end(clock, once(on, "k", () => runs++));
+    await end(once(on, "k", () => runs++));
     assertEquals(runs, hasSlept ? 0 : 1);
   });
 }
+
+test("withLock() does not wait a whole lease to learn whether it may begin", async () => {
+  const { clock, on } = start();
+  const tryAcquire = on.tryAcquire.bind(on);
+  on.tryAcquire = (claim) =>
+    tryAcquire(claim).finally(() => clock.suspend(1e6));
+  Object.assign(on, { inquire: () => new Promise(() => {}), isLocal: false });
+  const running = withLock(on, "k", () => {}, { ttl: 600 }).catch((it) => it);
+  await clock.advance(6_000);
+  assertEquals(
+    (await Promise.race([running, settle()]))?.reason,
+    "unreachable",
+  );
+});
