@@ -104,7 +104,8 @@ export async function storeAndRelease(
   lock: DistributedLock,
   store: () => Promise<unknown>,
 ): Promise<LockLostError | undefined> {
-  const wasHeld = !lock.signal.aborted;
+  // Not by its signal: that has not aborted yet after a sleep beyond the lease.
+  const wasHeld = lock.isAcquired();
   await store();
   const loss = await release(lock);
   // The lease may end while that waits for the server. The command had ended by then.

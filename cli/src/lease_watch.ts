@@ -31,6 +31,8 @@ export function watchLease(
   // The first look counts as late: this program may have been suspended before it.
   let lookAt = -Infinity;
   let wasAheadMs = AHEAD_AT_START_MS;
+  // The renewal after a sleep has failed: the network may come back later.
+  let isToRenew = false;
   const lookIn = (ms: number) => {
     wasAheadMs = aheadMs();
     lookAt = performance.now() + ms;
@@ -56,12 +58,17 @@ export function watchLease(
     if (leftMs === 0) return lookIn(UNCERTAIN_MS);
     // A sleep of the machine, or a set clock, shortens the lease, but hastens no renewal.
     const hasSlept = aheadMs() - wasAheadMs > LATE_MS;
-    if (hasSlept) lock.extend().catch(() => {});
+    if (hasSlept || isToRenew) {
+      isToRenew = false;
+      lock.extend().catch(() => isToRenew = true);
+    }
+    // However little is left, that renewal gets a part of it.
+    if (hasSlept) return lookIn(Math.min(RENEWAL_MS, leftMs / 2));
     if (leftMs > neededMs) {
       return lookIn(Math.min(leftMs - neededMs, LOOK_MS));
     }
     // If this timer is late, so is that of the renewal.
-    const isLate = hasSlept || performance.now() - lookAt > LATE_MS;
+    const isLate = performance.now() - lookAt > LATE_MS;
     if (isLate && leftMs > RENEWAL_MS + SPARE_MS) return lookIn(RENEWAL_MS);
     end();
     then("unreachable");

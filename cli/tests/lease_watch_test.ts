@@ -1,38 +1,53 @@
 /** What `run` makes of a sleep of the machine. */
 import { assertEquals } from "@std/assert";
 
-import { acquireLock } from "@dreamer/utils/lock";
+import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock } from "../../tests/support/fake_clock.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { release } from "../src/hold.ts";
+import { storeAndRelease } from "../src/keep.ts";
 import { watchLease } from "../src/lease_watch.ts";
 
-test("a sleep within the lease leads to a renewal, and stops nothing", async () => {
-  // No renewal is ever due by this clock.
-  const clock = new FakeClock();
-  const options = { ttl: 3_600, autoExtend: true };
-  const lock = await acquireLock(memory({ clock }), "k", options);
-  const wholeMs = lock.remainingMs;
-  const reasons: string[] = [];
-  const end = watchLease(lock, 20_000, (why) => reasons.push(why));
-  const { now } = Date;
-  try {
-    Date.now = () => now() + 3_590_000;
-    clock.stall(1);
-    clock.suspend(3_590_000);
-    await until(
-      "it has looked",
-      () => lock.remainingMs === wholeMs || reasons[0],
-    );
-    assertEquals(reasons, []);
-  } finally {
-    Date.now = now;
-    end();
-    await lock.release();
-  }
-});
+const SLEEPS = [
+  { what: "within the lease", leftMs: 10_000, failures: 0 },
+  { what: "into the last second of the lease", leftMs: 900, failures: 0 },
+  { what: "after which the network is late", leftMs: 60_000, failures: 1 },
+];
+
+for (const { what, leftMs, failures } of SLEEPS) {
+  test(`a sleep ${what} leads to a renewal, and stops nothing`, async () => {
+    // No renewal is ever due by this clock.
+    const clock = new FakeClock();
+    const on = memory({ clock });
+    const lock = await acquireLock(on, "k", { ttl: 3_600, autoExtend: true });
+    const wholeMs = lock.remainingMs;
+    const extend = on.extend.bind(on);
+    let renewals = 0;
+    on.extend = (request) =>
+      renewals++ < failures
+        ? Promise.reject(new LockBackendError("k", "no network"))
+        : extend(request);
+    const reasons: string[] = [];
+    const end = watchLease(lock, 20_000, (why) => reasons.push(why));
+    const { now } = Date;
+    try {
+      Date.now = () => now() + wholeMs - leftMs;
+      clock.stall(1);
+      clock.suspend(wholeMs - leftMs);
+      await until(
+        "it has looked",
+        () => lock.remainingMs === wholeMs || reasons[0],
+      );
+      assertEquals(reasons, []);
+    } finally {
+      Date.now = now;
+      end();
+      await lock.release();
+    }
+  });
+}
 
 test("after a sleep beyond the lease, a release without an answer is a loss", async () => {
   const clock = new FakeClock();
@@ -41,4 +56,15 @@ test("after a sleep beyond the lease, a release without an answer is a loss", as
   on.release = on.inquire = () => new Promise<never>(() => {});
   clock.suspend(60_000);
   assertEquals((await release(lock, 1))?.reason, "unreachable");
+});
+
+test("after a sleep beyond the lease, `once` reports a failed release as a loss", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, "k");
+  on.release = on.inquire = () =>
+    Promise.reject(new LockBackendError("k", "no network"));
+  clock.suspend(60_000);
+  const loss = await storeAndRelease(lock, () => Promise.resolve());
+  assertEquals(loss?.reason, "unreachable");
 });
