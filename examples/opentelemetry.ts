@@ -44,6 +44,8 @@ interface OpenHold {
   span: Span;
   /** Milliseconds since 1970. */
   since: number;
+  /** When it was asked for. If it was free then, `heldMs` counts from there. */
+  asked: number;
 }
 
 /** How many spans of one key stay open. No event ends a hold that was handed over. */
@@ -78,11 +80,16 @@ export function telemetry(
   // before the release is answered.
   const open = new Map<string, OpenHold[]>();
 
-  /** An event does not name its hold, so it is found by its start; or else it is the latest. */
+  /**
+   * An event does not name its hold, so it is found by its start; or else it is the latest.
+   * Holds of one key that begin together may be confused, and the release of a lost one may
+   * end the span of another.
+   */
   function holdOf(event: LockEvent | RefreshFailedEvent): OpenHold | undefined {
     const heldMs = "heldMs" in event ? event.heldMs : 0;
     const start = Date.now() - heldMs - ("tookMs" in event ? event.tookMs : 0);
-    const offMs = ({ since }: OpenHold) => Math.abs(since - start);
+    const offMs = ({ since, asked }: OpenHold) =>
+      Math.min(Math.abs(since - start), Math.abs(asked - start));
     return open.get(event.key)?.reduce((a, b) => offMs(b) <= offMs(a) ? b : a);
   }
 
@@ -121,7 +128,8 @@ export function telemetry(
         // Of the span that is active here: the request that wants the lock.
         const options = { startTime: since, attributes };
         const span = tracer.startSpan("lock.hold", options);
-        const holds = [...open.get(key) ?? [], { key, span, since }];
+        const asked = since - event.tookMs;
+        const holds = [...open.get(key) ?? [], { key, span, since, asked }];
         open.set(key, holds);
         if (holds.length > MOST_OPEN) end(holds[0], "unknown");
         break;

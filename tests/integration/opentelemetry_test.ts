@@ -238,6 +238,36 @@ test("otel: each holder has a span of its own, which begins after its wait", asy
   ]]);
 });
 
+test("otel: holders on a distant server are told apart", async () => {
+  await using seen = open();
+  const clock = new FakeClock();
+  const on = memory({ clock, onEvent: seen.onEvent });
+  const attempt = on.tryAcquireShared!.bind(on);
+  on.tryAcquireShared = async (claim, isFenced) => {
+    const answer = await attempt(claim, isFenced);
+    await pause(clock, 60);
+    return answer;
+  };
+  const { now } = Date;
+  Date.now = () => clock.wall();
+  try {
+    const holds = [];
+    for (const ms of [800, 400, 100]) {
+      const options = { permits: 3, label: String(ms) };
+      holds.push(withLock(on, KEY, () => pause(clock, ms), options));
+      await clock.advance(50);
+    }
+    await Promise.all([...holds, clock.advance(1_000)]);
+  } finally {
+    Date.now = now;
+  }
+  const spans = (await seen.spans()).map((span) =>
+    `${span.attributes["lock.label"]}: ${lengthOf(span)}`
+  );
+  // A lease counts from its request, so each lasts 60 ms longer than its work.
+  assertEquals(spans, ["100: 160", "400: 460", "800: 860"]);
+});
+
 test("otel: events come by way of channels just as well", async () => {
   await using seen = open();
   const listen = (message: unknown) => seen.onEvent(message as LockEvent);
