@@ -5,6 +5,7 @@ import { acquireLock, type Hold } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
 import { PostgresBackend } from "../../src/backends/postgres.ts";
 import { nextSeq } from "../../src/backends/postgres/database.ts";
+import type { FunctionName } from "../../src/backends/postgres/schema.ts";
 import { portOf } from "../../src/clients/postgres.ts";
 import { drawOwner } from "../../src/core/common/keys.ts";
 import { leaseDigits } from "../../src/core/common/owner_lease.ts";
@@ -188,25 +189,56 @@ test("a lock is not handed off in its process while guard() is under way", async
   await timersEnd();
 });
 
-test("a grant and its withdrawal wait for disk and standby, whatever the session says", async () => {
-  const request = JSON.stringify({
-    ...claimOf("disk"),
-    fencing: false,
-    seq: 1,
+/** How a transaction commits that has this `setting`, and calls the function `name`. */
+function commitOf(name: FunctionName, argument: unknown, setting: string) {
+  return app.transaction(async (_, query) => {
+    await query(`SET LOCAL synchronous_commit = ${setting}`);
+    await query(`SELECT dreamer_lock.${name}('${JSON.stringify(argument)}')`);
+    return (await query("SHOW synchronous_commit"))[0].synchronous_commit;
   });
-  const commitOf = (name: string, setting: string) =>
-    app.transaction(async (_, query) => {
-      await query(`SET LOCAL synchronous_commit = ${setting}`);
-      await query(`SELECT dreamer_lock.${name}('${request}')`);
-      return (await query("SHOW synchronous_commit"))[0].synchronous_commit;
-    });
+}
+
+const requestFor = (key: string) => ({
+  ...claimOf(key),
+  fencing: false,
+  seq: 1,
+});
+
+test("a grant and its withdrawal wait for disk and standby, whatever the session says", async () => {
+  const request = requestFor("disk");
   assertEquals(
     [
-      await commitOf("acquire", "off"),
-      await commitOf("acquire", "local"),
-      await commitOf("withdraw", "on"),
-      await commitOf("withdraw", "on"),
+      await commitOf("acquire", request, "off"),
+      await commitOf("acquire", request, "local"),
+      await commitOf("withdraw", request, "on"),
+      await commitOf("withdraw", request, "on"),
     ],
     ["on", "on", "on", "off"],
   );
 });
+
+type Call = (request: ReturnType<typeof requestFor>) => unknown;
+
+/** Calls that find a lock expired, and so pass it to a waiter. */
+const PASSING: [FunctionName, Call][] = [
+  ["acquire", (request) => request],
+  ["acquire_all", (request) => [request]],
+  ["enqueue", (request) => [request]],
+  ["withdraw", (request) => request],
+  ["force_release", (request) => request],
+];
+
+for (const [name, argumentOf] of PASSING) {
+  test(`a lock that ${name}() passes to somebody else waits for disk and standby`, async () => {
+    const key = `passed on by ${name}`;
+    const [holder, waiter, caller] = [key, key, key].map(requestFor);
+    await commitOf("acquire", holder, "on");
+    await commitOf("enqueue", [waiter], "on");
+    await commitOf("extend", { claims: [{ ...holder, ttlMs: 0 }] }, "on");
+    assertEquals(await commitOf(name, argumentOf(caller), "off"), "on");
+    const [{ holders }] = await app.transaction((_, query) =>
+      query(`SELECT holders FROM dreamer_lock.locks WHERE key = '${key}'`)
+    );
+    assertEquals(Object.keys(holders as object), [waiter.owner]);
+  });
+}

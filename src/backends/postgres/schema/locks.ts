@@ -43,37 +43,40 @@ DECLARE each record; q jsonb; o text; r dreamer_lock.locks; x record; t float8;
   answers jsonb[]; refusal jsonb; is_passed_on boolean;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  FOR each IN SELECT value, ordinality FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
-    ORDER BY dreamer_lock.id(value->>'key') COLLATE "C" LOOP
-    q := each.value;
-    o := q->>'owner';
-    r := dreamer_lock.open(q->>'key', true);
-    t := dreamer_lock.ms();
-    r.holders := dreamer_lock.present(r.id, r.holders, t);
-    is_passed_on := false;
-    IF r.holders = '{}' THEN
-      x := dreamer_lock.grant_next(r, NULL, NULL);
-      r := x.r;
-      is_passed_on := x.granted > 0 AND NOT jsonb_exists(r.holders, o);
-    END IF;
-    IF dreamer_lock.is_withdrawn(r.id, q) OR NOT jsonb_exists(r.holders, o) AND r.holders <> '{}' THEN
-      refusal := jsonb_build_object('granted', false, 'index', each.ordinality - 1,
-        'retryAfterMs', dreamer_lock.left_ms(r.holders, o, t));
-      -- Undoes what was granted in this block.
-      RAISE EXCEPTION USING ERRCODE = 'LOCK1';
-    END IF;
-    IF jsonb_exists(r.holders, o) THEN
-      -- It is sent again: the same token, and no shorter lease.
-      r.holders := jsonb_set(r.holders, ARRAY[o, '1'],
-        to_jsonb(greatest((r.holders->o->>1)::float8, t + (q->>'ttlMs')::float8)));
-    ELSE
-      r := dreamer_lock.hold(r, o, (q->>'ttlMs')::float8, (q->>'fencing')::boolean);
-    END IF;
-    PERFORM dreamer_lock.save(r);
-    answers[each.ordinality] := dreamer_lock.answer(r, q);
-  END LOOP;
-  RETURN dreamer_lock.numbered(answers);
-EXCEPTION WHEN SQLSTATE 'LOCK1' THEN
+  -- A block of its own, or a refusal would undo what check_transaction() has set.
+  BEGIN
+    FOR each IN SELECT value, ordinality FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
+      ORDER BY dreamer_lock.id(value->>'key') COLLATE "C" LOOP
+      q := each.value;
+      o := q->>'owner';
+      r := dreamer_lock.open(q->>'key', true);
+      t := dreamer_lock.ms();
+      r.holders := dreamer_lock.present(r.id, r.holders, t);
+      is_passed_on := false;
+      IF r.holders = '{}' THEN
+        x := dreamer_lock.grant_next(r, NULL, NULL);
+        r := x.r;
+        is_passed_on := x.granted > 0 AND NOT jsonb_exists(r.holders, o);
+      END IF;
+      IF dreamer_lock.is_withdrawn(r.id, q) OR NOT jsonb_exists(r.holders, o) AND r.holders <> '{}' THEN
+        refusal := jsonb_build_object('granted', false, 'index', each.ordinality - 1,
+          'retryAfterMs', dreamer_lock.left_ms(r.holders, o, t));
+        -- Undoes what was granted in this block.
+        RAISE EXCEPTION USING ERRCODE = 'LOCK1';
+      END IF;
+      IF jsonb_exists(r.holders, o) THEN
+        -- It is sent again: the same token, and no shorter lease.
+        r.holders := jsonb_set(r.holders, ARRAY[o, '1'],
+          to_jsonb(greatest((r.holders->o->>1)::float8, t + (q->>'ttlMs')::float8)));
+      ELSE
+        r := dreamer_lock.hold(r, o, (q->>'ttlMs')::float8, (q->>'fencing')::boolean);
+      END IF;
+      PERFORM dreamer_lock.save(r);
+      answers[each.ordinality] := dreamer_lock.answer(r, q);
+    END LOOP;
+    RETURN dreamer_lock.numbered(answers);
+  EXCEPTION WHEN SQLSTATE 'LOCK1' THEN NULL;
+  END;
   -- The grant to a waiter was undone, too. One that is stopped would be in the way for ever.
   IF is_passed_on THEN
     r := dreamer_lock.open(q->>'key', false);
