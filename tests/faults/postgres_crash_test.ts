@@ -120,6 +120,28 @@ test("making a release last leaves the next hold of the same owner alone", async
   await timersEnd();
 });
 
+test("a statement that makes releases last is not repeated if a grant has made it needless", async () => {
+  await using server = await startPostgres();
+  {
+    await using db = await pgKind.open(server.url);
+    const unanswered: (() => void)[] = [];
+    const on = postgres(intercepted(db.client, (sql, send) => {
+      if (!sql.includes("emit_message")) return send();
+      return new Promise((_, fail) =>
+        unanswered.push(() => fail(Error("EOF")))
+      );
+    }));
+    await withLock(on, "k", () => {});
+    await until("it is sent", () => unanswered.length > 0);
+    await acquireLock(on, "k", { ttl: 600 });
+    // Until the library has given up on the answer.
+    await timersEnd();
+    unanswered.forEach((fail) => fail());
+    assertEquals(unanswered.length, 1);
+  }
+  await timersEnd();
+});
+
 for (const kind of [postgresJs, pglite]) {
   test(`${kind.name}: the statement that makes releases last tells which locks are held`, async () => {
     await using server = await startPostgres();

@@ -87,7 +87,7 @@ export class LastReleases {
 
   /** Waits for no more releases, and leaves no timer. */
   async flushNow(): Promise<void> {
-    if (this.#isNeeded) await this.#flush();
+    await this.#flush();
     // Unless it is for a release that came meanwhile.
     if (this.#isNeeded) return;
     this.#callOff();
@@ -120,6 +120,7 @@ export class LastReleases {
   }
 
   async #flush(): Promise<void> {
+    if (!this.#isNeeded) return;
     const all = [...this.#released.values()].flatMap((ofKey) => [...ofKey]);
     let undone: readonly Released[] = [];
     try {
