@@ -15,7 +15,7 @@ import { after } from "./timers.ts";
 const NOT_READY = [
   ...["READONLY", "REDIRECT", "LOADING", "MASTERDOWN", "NOREPLICAS"],
   ...["BUSY", "MISCONF"],
-  ...["25006", "40001", "40P01", "53100", "53200", "53300", "55P03"],
+  ...["25006", "40001", "40P01", "53100", "53200", "53300", "55000", "55P03"],
   ...["57014", "57P01", "57P02", "57P03"],
 ];
 /** What Redis says beyond its `maxclients`, with the reply `ERR`. */

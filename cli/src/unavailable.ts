@@ -41,6 +41,7 @@ const REASONS: Record<string, string> = {
     "this user may not use the schema dreamer_lock: run this once as a " +
     "user who may create it, then GRANT USAGE ON SCHEMA dreamer_lock",
   "53300": "it has no connection left",
+  "55000": "its database takes no connections for now",
   "57P03": "it is starting or stopping",
 };
 

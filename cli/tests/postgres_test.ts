@@ -268,6 +268,24 @@ testFew([
     assertEquals((await waiting).code, 0);
   }],
 
+  ["run waits while the database takes no connections", async () => {
+    const url = server.url.replace("lock@", "postgres@");
+    await using admin = await pgKind.open(url);
+    await admin.query(
+      "CREATE DATABASE shut OWNER lock ALLOW_CONNECTIONS false",
+    );
+    const LOCK_SERVER = `postgres://lock@127.0.0.1:${server.port}/shut`;
+    const run = (...args: string[]) =>
+      asked(["run", ...args, "k", "--", "true"], { env: { LOCK_SERVER } });
+    const refused = await run("--no-wait");
+    assertEquals(refused.code, 69);
+    assertStringIncludes(refused.stderr, "no connections for now (55000)");
+    const waiting = run("--wait", "30s");
+    await new Promise((go) => setTimeout(go, 1_000));
+    await admin.query("ALTER DATABASE shut ALLOW_CONNECTIONS true");
+    assertEquals((await waiting).code, 0);
+  }],
+
   ["the reason is named, and no password", async () => {
     const { port } = server;
     const here = `127.0.0.1:${port}`;
