@@ -741,6 +741,8 @@ test(
       wire.refuse(true);
       wire.cut();
       await until("it is cut", () => wire.refused > 0);
+      // A call that begins within 2 s of an answer goes on, as in a failover.
+      await new Promise((go) => setTimeout(go, 2_100));
       const error = await assertRejects(() => mutex.lock(newName()));
       assertStringIncludes(
         String((error as Error).cause),
