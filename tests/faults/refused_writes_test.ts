@@ -5,6 +5,7 @@
 import { assert, assertEquals } from "@std/assert";
 import { mkdirSync } from "node:fs";
 
+import { once } from "@dreamer/utils/lock";
 import { LockBackendError } from "../../src/core/common/errors.ts";
 import { claimOf, direct } from "../support/direct.ts";
 import {
@@ -181,4 +182,23 @@ test("a server whose disk is full says so to a question, as waiters of a quorum 
   const error = await backend.inquire(claimOf("k")).catch((error) => error);
   await full.command("CONFIG", "SET", "save", "");
   assertEquals(error.reply, "MISCONF");
+});
+
+test("once() does not run because a replica lacks the last result", async () => {
+  await using primary = await startRedis();
+  await using behind = await startRedis();
+  let runs = 0;
+  const job = () => ++runs;
+  const at = (server: typeof primary) => (args: string[]) =>
+    server.command(...args as [string]);
+  await once(at(behind), "k", () => "not kept");
+  await behind.command("REPLICAOF", "127.0.0.1", await freePort());
+  await once(at(primary), "k", job, { keep: 600 });
+  // As in a pool: two reads get the connection that stayed at the former primary.
+  let reads = 0;
+  const pool = (args: string[]) => {
+    const isRead = args[2] === "1" && args[3] === "{k}:result";
+    return at(isRead && reads++ < 2 ? behind : primary)(args);
+  };
+  assertEquals([await once(pool, "k", job, { keep: 600 }), runs], [1, 1]);
 });

@@ -21,11 +21,11 @@ export class PostgresResults implements Results {
     this.#database = database;
   }
 
-  async read(key: string): Promise<StoredResult | undefined> {
+  async read(key: string, isFinal = false): Promise<StoredResult | undefined> {
     const stored = await this.#database
       .call<{ record: string; leftMs: number } | null>(
         "read_result",
-        { key: encode(key) },
+        { key: encode(key), isFinal },
         "read the result of",
         key,
       );
