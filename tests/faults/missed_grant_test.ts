@@ -138,3 +138,32 @@ test(
   },
   LATE,
 );
+
+test(
+  "a request that is granted again before replicas have it gets a new token",
+  async () => {
+    const args = ["--repl-diskless-sync-delay", "0"];
+    await using primary = await startRedis({ args });
+    await using next = await startRedis();
+    await using endpoint = await startProxy(primary.port);
+    await using it = await clients[0].open(endpoint.url);
+    const options = { ...WAITING, replicas: 1, fencing: true };
+    // Three, so that they share their questions.
+    const waiting = ["a", "b", "k"].map((key) =>
+      acquireLock(it.client, key, options)
+    );
+    const FENCES = ["{a}:fence", "{b}:fence", "{k}:fence"];
+    const tokens = async () =>
+      (await primary.command("MGET", ...FENCES) as string[]).map(Number);
+    await until("all are granted", async () => (await tokens()).every(Boolean));
+    const [a, b, k] = await tokens();
+    // Somebody else has had the lock in between.
+    await primary.command("INCRBY", "{k}:fence", 2);
+    await next.command("REPLICAOF", primary.host, primary.port);
+    const locks = await Promise.all(waiting);
+    const [first, second, third] = locks.map((lock) => lock.fencingToken!);
+    for (const lock of locks) await lock.release();
+    assertEquals([first, second, third > k + 2], [a, b, true]);
+  },
+  LATE,
+);

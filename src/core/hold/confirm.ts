@@ -42,7 +42,10 @@ export async function confirm(
   signal: AbortSignal | undefined,
 ): Promise<void> {
   const [{ backend, claim: { key, ttlMs } }] = locks;
-  const claims = locks.map(({ claim }) => claim);
+  const claims = locks.map(({ claim, fencingToken }) => ({
+    ...claim,
+    fencingToken,
+  }));
   const clock = clockOf(backend);
   const limitMs = Math.min(Math.max(CONFIRM_MS, patienceMs), ttlMs / 3);
   let until = clock.now() + limitMs;

@@ -134,9 +134,15 @@ class ReplicaQuestions {
       this.#most = answer < replicas ? 1 : this.#most + 1;
     }
     const isShared = batch.length > 1;
+    const askAlone = () => {
+      for (const one of batch) this.#pending.add({ ...one, isAlone: true });
+      this.#sendNext();
+    };
     if (isShared && typeof answer === "string") {
       // One is gone. Renewing them tells which; the callers of the others ask again.
       const verdicts = [...await extendAll(this.#backend, claims, true)];
+      // Unless it was granted again, with another token.
+      if (verdicts.every((it) => it === "done")) return askAlone();
       for (const { claims, resolve } of batch) {
         resolve(
           verdicts.splice(0, claims.length).find((it) => it !== "done") ?? 0,
@@ -144,8 +150,7 @@ class ReplicaQuestions {
       }
     } else if (isShared && isLasting(answer)) {
       // It may be about one of their keys, or about having them in one command.
-      for (const one of batch) this.#pending.add({ ...one, isAlone: true });
-      this.#sendNext();
+      askAlone();
     } else for (const { resolve } of batch) resolve(answer);
   }
 }
