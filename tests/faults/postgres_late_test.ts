@@ -1,7 +1,7 @@
 /** Statements that reach PostgreSQL after they were given up, and what a crash must not undo. */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
-import { acquireLock, type Hold } from "@dreamer/utils/lock";
+import { acquireLock, type Hold, once } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
 import { PostgresBackend } from "../../src/backends/postgres.ts";
 import { nextSeq } from "../../src/backends/postgres/database.ts";
@@ -242,3 +242,14 @@ for (const [name, argumentOf] of PASSING) {
     assertEquals(Object.keys(holders as object), [waiter.owner]);
   });
 }
+
+test("a replica gives a kept result, but not to a caller that would run because of it", async () => {
+  await once(postgres(app.client), "kept", () => 1, { keep: 600 });
+  // The functions tell a replica by this setting.
+  const options = encodeURIComponent("-c default_transaction_read_only=on");
+  await using replica = await pgKind.open(`${server.url}?options=${options}`);
+  const { results } = new PostgresBackend(portOf(replica.client));
+  assert(await results.read("kept"));
+  await assertRejects(() => results.read("kept", true), Error, "is a replica");
+  await timersEnd();
+});
