@@ -145,8 +145,7 @@ test(
     const args = ["--repl-diskless-sync-delay", "0"];
     await using primary = await startRedis({ args });
     await using next = await startRedis();
-    await using endpoint = await startProxy(primary.port);
-    await using it = await clients[0].open(endpoint.url);
+    await using it = await clients[0].open(primary.url);
     const options = { ...WAITING, replicas: 1, fencing: true };
     // Three, so that they share their questions.
     const waiting = ["a", "b", "k"].map((key) =>
