@@ -284,3 +284,23 @@ test("withLock() does not wait a whole lease to learn whether it may begin", asy
     "unreachable",
   );
 });
+
+test("withLock() asks again for its first key if the clock is set while it asks for the second", async () => {
+  const { clock, on } = start();
+  const tryAcquireAll = on.tryAcquireAll!.bind(on);
+  on.tryAcquireAll = (claims) =>
+    tryAcquireAll(claims).finally(() => clock.suspend(60_000));
+  const inquire = on.inquire!.bind(on);
+  let isSet = false;
+  on.inquire = async (claim) => {
+    if (claim.key === "b" && !isSet) {
+      isSet = true;
+      await pause(clock, 50);
+      clock.suspend(60_000);
+    } else await pause(clock, 10);
+    return await inquire(claim);
+  };
+  const running = withLock(on, ["a", "b"], (lock) => lock.isAcquired());
+  await clock.advance(1_000);
+  assertEquals([isSet, await running], [true, true]);
+});
