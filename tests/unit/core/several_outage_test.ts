@@ -1,0 +1,70 @@
+/** A call for several keys waits through an outage as one for a single key does. */
+import { assertEquals } from "@std/assert";
+
+import {
+  type Backend,
+  LockBackendError,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../../src/core/common/clock.ts";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+/** A call that begins `idleMs` after an answer, with a client that fails after 3 s. */
+async function scene(idleMs: number, options: object) {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  await withLock(on, "first", () => {});
+  await clock.advance(idleMs);
+  let isAway = true;
+  const failing = (send) => async (request) => {
+    if (!isAway) return await send(request);
+    await pause(clock, 3_000);
+    throw new LockBackendError("a", "away");
+  };
+  on.tryAcquire = failing(on.tryAcquire.bind(on));
+  on.tryAcquireAll = failing(on.tryAcquireAll!.bind(on));
+  on.queue!.enqueue = failing(on.queue!.enqueue.bind(on.queue));
+  const ending = withLock(on, ["a", "b"], () => "ran", options)
+    .catch((error) => error.message);
+  const after = async (ms: number) => {
+    await clock.advance(ms);
+    return await Promise.race([ending, settle().then(() => "waits")]);
+  };
+  return { on, after, comeBack: () => isAway = false };
+}
+
+test("a call for several keys outlasts a client that takes long to fail", async () => {
+  const { after, comeBack } = await scene(100, { waitMs: 60_000 });
+  assertEquals(await after(20_000), "waits");
+  comeBack();
+  assertEquals(await after(10_000), "ran");
+});
+
+test("it does not wait for a server that was not there when it began", async () => {
+  const { after } = await scene(2_500, { waitMs: 60_000 });
+  assertEquals(await after(3_100), "away");
+});
+
+test("its waitMs, its signal and releaseAll() end it during the outage", async () => {
+  const limited = await scene(100, { waitMs: 10_000 });
+  assertEquals(await limited.after(9_900), "waits");
+  assertEquals(await limited.after(4_200), "away");
+
+  const abort = new AbortController();
+  const aborted = await scene(100, { waitMs: 60_000, signal: abort.signal });
+  assertEquals(await aborted.after(10_000), "waits");
+  abort.abort(new Error("enough"));
+  assertEquals(await aborted.after(300), "enough");
+
+  const closed = await scene(100, { waitMs: 60_000 });
+  assertEquals(await closed.after(10_000), "waits");
+  const releasing = releaseAll(closed.on);
+  assertEquals(
+    await closed.after(5_000),
+    'Cannot acquire "a": releaseAll() was called',
+  );
+  await releasing;
+});
