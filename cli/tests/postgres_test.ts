@@ -274,14 +274,17 @@ testFew([
     await admin.query(
       "CREATE DATABASE shut OWNER lock ALLOW_CONNECTIONS false",
     );
-    const LOCK_SERVER = `postgres://lock@127.0.0.1:${server.port}/shut`;
+    await using wire = await startProxy(server.port);
+    const LOCK_SERVER = `postgres://lock@127.0.0.1:${wire.port}/shut`;
+    const logins = () => wire.seen.split("\0shut\0").length;
     const run = (...args: string[]) =>
       asked(["run", ...args, "k", "--", "true"], { env: { LOCK_SERVER } });
     const refused = await run("--no-wait");
     assertEquals(refused.code, 69);
     assertStringIncludes(refused.stderr, "no connections for now (55000)");
+    const earlier = logins();
     const waiting = run("--wait", "30s");
-    await new Promise((go) => setTimeout(go, 1_000));
+    await until("it has tried again", () => logins() >= earlier + 4);
     await admin.query("ALTER DATABASE shut ALLOW_CONNECTIONS true");
     assertEquals((await waiting).code, 0);
   }],

@@ -24,12 +24,19 @@ test(
       await withLock(client, "first", () => {});
       // So that only the broken connection is a reason to go on.
       await pause(systemClock, 2_500);
+      const send = client.sendCommand.bind(client);
+      let hasRequestFailed = false;
+      client.sendCommand = (command, stream) => {
+        // The first attempt and its clean-up do not name this key.
+        const isRequest = command.args.includes("{k}:fence");
+        command.promise.catch(() => hasRequestFailed ||= isRequest);
+        return send(command, stream);
+      };
       server.freeze();
       const call = withLock(client, "k", () => "done", { waitMs: 60_000 })
         .catch((error) => error.message);
       await server.kill();
-      // Until the first attempt was given up, and the next request has failed.
-      await pause(systemClock, 3_000);
+      await until("the next request has failed", () => hasRequestFailed);
       await server.restart();
       assertEquals(await call, "done");
     } finally {
