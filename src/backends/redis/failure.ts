@@ -7,6 +7,7 @@ import { isWrongType } from "../../core/common/checks.ts";
 import { derivedKey } from "./keys.ts";
 import { epochOf } from "./sending.ts";
 import {
+  asCut,
   asLasting,
   asTransient,
   LockBackendError,
@@ -35,6 +36,13 @@ const NO_ROOM = /^\w*(?: \[\w+\])?: ERR max number of clients/;
  */
 const OF_PROXY =
   /^ERR (?:(?:Connection|Operation) (?:timed out|refused|reset by peer)|Broken pipe|No route to host|Network is unreachable|unknown)$/;
+
+/**
+ * The class, code or text of an error for a connection that broke under a command. Pools,
+ * Clusters and GLIDE do not show that otherwise.
+ */
+const CUT =
+  /SocketClosedUnexpectedly|ECONNRESET|EPIPE|lost and command aborted|Will attempt to reconnect/;
 
 /** What is wrong if the text of an error hides it, or is that of another one. */
 const HIDDEN: readonly [text: RegExp, what: string][] = [
@@ -97,7 +105,9 @@ export function failure(
     const message = `Cannot ${action} "${key}": ${what}`;
     return asLasting(new LockBackendError(key, message, cause, reply));
   }
-  const { name, constructor } = Object(cause) as Partial<Error>;
+  const { name, constructor, code } = Object(cause) as
+    & Partial<Error>
+    & { code?: string };
   // The errors of node-redis have classes, but no `name`.
   const hint = codeIn(cause) ?? (name === "Error" ? constructor?.name : name);
   const noReply = port.isClosed?.()
@@ -125,7 +135,10 @@ export function failure(
   if (NO_ROOM.test(text) && !text.includes("AUTHENTICATION_FAILED")) {
     return asTransient(error);
   }
-  return name === "UnexpectedReply" ? asLasting(error) : error;
+  if (name === "UnexpectedReply") return asLasting(error);
+  const isCut = reply === undefined &&
+    CUT.test(`${constructor?.name} ${code} ${text}`);
+  return isCut ? asCut(error) : error;
 }
 
 /** The code of an error, or of what caused it: `fetch()` hides it in there. */

@@ -2,7 +2,7 @@
 
 import { type Backend, clockOf } from "../backend/backend.ts";
 import { isConnected } from "../backend/timeout.ts";
-import { hasNoReply, isLasting } from "../common/errors.ts";
+import { hasNoReply, isLasting, saysCut } from "../common/errors.ts";
 import { usageOf } from "./usage.ts";
 
 /**
@@ -13,8 +13,11 @@ import { usageOf } from "./usage.ts";
 export function watchForCut(backend: Backend): (error: unknown) => boolean {
   const begunAt = clockOf(backend).now();
   const wasConnected = isConnected(backend);
-  return (error) =>
-    hasNoReply(error) && !isLasting(error) && !backend.isClosed?.() &&
-    (wasConnected && !isConnected(backend) ||
-      usageOf(backend).wasJustThere(begunAt));
+  let wasCut = false;
+  return (error) => {
+    // Later errors of the same outage do not show it.
+    wasCut ||= saysCut(error) || wasConnected && !isConnected(backend);
+    return hasNoReply(error) && !isLasting(error) && !backend.isClosed?.() &&
+      (wasCut || usageOf(backend).wasJustThere(begunAt));
+  };
 }

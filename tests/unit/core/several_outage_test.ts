@@ -2,6 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import {
+  acquireLock,
   type Backend,
   LockBackendError,
   releaseAll,
@@ -25,6 +26,7 @@ async function scene(idleMs: number, options: object) {
     throw new LockBackendError("a", "away");
   };
   on.tryAcquire = failing(on.tryAcquire.bind(on));
+  on.inquire = failing(on.inquire.bind(on));
   on.tryAcquireAll = failing(on.tryAcquireAll!.bind(on));
   on.queue!.enqueue = failing(on.queue!.enqueue.bind(on.queue));
   const ending = withLock(on, ["a", "b"], () => "ran", options)
@@ -67,4 +69,44 @@ test("its waitMs, its signal and releaseAll() end it during the outage", async (
     'Cannot acquire "a": releaseAll() was called',
   );
   await releasing;
+});
+
+/** A server whose answer to the attempt for all keys takes `answerMs`. */
+function slowAttempt(answerMs: number, othersMs: number) {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const asked: string[] = [];
+  for (const name of ["tryAcquireAll", "tryAcquire", "inquire"]) {
+    const send = on[name].bind(on);
+    on[name] = async (...args) => {
+      asked.push(name);
+      const answer = await send(...args);
+      const ms = name === "tryAcquireAll" ? answerMs : othersMs;
+      await (ms === Infinity ? new Promise(() => {}) : pause(clock, ms));
+      return answer;
+    };
+  }
+  const ending = acquireLock(on, ["a", "b"], { ttl: 600, waitMs: Infinity })
+    .then((lock) => lock.release(), (error) => error.message);
+  const after = async (ms: number) => {
+    await clock.advance(ms);
+    return await Promise.race([ending, settle().then(() => "waits")]);
+  };
+  return { on, after, asked };
+}
+
+test("an attempt for several keys is given up if a later question overtakes it", async () => {
+  const { after } = slowAttempt(Infinity, 1);
+  assertEquals(await after(6_000), true);
+});
+
+test("it is waited for if all answers are slow", async () => {
+  const { after, asked } = slowAttempt(20_000, 20_000);
+  assertEquals(await after(20_100), true);
+  assertEquals(asked.filter((name) => name !== "inquire"), ["tryAcquireAll"]);
+});
+
+test("nothing else is asked if it is answered within a second", async () => {
+  const { after, asked } = slowAttempt(1_000, 1);
+  assertEquals([await after(60_000), asked], [true, ["tryAcquireAll"]]);
 });
