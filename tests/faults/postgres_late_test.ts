@@ -253,3 +253,33 @@ test("a replica gives a kept result, but not to a caller that would run because 
   await assertRejects(() => results.read("kept", true), Error, "is a replica");
   await timersEnd();
 });
+
+test("a connection that breaks at the end of a wait does not make several keys taken", async () => {
+  await acquireLock(postgres(app.client), "cut:b", { ttl: 600 });
+  const port = portOf(app.client);
+  let state = "up";
+  let cut = () => {};
+  const broken = new Promise<void>((go) => cut = go);
+  const backend = new PostgresBackend({
+    run: port.run,
+    async call(sql, argument) {
+      if (state === "up") {
+        const answer = await port.call(sql, argument);
+        if (sql.includes(".acquire_all(")) state = "hangs";
+        return answer;
+      }
+      await broken;
+      throw Object.assign(new Error("read"), { code: "ECONNRESET" });
+    },
+    isClosed: () => state === "closed",
+  });
+  // The last answer is over 2 s old by then.
+  const timer = setTimeout(cut, 2_200);
+  const options = { waitMs: 2_500, throwOnFail: false };
+  const outcome = await acquireLock(backend, ["cut:b", "cut:c"], options)
+    .catch((error) => error.name);
+  clearTimeout(timer);
+  state = "closed";
+  assertEquals(outcome, "LockBackendError");
+  await timersEnd();
+});
