@@ -14,7 +14,7 @@ export type PostgresClient = PgPool | SqlFunction | PgLite;
 /**
  * The port for a client.
  *
- * @throws {TypeError} It is none, a single connection or a transaction, or that of an old Bun.
+ * @throws {TypeError} It is none, a single connection or a transaction, or too old.
  */
 export function portOf(client: PostgresClient): PostgresPort {
   const all = Object(client) as Record<string, unknown>;
@@ -24,7 +24,10 @@ export function portOf(client: PostgresClient): PostgresPort {
   const isSingle = has("savepoint") || has("release") || has("rollback");
   if (!isSingle) {
     if (has("beginDistributed")) checkBun(globalThis);
-    if (has("unsafe", "begin")) return sqlFunction(client as SqlFunction);
+    if (has("unsafe", "begin")) {
+      checkPostgresJs(Object(all.options));
+      return sqlFunction(client as SqlFunction);
+    }
     if (has("query", "exec", "listen")) return pgLite(client as PgLite);
     if (has("query", "connect") && typeof all.totalCount === "number") {
       return pgPool(client as PgPool);
@@ -50,5 +53,17 @@ export function checkBun(global: object): void {
   throw new TypeError(
     `Cannot keep locks in PostgreSQL by the client of Bun ${version}, as it mixes ` +
       "up the answers to statements. Use Bun 1.4 or later, or a Pool of pg",
+  );
+}
+
+/**
+ * Refuses postgres.js before 3.4.8. It resolves a statement before its commit, so a crash or a
+ * failover can undo a grant. It does not tell its version, but 3.4.8 has brought an option.
+ */
+function checkPostgresJs(options: object): void {
+  if (!("max_pipeline" in options) || "sslnegotiation" in options) return;
+  throw new TypeError(
+    "Cannot keep locks in PostgreSQL by postgres.js before 3.4.8, as it reports " +
+      "statements as done before they are committed. Use 3.4.8 or later, or a Pool of pg",
   );
 }

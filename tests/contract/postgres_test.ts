@@ -4,6 +4,7 @@ import {
   pgKind,
   pollingKind,
   postgresJs,
+  postgresJs4,
 } from "../support/postgres_clients.ts";
 import {
   type PostgresServer,
@@ -39,7 +40,7 @@ after(async () => {
   await timersEnd();
 });
 
-for (const kind of [pgKind, postgresJs, pollingKind]) {
+for (const kind of [pgKind, postgresJs, postgresJs4, pollingKind]) {
   const { name, isNotified } = kind;
   const clients = () => {
     if (!open.has(name)) {

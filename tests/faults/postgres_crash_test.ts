@@ -11,6 +11,7 @@ import {
   pgKind,
   pglite,
   postgresJs,
+  postgresJs4,
 } from "../support/postgres_clients.ts";
 import {
   type PostgresOptions,
@@ -142,7 +143,7 @@ test("a statement that makes releases last is not repeated if a grant has made i
   await timersEnd();
 });
 
-for (const kind of [postgresJs, pglite]) {
+for (const kind of [postgresJs, postgresJs4, pglite]) {
   test(`${kind.name}: the statement that makes releases last tells which locks are held`, async () => {
     await using server = await startPostgres();
     {

@@ -83,6 +83,8 @@ BEGIN
     r.holders := dreamer_lock.present(r.id, r.holders, dreamer_lock.ms());
     x := dreamer_lock.grant_next(r, NULL, NULL);
     PERFORM dreamer_lock.save(x.r);
+  ELSE
+    PERFORM dreamer_lock.hurry();
   END IF;
   RETURN refusal;
 END $$;
