@@ -18,6 +18,7 @@ const REASONS: Record<string, string> = {
   EAI_AGAIN: "the host's name can't be looked up",
   ETIMEDOUT: "no answer",
   ECONNRESET: "the connection was closed",
+  EPIPE: "the connection was closed",
   EACCES: "not permitted",
   EHOSTUNREACH: "no route to it",
   ENETUNREACH: "no route to it",

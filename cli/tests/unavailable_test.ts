@@ -51,3 +51,8 @@ test("each server of a quorum that failed is named with its own reason", async (
       "a: it is still loading its data (LOADING); c: it is out of memory (OOM)",
   );
 });
+
+test("a server that hangs up before the first write has closed the connection", () => {
+  const error = Object.assign(new Error("write EPIPE"), { code: "EPIPE" });
+  assertEquals(reasonOf(error), "the connection was closed (EPIPE)");
+});
