@@ -3,10 +3,11 @@ import { assertEquals, assertThrows } from "@std/assert";
 import oldConnect from "postgres347";
 import connect from "postgres4";
 
-import { acquireLock, withLock } from "@dreamer/utils/lock";
+import { acquireLock, releaseAll, withLock } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { pgKind } from "../support/postgres_clients.ts";
 import { startPostgres } from "../support/postgres_server.ts";
+import { startProxy } from "../support/proxy.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
@@ -28,6 +29,7 @@ async function startPrimary() {
     admin.query(`SELECT pg_cancel_backend(${pid})`);
   return {
     url: server.url,
+    port: server.port,
     waiting,
     cancel,
     async loseStandby() {
@@ -105,6 +107,35 @@ test("a grant does not count if query_timeout of postgres.js has ended its wait"
     );
     // What was committed is withdrawn.
     await withLock(postgres(other.client), "k", () => {}, { waitMs: 20_000 });
+  } finally {
+    await sql.end({ timeout: 1 });
+  }
+  await timersEnd();
+});
+
+test("with query_timeout, no statement of postgres.js is sent behind one that it may cancel", async () => {
+  await using primary = await startPrimary();
+  await using wire = await startProxy(primary.port);
+  const url = primary.url.replace(`:${primary.port}`, `:${wire.port}`);
+  const sql = connect(url, { query_timeout: 600, max: 1, onnotice() {} });
+  const sent = () => wire.seen.split("SELECT dreamer_lock.acquire(").length - 1;
+  const waits = async () => (await primary.waiting("acquire")).length > 0;
+  try {
+    const on = postgres(sql);
+    await acquireLock(on, "installs the schema");
+    await primary.loseStandby();
+    const first = acquireLock(on, "first");
+    await until("it waits for the standby", waits);
+    const before = sent();
+    const second = acquireLock(on, "second");
+    // Round trips by another connection, in which it would be written.
+    for (let i = 0; i < 10; i++) await waits();
+    const behind = sent() - before;
+    await primary.goOnAlone();
+    await Promise.all([first, second]);
+    const inAll = sent() - before;
+    await releaseAll(on);
+    assertEquals([behind, inAll], [0, 1]);
   } finally {
     await sql.end({ timeout: 1 });
   }

@@ -25,8 +25,9 @@ const FLUSH_MS = 5_000;
 const CRASHED = ["57P03", "25006", "57014"];
 /** What a standby answers to this statement: "cannot assign TransactionIds during recovery". */
 const INTERNAL_ERROR = "XX000";
-/** What `pg` says if all connections of a pool were in use for too long. */
-const POOL_IS_FULL = /timeout exceeded when trying to connect/;
+/** What `pg` and postgres.js say if all connections of a pool were in use for too long. */
+const POOL_IS_FULL =
+  /timeout exceeded when trying to connect|seconds for a connection/;
 
 /** A release, and when it was answered. */
 interface Released extends Hold {

@@ -84,24 +84,30 @@ test("a release is repeated if a standby or a full server can't tell whether it 
   assertEquals(await repeatedAfter("42501"), []);
 });
 
-test("no release is repeated because a pool has no free connection", async () => {
-  const sent: string[] = [];
-  const port: PostgresPort = {
-    call(sql) {
-      const [name] = /emit_message|release|withdraw/.exec(sql)!;
-      sent.push(name);
-      const text = "timeout exceeded when trying to connect";
-      if (sent.length === 2) return Promise.reject(new Error(text));
-      return Promise.resolve(
-        name === "release" ? '{"verdict": "done", "isHurried": true}' : "[]",
-      );
-    },
-    run: () => Promise.resolve(undefined),
-  };
-  await new PostgresBackend(port).release({ key: "k", owner: "o" });
-  await until("there is an answer", () => sent.length === 3);
-  assertEquals(sent, ["release", "emit_message", "emit_message"]);
-});
+const FULL = {
+  pg: "timeout exceeded when trying to connect",
+  "postgres.js": "QUEUE_TIMEOUT: Waited more than 2 seconds for a connection",
+};
+
+for (const [client, text] of Object.entries(FULL)) {
+  test(`no release is repeated because a pool of ${client} has no free connection`, async () => {
+    const sent: string[] = [];
+    const port: PostgresPort = {
+      call(sql) {
+        const [name] = /emit_message|release|withdraw/.exec(sql)!;
+        sent.push(name);
+        if (sent.length === 2) return Promise.reject(new Error(text));
+        return Promise.resolve(
+          name === "release" ? '{"verdict": "done", "isHurried": true}' : "[]",
+        );
+      },
+      run: () => Promise.resolve(undefined),
+    };
+    await new PostgresBackend(port).release({ key: "k", owner: "o" });
+    await until("there is an answer", () => sent.length === 3);
+    assertEquals(sent, ["release", "emit_message", "emit_message"]);
+  });
+}
 
 test("no timer is left after the end, also if a statement was under way", async () => {
   const flushes: (() => void)[] = [];
