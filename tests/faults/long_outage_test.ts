@@ -115,3 +115,25 @@ test(
   },
   LATE,
 );
+
+test(
+  "a call goes on if ioredis gives its command up at the reconnect",
+  async () => {
+    await using server = await startRedis();
+    await using wire = await startProxy(server.port);
+    const client = new Redis(wire.url, {
+      autoResendUnfulfilledCommands: false,
+    });
+    client.on("error", () => {});
+    try {
+      await until("it is connected", () => client.status === "ready");
+      let isLost = false;
+      wire.hangUpOn((words) => !isLost && (isLost = words.includes("cut")));
+      const result = await CALLS["one key"](client).catch(String);
+      assertEquals([result, isLost], ["done", true]);
+    } finally {
+      client.disconnect();
+    }
+  },
+  LATE,
+);

@@ -23,6 +23,7 @@ import {
   redis,
   withLock,
 } from "@dreamer/utils/lock";
+import { ioredis } from "../../src/clients/ioredis.ts";
 import { clusterClients } from "../support/cluster_clients.ts";
 import { documentedUser } from "../support/documented_user.ts";
 import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
@@ -38,6 +39,36 @@ before(async () => {
   await cluster.command("CONFIG", "SET", "cluster-require-full-coverage", "no");
 });
 after(() => cluster.stop());
+
+const PREFIXES = {
+  "no prefix": {},
+  "a prefix": { keyPrefix: "app:" },
+  "a prefix for its nodes": { redisOptions: { keyPrefix: "app:" } },
+};
+
+for (const [what, options] of Object.entries(PREFIXES)) {
+  test(`ioredis with ${what} asks for the replicas of no other master than that of the lock`, async () => {
+    const client = new Cluster([cluster.urls[0]], options);
+    try {
+      await until("it is connected", () => client.status === "ready");
+      const port = ioredis(client);
+      const key = `confirmed with ${what}`;
+      const name = (what === "no prefix" ? "" : "app:") + key;
+      const confirm = () =>
+        port.evalAndWait!("return KEYS[1]", [key], [], 0, 1);
+      assertEquals(await confirm(), [name, 0]);
+      const move = await cluster.move(name);
+      const refusal = await confirm().catch((error) => error.message);
+      await move.finish();
+      assertEquals(String(refusal).split(" ")[0], "ASK");
+      await assertRejects(confirm, Error, "MOVED");
+      await client.get(key);
+      assertEquals(await confirm(), [name, 0]);
+    } finally {
+      client.disconnect();
+    }
+  });
+}
 
 interface Scene {
   readonly name: string;

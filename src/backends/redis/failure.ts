@@ -39,10 +39,10 @@ const OF_PROXY =
 
 /**
  * The class, code or text of an error for a connection that broke under a command. Pools,
- * Clusters and GLIDE do not show that otherwise.
+ * Clusters and GLIDE do not show that otherwise, and ioredis may have reconnected by then.
  */
 const CUT =
-  /SocketClosedUnexpectedly|ECONNRESET|EPIPE|lost and command aborted|Will attempt to reconnect/;
+  /SocketClosedUnexpectedly|ECONNRESET|EPIPE|lost and command aborted|aborted due to connection close|Will attempt to reconnect/;
 
 /** What is wrong if the text of an error hides it, or is that of another one. */
 const HIDDEN: readonly [text: RegExp, what: string][] = [
