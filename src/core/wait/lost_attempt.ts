@@ -1,6 +1,8 @@
 /**
  * Tells an attempt that the client has lost from one that is slow. A client of a Cluster
  * never settles what it sent to a master that hangs, though it goes on with the next one.
+ * It has one connection to each, so no other answers are out of order. Those of a pool are: a
+ * read overtakes a grant that waits for the disk. So only Clusters are watched.
  */
 
 import { type Backend, type Claim, clockOf } from "../backend/backend.ts";
@@ -23,6 +25,7 @@ export function watchForLoss(
   until: number,
   onLost: (error: Error) => void,
 ): () => void {
+  if (backend.masterOf === undefined) return () => {};
   const clock = clockOf(backend);
   const sentAt = clock.now();
   let isDecided = false;

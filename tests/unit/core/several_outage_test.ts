@@ -10,11 +10,12 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../src/core/common/clock.ts";
+import { asCut } from "../../../src/core/common/errors.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
 /** A call that begins `idleMs` after an answer, with a client that fails after 3 s. */
-async function scene(idleMs: number, options: object) {
+async function scene(idleMs: number, options: object, isCut = false) {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
   await withLock(on, "first", () => {});
@@ -23,7 +24,10 @@ async function scene(idleMs: number, options: object) {
   const failing = (send) => async (request) => {
     if (!isAway) return await send(request);
     await pause(clock, 3_000);
-    throw new LockBackendError("a", "away");
+    const error = new LockBackendError("a", "away");
+    if (isCut) asCut(error);
+    isCut = false;
+    throw error;
   };
   on.tryAcquire = failing(on.tryAcquire.bind(on));
   on.inquire = failing(on.inquire.bind(on));
@@ -72,9 +76,10 @@ test("its waitMs, its signal and releaseAll() end it during the outage", async (
 });
 
 /** A server whose answer to the attempt for all keys takes `answerMs`. */
-function slowAttempt(answerMs: number, othersMs: number) {
+function slowAttempt(answerMs: number, othersMs: number, isCluster = true) {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  if (isCluster) on.masterOf = () => "master";
   const asked: string[] = [];
   for (const name of ["tryAcquireAll", "tryAcquire", "inquire"]) {
     const send = on[name].bind(on);
@@ -106,7 +111,28 @@ test("it is waited for if all answers are slow", async () => {
   assertEquals(asked.filter((name) => name !== "inquire"), ["tryAcquireAll"]);
 });
 
+test("it is waited for outside of a Cluster, where a read may be faster than a grant", async () => {
+  const { after, asked } = slowAttempt(20_000, 1, false);
+  assertEquals([await after(20_100), asked], [true, ["tryAcquireAll"]]);
+});
+
 test("nothing else is asked if it is answered within a second", async () => {
   const { after, asked } = slowAttempt(1_000, 1);
   assertEquals([await after(60_000), asked], [true, ["tryAcquireAll"]]);
+});
+
+test("releaseAll() ends a call whose attempt has no answer", async () => {
+  const { on, after } = slowAttempt(Infinity, Infinity);
+  assertEquals(await after(500), "waits");
+  const releasing = releaseAll(on);
+  assertEquals(await after(500), 'Cannot acquire "a": releaseAll() was called');
+  await after(10_000);
+  assertEquals((await releasing).cancelled, 1);
+});
+
+test("a call goes on if only its first error says that the connection broke", async () => {
+  const { after, comeBack } = await scene(2_500, { waitMs: 60_000 }, true);
+  assertEquals(await after(20_000), "waits");
+  comeBack();
+  assertEquals(await after(10_000), "ran");
 });
