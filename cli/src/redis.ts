@@ -48,6 +48,8 @@ export async function connectToRedis(
       // The ready check uses INFO, and prints a warning if that is forbidden.
       enableReadyCheck: false,
       disableClientInfo: true,
+      // From ioredis 6.1 on, a second greeting would hide why the first was refused.
+      ...{ maintNotifications: "disabled" as const },
       maxRetriesPerRequest: null,
       // A first connection that fails is reported at once. A lost one is restored.
       retryStrategy(times) {
