@@ -58,7 +58,7 @@ export function checkBun(global: object): void {
 
 /**
  * Refuses postgres.js before 3.4.8. It resolves a statement before its commit, so a crash or a
- * failover can undo a grant. It does not tell its version, but 3.4.8 has brought an option.
+ * failover can undo a grant. It does not tell its version, but `sslnegotiation` came with 3.4.8.
  */
 function checkPostgresJs(options: object): void {
   if (!("max_pipeline" in options) || "sslnegotiation" in options) return;
