@@ -2,6 +2,7 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, once, withLock } from "@dreamer/utils/lock";
+import { Lock } from "@dreamer/utils/lock/upstash";
 import { clientsOnce } from "../support/clients.ts";
 import { areInLine } from "../support/line.ts";
 import { startProxy } from "../support/proxy.ts";
@@ -136,6 +137,20 @@ for (const { name, open } of clientsOnce) {
     const isLost = wire.dropRepliesAfter("first-once");
     assertEquals(await once(here.client, "first-once", () => "done"), "done");
     await isLost;
+    await timersEnd();
+  });
+
+  test(`${name}: a Lock with retries goes on if its first attempt is lost`, async () => {
+    await using server = await startRedis();
+    await using wire = await startProxy(server.port);
+    await using here = await open(wire.url);
+    const retry = { attempts: 100, delay: 200 };
+    const id = "retries-on";
+    const lock = new Lock({ id, redis: here.client, lease: 60_000, retry });
+    const isLost = wire.dropRepliesAfter(id);
+    assertEquals(await lock.acquire(), true);
+    await isLost;
+    assertEquals(await lock.release(), true);
     await timersEnd();
   });
 
