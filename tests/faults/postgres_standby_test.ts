@@ -1,9 +1,16 @@
-/** While a synchronous standby is away, nothing counts as granted that it does not have. */
-import { assertEquals, assertThrows } from "@std/assert";
+/** Standbys: nothing counts as granted that a synchronous one lacks, and callers wait for a promotion. */
+import { assertEquals, assertRejects, assertThrows } from "@std/assert";
+import connect3 from "postgres";
 import oldConnect from "postgres347";
 import connect from "postgres4";
 
-import { acquireLock, releaseAll, withLock } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  LockBackendError,
+  once,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { pgKind } from "../support/postgres_clients.ts";
 import { startPostgres } from "../support/postgres_server.ts";
@@ -164,3 +171,37 @@ test("postgres.js is refused before 3.4.8, which answers before the commit", () 
     "before they are committed. Use 3.4.8 or later",
   );
 });
+
+for (const [version, open] of [[3, connect3], [4, connect]] as const) {
+  test(`postgres.js ${version} that wants a primary waits for the promotion`, async () => {
+    await using primary = await startPostgres();
+    await using standby = await startPostgres({ standbyOf: primary });
+    await using admin = await pgKind.open(
+      standby.url.replace("lock@", "postgres@"),
+    );
+    const url = `${standby.url}?target_session_attrs=primary`;
+    const sql = open(url, { onnotice() {}, backoff: () => 0.02 } as never);
+    try {
+      const on = postgres(sql as never);
+      const options = { waitMs: 60_000 };
+      const calls = Promise.all([
+        withLock(on, "one", () => 1, options),
+        withLock(on, ["a", "b"], () => 2, options),
+        once(on, "result", () => 3, options),
+      ]);
+      calls.catch(() => {});
+      await assertRejects(
+        () => acquireLock(on, "k"),
+        LockBackendError,
+        "the server is a standby",
+      );
+      await admin.query("SELECT pg_promote()");
+      assertEquals(await calls, [1, 2, 3]);
+      await releaseAll(on);
+    } finally {
+      await sql.end({ timeout: 1 });
+    }
+    await admin.close();
+    await timersEnd();
+  });
+}
