@@ -31,6 +31,8 @@ export interface Proxy extends AsyncDisposable {
   dropRepliesAfter(matcher: RequestMatcher): Promise<void>;
   /** Breaks each connection that sends such a request, which is not passed on. */
   hangUpOn(matcher: RequestMatcher): void;
+  /** Sends `text` to every client, as if the server had said it. */
+  say(text: string): void;
   /** Breaks every connection that is up now. */
   cut(): void;
   /** Whether new connections are broken at once. */
@@ -192,6 +194,7 @@ export async function startProxy(
     dropRepliesAfter: (matcher) =>
       new Promise((happened) => armed.push({ matcher, happened })),
     hangUpOn: (matcher) => void (unwanted = matcher),
+    say: (text) => links.forEach(({ client }) => client.write(text)),
     cut,
     refuse: (on) => void (refusing = on),
     freeze() {
