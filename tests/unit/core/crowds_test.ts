@@ -9,6 +9,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Subscription } from "../../../src/backends/subscription.ts";
+import { pause } from "../../../src/core/common/clock.ts";
 import { CallerQueues } from "../../../src/core/wait/caller_queues.ts";
 import { claimOf } from "../../support/direct.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
@@ -159,6 +160,52 @@ test("attempts are not given up while the client works through them", async () =
   await clock.advance(3_000);
   assertEquals(discarded, 0);
   for (const lock of await Promise.all(all)) assert(await lock.release());
+});
+
+/**
+ * 30 calls for free keys in a process that has a waiter, so that they ask in the queue. Its
+ * client takes 100 ms for each question, and loses the first one for the key `lost`.
+ */
+async function askInBusyClient(lost?: string): Promise<string[]> {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const holder = await acquireLock(on, "taken", { ttl: 60 });
+  const waiting = acquireLock(on, "taken", PATIENT);
+  await clock.advance(10);
+  const queue = on.queue!;
+  const { enqueue } = queue;
+  const asked: string[] = [];
+  let freeAt = clock.now();
+  queue.enqueue = async (requests) => {
+    const keys = requests.map(({ key }) => key);
+    const isLost = keys.includes(lost!) && !asked.includes(lost!);
+    asked.push(...keys.filter((key) => key !== "taken"));
+    if (isLost) await new Promise(() => {});
+    await pause(
+      clock,
+      (freeAt = Math.max(freeAt, clock.now()) + 100) - clock.now(),
+    );
+    return await enqueue.call(queue, requests);
+  };
+  const all: Promise<unknown>[] = [];
+  for (let i = 0; i < 30; i++) {
+    all.push(withLock(on, `k${i}`, ignore, PATIENT));
+    await clock.advance(1);
+  }
+  await clock.advance(10_000);
+  await Promise.all(all);
+  await holder.release();
+  await clock.advance(1_000);
+  await (await waiting).release();
+  return asked.filter((key, i) => asked.indexOf(key) < i);
+}
+
+test("questions are not repeated while the client works through them", async () => {
+  assertEquals(await askInBusyClient(), []);
+});
+
+test("only a question that later ones have overtaken is repeated", async () => {
+  assertEquals(await askInBusyClient("k25"), ["k25"]);
 });
 
 test("no queue is kept for each label that was ever used", () => {
