@@ -6,6 +6,7 @@ import connect from "postgres4";
 
 import {
   acquireLock,
+  lead,
   LockBackendError,
   once,
   releaseAll,
@@ -188,15 +189,16 @@ for (const [version, open] of [[3, connect3], [4, connect]] as const) {
         withLock(on, "one", () => 1, options),
         withLock(on, ["a", "b"], () => 2, options),
         once(on, "result", () => 3, options),
+        lead(on, "leader", () => 4),
       ]);
       calls.catch(() => {});
       await assertRejects(
         () => acquireLock(on, "k"),
         LockBackendError,
-        "the server is a standby",
+        "not what target_session_attrs asks for",
       );
       await admin.query("SELECT pg_promote()");
-      assertEquals(await calls, [1, 2, 3]);
+      assertEquals(await calls, [1, 2, 3, 4]);
       await releaseAll(on);
     } finally {
       await sql.end({ timeout: 1 });

@@ -92,3 +92,15 @@ test("a shortening that failed costs no later vote in a quorum", async () => {
   isDown = false;
   assertEquals(await extendAt(backend, [{ ...claim }], true), ["done"]);
 });
+
+test("what postgres.js decides by itself is not called silence, nor a hang a standby", () => {
+  const say = (code: string, cause?: object) =>
+    failure("acquire", "k", { code, cause }, false).message;
+  assertMatch(say("AUTH_METHOD_REFUSED"), /require_auth$/);
+  assertMatch(say("CHANNEL_BINDING_REQUIRED"), /channel_binding/);
+  assertMatch(say("QUEUE_TIMEOUT"), /queue_timeout$/);
+  assertMatch(
+    say("CONNECTION_DESTROYED", { code: "CANCEL_UNANSWERED" }),
+    /no answer from the server/,
+  );
+});
