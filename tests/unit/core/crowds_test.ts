@@ -139,73 +139,82 @@ test("a short wait sends no question whose answer would be too late", async () =
   assertEquals([await waiting, questions], [null, 1]);
 });
 
-test("attempts are not given up while the client works through them", async () => {
+/** A server whose client takes 100 ms for one command after the other. */
+function busyClient() {
   const clock = new FakeClock();
-  const on = memory({ clock });
-  const { tryAcquire } = on;
   let freeAt = clock.now();
-  let discarded = 0;
-  on.discard = () => void discarded++;
-  on.tryAcquire = async (claim) => {
-    freeAt += 100;
-    await new Promise<void>((go) =>
-      void clock.setTimer(go, freeAt - clock.now())
-    );
-    return await tryAcquire.call(on, claim);
+  const turn = () => {
+    freeAt = Math.max(freeAt, clock.now()) + 100;
+    return pause(clock, freeAt - clock.now());
   };
-  const all = Array.from(
-    { length: 30 },
-    (_, i) => acquireLock(on, `k${i}`, PATIENT),
-  );
-  await clock.advance(3_000);
-  assertEquals(discarded, 0);
-  for (const lock of await Promise.all(all)) assert(await lock.release());
-});
+  return { clock, on: memory({ clock }), turn };
+}
+
+for (const isJoined of [false, true]) {
+  const when = isJoined ? ", nor if a caller joins before the timer" : "";
+  test(`attempts are not given up while the client works through them${when}`, async () => {
+    const { clock, on, turn } = busyClient();
+    const { tryAcquire } = on;
+    let discarded = 0;
+    on.discard = () => void discarded++;
+    on.tryAcquire = (claim) => turn().then(() => tryAcquire.call(on, claim));
+    const call = (i: number) => withLock(on, `k${i}`, ignore, PATIENT);
+    const all = Array.from({ length: 30 }, (_, i) => call(i));
+    await clock.advance(1_150);
+    if (isJoined) {
+      clock.stall(100);
+      all.push(call(29));
+    }
+    await clock.advance(3_000);
+    assertEquals(discarded, 0);
+    await Promise.all(all);
+  });
+}
 
 /**
- * 30 calls for free keys in a process that has a waiter, so that they ask in the queue. Its
- * client takes 100 ms for each question, and loses the first one for the key `lost`.
+ * A call waits for the lock "taken", which expires after 2 s. Then come 40 calls for free keys,
+ * which ask in the queue, too. The client loses the first question for the key `lost`.
  */
-async function askInBusyClient(lost?: string): Promise<string[]> {
-  const clock = new FakeClock();
-  const on = memory({ clock });
-  const holder = await acquireLock(on, "taken", { ttl: 60 });
-  const waiting = acquireLock(on, "taken", PATIENT);
+async function askInBusyClient(waitMs: number, lost?: string) {
+  const { clock, on, turn } = busyClient();
+  await on.tryAcquire({ ...claimOf("taken"), ttlMs: 2_000 });
+  const all = [
+    withLock(on, "taken", () => "ran", { ttl: 60, waitMs })
+      .catch((error) => error.name),
+  ];
   await clock.advance(10);
   const queue = on.queue!;
   const { enqueue } = queue;
   const asked: string[] = [];
-  let freeAt = clock.now();
   queue.enqueue = async (requests) => {
     const keys = requests.map(({ key }) => key);
     const isLost = keys.includes(lost!) && !asked.includes(lost!);
     asked.push(...keys.filter((key) => key !== "taken"));
-    if (isLost) await new Promise(() => {});
-    await pause(
-      clock,
-      (freeAt = Math.max(freeAt, clock.now()) + 100) - clock.now(),
-    );
+    await (isLost ? new Promise(() => {}) : turn());
     return await enqueue.call(queue, requests);
   };
-  const all: Promise<unknown>[] = [];
-  for (let i = 0; i < 30; i++) {
+  for (let i = 0; i < 40; i++) {
     all.push(withLock(on, `k${i}`, ignore, PATIENT));
     await clock.advance(1);
   }
   await clock.advance(10_000);
-  await Promise.all(all);
-  await holder.release();
-  await clock.advance(1_000);
-  await (await waiting).release();
-  return asked.filter((key, i) => asked.indexOf(key) < i);
+  const [outcome] = await Promise.all(all);
+  return {
+    outcome,
+    repeated: asked.filter((key, i) => asked.indexOf(key) < i),
+  };
 }
 
 test("questions are not repeated while the client works through them", async () => {
-  assertEquals(await askInBusyClient(), []);
+  assertEquals((await askInBusyClient(50_000)).repeated, []);
 });
 
 test("only a question that later ones have overtaken is repeated", async () => {
-  assertEquals(await askInBusyClient("k25"), ["k25"]);
+  assertEquals((await askInBusyClient(50_000, "k25")).repeated, ["k25"]);
+});
+
+test("an old refusal does not count while the next question waits in the client", async () => {
+  assertEquals((await askInBusyClient(3_000)).outcome, "ran");
 });
 
 test("no queue is kept for each label that was ever used", () => {
