@@ -1,7 +1,14 @@
 /** Callers whom the server has answered go on if their connection breaks. */
-import { assert, assertEquals } from "@std/assert";
+import { assert, assertEquals, assertRejects } from "@std/assert";
+import { createClient } from "redis";
 
-import { acquireLock, once, withLock } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  lead,
+  LockBackendError,
+  once,
+  withLock,
+} from "@dreamer/utils/lock";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { clientsOnce } from "../support/clients.ts";
 import { areInLine } from "../support/line.ts";
@@ -259,5 +266,19 @@ test("who began just after an answer goes on if its client reports a lost connec
     assertEquals(await withLock(send, keys, () => "done", options), "done");
   }
   assert(lost >= 2);
+  await timersEnd();
+});
+
+test("lead() rejects at the start if every connection of node-redis is broken off", async () => {
+  await using server = await startRedis();
+  await using wire = await startProxy(server.port);
+  const client = createClient({ url: wire.url }).on("error", () => {});
+  wire.refuse(true);
+  client.connect().catch(() => {});
+  try {
+    await assertRejects(() => lead(client, "k", () => {}), LockBackendError);
+  } finally {
+    client.destroy();
+  }
   await timersEnd();
 });
