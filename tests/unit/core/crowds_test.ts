@@ -122,6 +122,24 @@ withJitter(
   },
 );
 
+test("a refusal from before a silence does not count for the next in line", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  await acquireLock(on, "k", { ttl: 60 });
+  const first = new AbortController();
+  acquireLock(on, "k", { ...PATIENT, signal: first.signal }).catch(ignore);
+  // With another lease, it needs a request of its own.
+  const second = acquireLock(on, "k", { ttl: 20, waitMs: 5_500 }).catch((
+    error,
+  ) => error);
+  await clock.advance(100);
+  on.queue!.enqueue = () => new Promise(() => {});
+  await clock.advance(4_800);
+  first.abort();
+  await clock.advance(10_000);
+  assertEquals((await second).name, "LockBackendError");
+});
+
 test("a short wait sends no question whose answer would be too late", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
