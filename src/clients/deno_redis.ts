@@ -180,7 +180,8 @@ function cluster(send: CommandFunction): Port {
         // to the same master, and that may be down.
         if (!/redirections/.test(String(error))) throw error;
         known = undefined;
-        return await evalFor(lua, keys, args);
+        // By its own slot, to which the client is redirected: the next list may be old, too.
+        return await evalAt(slotOf(keys[0]), lua, keys, args);
       }
     },
     async *scan(pattern) {
