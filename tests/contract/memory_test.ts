@@ -104,3 +104,15 @@ test("listLocks() tells of none twice, though a scan may", async () => {
   for await (const { key } of listLocks(on, "*")) keys.push(key);
   assertEquals(keys, ["k"]);
 });
+
+test("memory() adds exactly to a lease, also if the process is held up meanwhile", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const claim = { key: "k", owner: "o", ttlMs: 2_000 };
+  await on.tryAcquire(claim);
+  const now = clock.now.bind(clock);
+  clock.now = () => (clock.stall(5), now());
+  await on.prolong!(claim, 1_500);
+  clock.now = now;
+  assertEquals(now() + (await on.inquire(claim)).leftMs, 3_500);
+});
