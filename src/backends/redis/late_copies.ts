@@ -72,7 +72,9 @@ export class LateCopies {
       if (this.#port.isClosed?.() || times++ === TIMES) {
         return void this.#expected.delete(name);
       }
-      if (expected.releases > 0) return wait();
+      // The last may only wait for its turn in a busy client. If it is lost, one more is sent.
+      const isBehind = expected.underWay !== undefined && times < TIMES;
+      if (expected.releases > 0 || isBehind) return wait();
       const done = () => {
         if (expected.underWay === underWay) expected.underWay = undefined;
       };
