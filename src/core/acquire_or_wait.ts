@@ -24,8 +24,8 @@ export function acquireOrWait<T>(
   options: WaitOptions,
   settle: (answer: LockDriver | Refusal) => T,
 ): Promise<T> {
-  const { waitMs, label } = options;
-  const told = reporting(backend, wanted.key, label, settle);
+  const { waitMs, label, calledAt } = options;
+  const told = reporting(backend, wanted.key, label, settle, calledAt);
   if (waitMs === 0) {
     const claim = claimFor(wanted, label, terms);
     options.claims?.push(claim);

@@ -1,0 +1,111 @@
+/**
+ * Finds out whether a server is behind with the commands of this process. A ping is a question
+ * that changes nothing, and waits in the client behind all that was sent before it.
+ */
+
+import { type Backend, clockOf } from "../backend/backend.ts";
+import type { Clock } from "../common/clock.ts";
+import { callAsync, hasNoReply, isLasting } from "../common/errors.ts";
+import { drawOwner } from "../common/keys.ts";
+import { type Usage, usageOf } from "../hold/usage.ts";
+
+/** A server is behind if no ping is answered for so long, besides the round trip. */
+export const BEHIND_MS = 1_000;
+/** How many calls, and how much time, lie between two pings of a server that keeps up. */
+const PING_CALLS = 16;
+const PING_MS = 250;
+
+/** What became of a ping. */
+export interface Pong {
+  readonly tookMs: number;
+  /** Why it has no answer, if it has none. */
+  readonly error: Error | undefined;
+}
+
+/** The calls since the last ping. */
+interface Calls {
+  count: number;
+  readonly firstAt: number;
+  lastAt: number;
+}
+
+/** The pings of one server. */
+export class Pings {
+  readonly #backend: Backend;
+  readonly #clock: Clock;
+  readonly #usage: Usage;
+  readonly #onPong: (pong: Pong) => void;
+  /** Stands for the pings under way. The first to end counts, as the others may be lost. */
+  #underWay: { sentAt: number } | undefined;
+  #silentSince = Infinity;
+  #calls: Calls = { count: 0, firstAt: 0, lastAt: -Infinity };
+  #roundTripMs: number | undefined;
+
+  constructor(backend: Backend, onPong: (pong: Pong) => void) {
+    this.#backend = backend;
+    this.#clock = clockOf(backend);
+    this.#usage = usageOf(backend);
+    this.#onPong = onPong;
+  }
+
+  /** How long an answer takes if no other command is in its way. */
+  get roundTripMs(): number {
+    return this.#roundTripMs ?? this.#usage.fastestMs ?? 0;
+  }
+
+  set roundTripMs(ms: number) {
+    this.#roundTripMs = ms;
+  }
+
+  /** When the last ping was sent, if it is still under way. */
+  get sentAt(): number | undefined {
+    return this.#underWay?.sentAt;
+  }
+
+  /** Whether the server is behind. */
+  get isBehind(): boolean {
+    return this.#clock.now() - this.#silentSince > BEHIND_MS + this.roundTripMs;
+  }
+
+  /** Counts a call for `key` that finds many commands under way, and pings from time to time. */
+  count(key: string): void {
+    const now = this.#clock.now();
+    // What was found before a break says nothing any more.
+    if (now - this.#calls.lastAt > BEHIND_MS) {
+      this.#calls = { count: 0, firstAt: now, lastAt: now };
+      this.#silentSince = Infinity;
+      this.#underWay = undefined;
+    }
+    const calls = this.#calls;
+    calls.lastAt = now;
+    const isDue = ++calls.count >= PING_CALLS && now - calls.firstAt >= PING_MS;
+    if (isDue && this.#underWay === undefined) this.send(key);
+  }
+
+  /** Pings the server that has `key`. */
+  send(key: string): void {
+    const sentAt = this.#clock.now();
+    const underWay = this.#underWay ??= { sentAt };
+    underWay.sentAt = sentAt;
+    this.#silentSince = Math.min(this.#silentSince, sentAt);
+    this.#calls = { count: 0, firstAt: sentAt, lastAt: sentAt };
+    const end = (error?: Error) => {
+      if (underWay !== this.#underWay) return;
+      this.#underWay = undefined;
+      const now = this.#clock.now();
+      const tookMs = now - sentAt;
+      if (error === undefined) {
+        this.#usage.heardAt = now;
+        this.#silentSince = Infinity;
+        if (tookMs < this.roundTripMs) this.roundTripMs = tookMs;
+      }
+      this.#onPong({ tookMs, error });
+    };
+    callAsync(() => this.#backend.inquire({ key, owner: drawOwner() })).then(
+      () => end(),
+      // A refusal is an answer, too. Each call is to get its own.
+      (error) =>
+        end(hasNoReply(error) && !isLasting(error) ? error : undefined),
+    );
+  }
+}

@@ -1,0 +1,266 @@
+/** New calls wait in the process while their server is behind with its commands. */
+import { assert, assertEquals } from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  LockBackendError,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../../src/core/common/clock.ts";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+const TICK_MS = 100;
+
+/**
+ * A server that executes 100 commands a second, in order; a call takes two. While `isStalled`
+ * says so of a key, its commands stay where they are.
+ */
+function scene(more: Partial<Backend> = {}) {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), {
+    isLocal: false,
+    ...more,
+  });
+  const server = {
+    perTick: 10,
+    roundTripMs: 0,
+    isStalled: (_key: string) => false,
+    error: undefined as Error | undefined,
+    backlog: [] as { key: string; go: () => void }[],
+    sent: [] as string[],
+  };
+  const commands = [
+    [on, "tryAcquire tryAcquireAll extend release discard inquire"],
+    [on.queue, "enqueue release withdraw"],
+  ] as const;
+  for (const [target, names] of commands) {
+    for (const name of names.split(" ")) {
+      const send = target![name].bind(target);
+      target![name] = async (...args) => {
+        // Each key of a batch counts as a command.
+        await Promise.all(
+          [args[0]].flat().map(({ key }) => {
+            server.sent.push(`${name} ${key}`);
+            return new Promise<void>((go) => server.backlog.push({ key, go }));
+          }),
+        );
+        if (server.error && !/discard|withdraw/.test(name)) throw server.error;
+        const answer = await send(...args);
+        if (server.roundTripMs) await pause(clock, server.roundTripMs);
+        return answer;
+      };
+    }
+  }
+  let nth = 0;
+  const outcomes: string[] = [];
+  /** Lets `ms` pass with `perTick` new calls in each tick: the outcomes in that time. */
+  const run = async (ms: number, perTick = 0, options = {}) => {
+    for (let passed = 0; passed < ms; passed += TICK_MS) {
+      for (let i = 0; i < perTick; i++) {
+        withLock(on, `k${nth++}`, () => "ran", options)
+          .catch(({ message }) => message.replace(/".*"/, "K"))
+          .then((outcome) => outcomes.push(outcome));
+      }
+      await clock.advance(TICK_MS);
+      const due = server.backlog.filter(({ key }) => !server.isStalled(key))
+        .slice(0, server.perTick);
+      server.backlog = server.backlog.filter((one) => !due.includes(one));
+      for (const { go } of due) go();
+      await settle();
+    }
+    return outcomes.splice(0);
+  };
+  /** Stalls the server under load until calls are deferred. */
+  const fallBehind = async (isStalled = (_key: string) => true) => {
+    await run(1_000, 3);
+    server.isStalled = isStalled;
+    await run(2_500, 3);
+    server.sent = [];
+  };
+  const recover = () => server.isStalled = () => false;
+  return { clock, on, server, run, fallBehind, recover };
+}
+
+/** What `call` has come to, without waiting. */
+const stateOf = (call: Promise<unknown>) =>
+  Promise.race([
+    call.catch((error) => error.message),
+    settle().then(() => "waits"),
+  ]);
+
+const ranIn = (outcomes: string[]) =>
+  outcomes.filter((outcome) => outcome === "ran").length;
+
+for (const waitMs of [0, 3_000]) {
+  test(`at twice its capacity a server grants and renews locks, with waitMs ${waitMs}`, async () => {
+    const { on, run } = scene();
+    const taking = acquireLock(on, "held", { ttl: 9, autoExtend: true });
+    await run(25_000, 10, { waitMs });
+    const ran = ranIn(await run(10_000, 10, { waitMs }));
+    assert(ran > 400, `${ran} of the 500 that it could have`);
+    assertEquals((await taking).signal.aborted, false);
+  });
+}
+
+test("after a stall at 80 % of its capacity, all calls succeed again", async () => {
+  const { server, run, recover } = scene();
+  const options = { waitMs: 3_000 };
+  await run(1_000, 4, options);
+  server.isStalled = () => true;
+  await run(12_000, 4, options);
+  recover();
+  await run(70_000, 4, options);
+  server.sent = [];
+  const outcomes = await run(2_000, 4, options);
+  assertEquals(outcomes, Array(80).fill("ran"));
+  assertEquals(server.sent.length, 160);
+});
+
+test("a deferred call sends nothing, and times out as any other", async () => {
+  const { on, server, run, fallBehind } = scene();
+  await fallBehind();
+  const call = acquireLock(on, "late", { waitMs: 1_000 });
+  await run(5_900);
+  assertEquals(await stateOf(call), "waits");
+  await run(200);
+  assertEquals(
+    await stateOf(call),
+    'Cannot acquire "late": no answer from the server in 6000 ms; ' +
+      "it has not answered earlier commands yet",
+  );
+  const forIt = server.sent.filter((one) => one.endsWith(" late"));
+  assertEquals(forIt.filter((one) => one !== "inquire late"), []);
+});
+
+test("its signal and releaseAll() end it, and leave no timer", async () => {
+  const { clock, on, run, fallBehind } = scene();
+  await fallBehind();
+  const abort = new AbortController();
+  const forEver = { waitMs: Infinity };
+  const aborted = acquireLock(on, "a", { ...forEver, signal: abort.signal });
+  const closed = acquireLock(on, "b", forEver);
+  await run(6_000);
+  abort.abort(new Error("enough"));
+  assertEquals(await stateOf(aborted), "enough");
+  assertEquals(await stateOf(closed), "waits");
+  const releasing = releaseAll(on).catch(() => {});
+  assertEquals(
+    await stateOf(closed),
+    'Cannot acquire "b": releaseAll() was called',
+  );
+  await run(10_000);
+  await releasing;
+  assertEquals(clock.pending, 0);
+});
+
+test("deferred waiters keep their order, and tookMs counts from the call", async () => {
+  const took: number[] = [];
+  const { on, run, fallBehind, recover } = scene({
+    onEvent(event) {
+      if (event.type === "acquired" && event.key === "one") {
+        took.push(event.tookMs);
+      }
+    },
+  });
+  await fallBehind();
+  const order: number[] = [];
+  const join = (i: number) =>
+    withLock(on, "one", () => order.push(i), { waitMs: 60_000 });
+  const calls = Array.from({ length: 30 }, (_, i) => join(i));
+  await run(3_000);
+  recover();
+  while (calls.length < 60) {
+    calls.push(join(calls.length));
+    await run(TICK_MS);
+  }
+  await run(5_000);
+  assertEquals(order, calls.map((_, i) => i));
+  assert(took[0] >= 3_000, `${took[0]} ms`);
+});
+
+test("the time that a call is deferred is part of its waitMs", async () => {
+  const { on, run, fallBehind, recover } = scene();
+  void acquireLock(on, "taken", { ttl: 60 });
+  await fallBehind();
+  const call = acquireLock(on, "taken", { waitMs: 6_000, throwOnFail: false });
+  await run(3_000);
+  recover();
+  await run(2_800);
+  assertEquals(await stateOf(call), "waits");
+  await run(500);
+  assertEquals(await stateOf(call), null);
+});
+
+test("if the connection breaks, waiters go on and the others are told why", async () => {
+  const { on, server, run, fallBehind, recover } = scene({
+    disconnected: () => server.error && "ECONNREFUSED",
+  });
+  await fallBehind();
+  const waiter = withLock(on, "a", () => "ran", { waitMs: 60_000 });
+  const short = acquireLock(on, "b", { waitMs: 4_000 });
+  const hasty = acquireLock(on, "c");
+  const states = () => Promise.all([waiter, short, hasty].map(stateOf));
+  await states();
+  Object.assign(server, {
+    error: new LockBackendError("a", "away"),
+    perTick: 1_000,
+  });
+  recover();
+  await run(2_000);
+  assertEquals(await states(), ["waits", "waits", "away"]);
+  await run(3_000);
+  assertEquals(await states(), ["waits", "away", "away"]);
+  server.error = undefined;
+  await run(1_000);
+  assertEquals(await stateOf(waiter), "ran");
+});
+
+test("a ping that is lost holds up no call for long", async () => {
+  const { on, server, run, fallBehind, recover } = scene();
+  await fallBehind();
+  server.backlog = [];
+  recover();
+  const call = withLock(on, "a", () => "ran");
+  await run(3_000);
+  assertEquals(await stateOf(call), "ran");
+});
+
+test("a master that hangs does not hold up the calls for another", async () => {
+  const masterOf = (key: string) => key.startsWith("k") ? "hangs" : "works";
+  const { on, server, run, fallBehind } = scene({ masterOf });
+  await fallBehind((key) => masterOf(key) === "hangs");
+  const other = withLock(on, "a", () => "ran");
+  const both = withLock(on, ["b", "k"], () => "ran");
+  await run(300);
+  assertEquals(await stateOf(other), "ran");
+  assertEquals(await stateOf(both), "waits");
+  assertEquals(server.sent.filter((one) => one.endsWith(" b")), []);
+});
+
+test("a server that is far away is not taken for one that is behind", async () => {
+  const { server, run } = scene();
+  Object.assign(server, { roundTripMs: 1_300, perTick: 1_000 });
+  await run(3_000, 1);
+  await run(3_000, 10);
+  assertEquals(await run(5_000, 10), Array(500).fill("ran"));
+});
+
+test("nor for long if it is further away after a failover", async () => {
+  const { server, run, fallBehind, recover } = scene();
+  await fallBehind();
+  Object.assign(server, { roundTripMs: 400, perTick: 1_000 });
+  recover();
+  await run(15_000, 10);
+  assertEquals(await run(5_000, 10), Array(500).fill("ran"));
+});
+
+test("a burst of calls is sent as it is", async () => {
+  const { server, run } = scene();
+  await run(TICK_MS, 100);
+  assertEquals(await run(2_000), Array(100).fill("ran"));
+  assertEquals(server.sent.length, 200);
+});
