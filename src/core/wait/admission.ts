@@ -24,6 +24,14 @@ const LEAST_ROUNDS = 8;
 const RETRY_MS = 100;
 
 /** A call that has not sent anything yet. */
+interface Call {
+  readonly settings: Settings;
+  readonly calledAt: number;
+  readonly limitMs: number;
+  readonly isCut: (error: unknown) => boolean;
+}
+
+/** Such a call, while it waits for one server. */
 interface Deferred {
   readonly key: string;
   /** The end of its `waitMs`. */
@@ -48,7 +56,7 @@ interface Rounds {
 const all = new WeakMap<Backend, Map<string, Admission>>();
 
 /**
- * Defers a new call if the server of one of its `keys` is behind.
+ * Defers a new call for each server of its `keys` that is behind.
  *
  * @param limitMs After how long the call times out.
  * @returns `undefined` if it may be sent now. Otherwise a promise that resolves when it may.
@@ -62,17 +70,33 @@ export function deferIfBehind(
   limitMs: number,
 ): Promise<void> | undefined {
   const usage = usageOf(backend);
-  const isBusy = usage.unanswered >= MANY;
-  if (!isBusy && usage.deferring === 0) return undefined;
+  if (usage.unanswered < MANY && usage.deferring === 0) return undefined;
+  const clock = clockOf(backend);
   // Where timers end with a request, so would the rounds.
-  if (backend.isLocal || clockOf(backend).endsTimers) return undefined;
+  if (backend.isLocal || clock.endsTimers) return undefined;
+  const behind = serversBehind(backend, keys);
+  const first = behind.next();
+  if (first.done) return undefined;
+  const isCut = watchForCut(backend);
+  const call = { settings, calledAt: clock.now(), limitMs, isCut };
+  return new Promise((resolve, reject) => {
+    const goOn = ({ done, value } = behind.next()): void =>
+      done ? resolve() : value.admission.defer(value.key, call, goOn, reject);
+    goOn(first);
+  });
+}
+
+/** The servers of `keys` that are behind when their turn comes, each with one of its keys. */
+function* serversBehind(
+  backend: Backend,
+  keys: string | readonly string[],
+): Generator<{ admission: Admission; key: string }, undefined> {
+  const seen = new Set<Admission>();
   for (const key of typeof keys === "string" ? [keys] : keys) {
     const admission = admissionOf(backend, key);
-    if (admission === undefined) continue;
-    if (isBusy) admission.count(key);
-    if (admission.isDeferring || isBusy && admission.isBehind) {
-      return admission.defer(key, settings, limitMs);
-    }
+    if (admission === undefined || seen.has(admission)) continue;
+    seen.add(admission);
+    if (admission.mustDefer(key)) yield { admission, key };
   }
 }
 
@@ -106,58 +130,58 @@ class Admission implements WaitingCalls {
     this.#pings = new Pings(backend, (pong) => this.#nextRound(pong));
   }
 
-  get isDeferring(): boolean {
-    return this.#rounds !== undefined;
-  }
-
-  get isBehind(): boolean {
+  /** Whether a new call for `key` has to wait. Counts it, if many commands are under way. */
+  mustDefer(key: string): boolean {
+    if (this.#rounds !== undefined) return true;
+    if (this.#usage.unanswered < MANY) return false;
+    this.#pings.count(key);
     return this.#pings.isBehind;
   }
 
-  /** Counts a call that finds many commands under way. */
-  count(key: string): void {
-    if (!this.isDeferring) this.#pings.count(key);
-  }
-
-  /** As `deferIfBehind()`. */
-  defer(key: string, settings: Settings, limitMs: number): Promise<void> {
-    const { signal, waitMs, ttlMs } = settings;
+  /** Keeps a call until its round, then calls `admit`; or `fail` if it ends before. */
+  defer(
+    key: string,
+    { settings: { signal, waitMs, ttlMs }, calledAt, limitMs, isCut }: Call,
+    admit: () => void,
+    fail: (error: unknown) => void,
+  ): void {
     const backend = this.#backend;
-    return new Promise((resolve, reject) => {
-      if (signal?.aborted) throw reasonOf(signal);
+    if (signal?.aborted) return fail(reasonOf(signal));
+    try {
       this.#usage.join(this, key);
-      const now = this.#clock.now();
-      const remove = () => {
-        this.#deferred.delete(call);
-        callOff();
-        ignore?.();
-      };
-      const call: Deferred = {
-        key,
-        until: now + waitMs,
-        lateAt: now + limitMs - responseMs(backend, ttlMs) / 2,
-        isCut: watchForCut(backend),
-        admit() {
-          remove();
-          resolve();
-        },
-        fail: (error) => {
-          remove();
-          reject(error);
-          if (this.#deferred.size === 0) this.#endRounds();
-        },
-      };
-      const why = "it has not answered earlier commands yet";
-      const timeOut = () =>
-        call.fail(noAnswer(backend, "acquire", key, limitMs, why));
-      const callOff = limitMs === Infinity
-        ? () => {}
-        : unlessAnswered(this.#clock, now, limitMs, timeOut);
-      const ignore = signal &&
-        onAbort(signal, () => call.fail(reasonOf(signal)));
-      this.#deferred.add(call);
-      if (!this.isDeferring) this.#beginRounds();
-    });
+    } catch (error) {
+      return fail(error);
+    }
+    const remove = () => {
+      this.#deferred.delete(call);
+      callOff();
+      ignore?.();
+    };
+    const call: Deferred = {
+      key,
+      until: calledAt + waitMs,
+      lateAt: calledAt + limitMs - responseMs(backend, ttlMs) / 2,
+      isCut,
+      admit() {
+        remove();
+        admit();
+      },
+      fail: (error) => {
+        remove();
+        fail(error);
+        if (this.#deferred.size === 0) this.#endRounds();
+      },
+    };
+    const why = "it has not answered earlier commands yet";
+    const timeOut = () =>
+      call.fail(noAnswer(backend, "acquire", key, limitMs, why));
+    const now = this.#clock.now();
+    const callOff = limitMs === Infinity
+      ? () => {}
+      : unlessAnswered(this.#clock, now, calledAt + limitMs - now, timeOut);
+    const ignore = signal && onAbort(signal, () => call.fail(reasonOf(signal)));
+    this.#deferred.add(call);
+    if (this.#rounds === undefined) this.#beginRounds();
   }
 
   cancel(toError: (key: string) => Error): number {

@@ -241,6 +241,25 @@ test("a master that hangs does not hold up the calls for another", async () => {
   assertEquals(server.sent.filter((one) => one.endsWith(" b")), []);
 });
 
+test("a call for several keys waits for each master that is behind", async () => {
+  const masterOf = (key: string) => Number(key.at(-1)) % 2 ? "odd" : "even";
+  const { on, server, run, fallBehind } = scene({ masterOf });
+  await fallBehind();
+  await run(1_000, 3);
+  const both = withLock(on, ["a0", "b1"], () => "ran");
+  await run(1_000);
+  server.isStalled = (key) => masterOf(key) === "odd";
+  await run(3_900);
+  assertEquals(await stateOf(both), "waits");
+  assertEquals(server.sent.filter((one) => /^[^i].* (a0|b1)$/.test(one)), []);
+  await run(200);
+  assertEquals(
+    await stateOf(both),
+    'Cannot acquire "b1": no answer from the server in 5000 ms; ' +
+      "it has not answered earlier commands yet",
+  );
+});
+
 test("a server that is far away is not taken for one that is behind", async () => {
   const { server, run } = scene();
   Object.assign(server, { roundTripMs: 1_300, perTick: 1_000 });
