@@ -4,6 +4,7 @@
  */
 
 import { type Backend, clockOf } from "../backend/backend.ts";
+import { unlessAnswered } from "../backend/timeout.ts";
 import type { Clock } from "../common/clock.ts";
 import { callAsync, hasNoReply, isLasting } from "../common/errors.ts";
 import { drawOwner } from "../common/keys.ts";
@@ -36,8 +37,10 @@ export class Pings {
   readonly #usage: Usage;
   readonly #onPong: (pong: Pong) => void;
   /** Stands for the pings under way. The first to end counts, as the others may be lost. */
-  #underWay: { sentAt: number } | undefined;
+  #underWay: { sentAt: number; callOff: () => void } | undefined;
+  /** When the first ping was sent that came after the last answer. */
   #silentSince = Infinity;
+  #isBehind = false;
   #calls: Calls = { count: 0, firstAt: 0, lastAt: -Infinity };
   #roundTripMs: number | undefined;
 
@@ -64,7 +67,7 @@ export class Pings {
 
   /** Whether the server is behind. */
   get isBehind(): boolean {
-    return this.#clock.now() - this.#silentSince > BEHIND_MS + this.roundTripMs;
+    return this.#isBehind;
   }
 
   /** Counts a call for `key` that finds many commands under way, and pings from time to time. */
@@ -73,8 +76,7 @@ export class Pings {
     // What was found before a break says nothing any more.
     if (now - this.#calls.lastAt > BEHIND_MS) {
       this.#calls = { count: 0, firstAt: now, lastAt: now };
-      this.#silentSince = Infinity;
-      this.#underWay = undefined;
+      this.#end(true);
     }
     const calls = this.#calls;
     calls.lastAt = now;
@@ -82,30 +84,51 @@ export class Pings {
     if (isDue && this.#underWay === undefined) this.send(key);
   }
 
-  /** Pings the server that has `key`. */
+  /** Pings the server that has `key`, and tells `onPong`. */
   send(key: string): void {
     const sentAt = this.#clock.now();
-    const underWay = this.#underWay ??= { sentAt };
+    const underWay = this.#underWay ??= { sentAt, callOff: this.#expect() };
     underWay.sentAt = sentAt;
     this.#silentSince = Math.min(this.#silentSince, sentAt);
     this.#calls = { count: 0, firstAt: sentAt, lastAt: sentAt };
-    const end = (error?: Error) => {
+    void this.measure(key).then((pong) => {
       if (underWay !== this.#underWay) return;
-      this.#underWay = undefined;
-      const now = this.#clock.now();
-      const tookMs = now - sentAt;
-      if (error === undefined) {
-        this.#usage.heardAt = now;
-        this.#silentSince = Infinity;
-        if (tookMs < this.roundTripMs) this.roundTripMs = tookMs;
-      }
-      this.#onPong({ tookMs, error });
-    };
-    callAsync(() => this.#backend.inquire({ key, owner: drawOwner() })).then(
-      () => end(),
+      this.#end(pong.error === undefined);
+      this.#onPong(pong);
+    });
+  }
+
+  /** A ping that decides nothing. */
+  async measure(key: string): Promise<Pong> {
+    const sentAt = this.#clock.now();
+    try {
+      await callAsync(() => this.#backend.inquire({ key, owner: drawOwner() }));
+    } catch (error) {
       // A refusal is an answer, too. Each call is to get its own.
-      (error) =>
-        end(hasNoReply(error) && !isLasting(error) ? error : undefined),
-    );
+      if (hasNoReply(error) && !isLasting(error)) {
+        return { tookMs: this.#clock.now() - sentAt, error };
+      }
+    }
+    this.#usage.heardAt = this.#clock.now();
+    const tookMs = this.#usage.heardAt - sentAt;
+    if (tookMs < this.roundTripMs) this.roundTripMs = tookMs;
+    return { tookMs, error: undefined };
+  }
+
+  /** By a timer and not by the clock, as a process that was blocked has answers to read first. */
+  #expect(): () => void {
+    const limitMs = BEHIND_MS + this.roundTripMs;
+    const overdue = () => this.#isBehind = true;
+    return unlessAnswered(this.#clock, this.#clock.now(), limitMs, overdue);
+  }
+
+  /** No ping is under way any more. */
+  #end(isAnswered: boolean): void {
+    this.#underWay?.callOff();
+    this.#underWay = undefined;
+    if (isAnswered) this.#silentSince = Infinity;
+    // A client with a time limit of its own may fail each ping before it is overdue.
+    const silentMs = this.#clock.now() - this.#silentSince;
+    this.#isBehind = silentMs > BEHIND_MS + this.roundTripMs;
   }
 }

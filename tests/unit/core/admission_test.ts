@@ -283,3 +283,59 @@ test("a burst of calls is sent as it is", async () => {
   assertEquals(await run(2_000), Array(100).fill("ran"));
   assertEquals(server.sent.length, 200);
 });
+
+test("no call fails because the round trip has grown", async () => {
+  const { server, run, recover } = scene();
+  server.perTick = 1_000;
+  const outcomes = await run(1_000, 20);
+  Object.assign(server, { roundTripMs: 600, isStalled: () => true });
+  outcomes.push(...await run(1_500, 20));
+  recover();
+  outcomes.push(...await run(8_000, 20), ...await run(5_000));
+  assertEquals(ranIn(outcomes), 2_100);
+});
+
+test("a process that is blocked does not take its server for behind", async () => {
+  const { clock, on, server, run } = scene();
+  for (let i = 0; i < 300; i++) {
+    clock.stall(10);
+    void withLock(on, `k${i}`, () => {});
+  }
+  await settle();
+  const attempts = server.sent.filter((one) => one.startsWith("tryAcquire"));
+  assertEquals(attempts.length, 300);
+  server.perTick = 1_000;
+  await run(1_000);
+});
+
+test("a call that was blocked while deferred still has time for its answer", async () => {
+  const { clock, on, server, run, fallBehind, recover } = scene();
+  await fallBehind();
+  const call = withLock(on, "a", () => "ran");
+  void stateOf(call);
+  clock.stall(6_000);
+  server.perTick = 1_000;
+  recover();
+  await run(900);
+  assertEquals(await stateOf(call), "ran");
+});
+
+test("waiters that came during an outage all go on at its first failed ping", async () => {
+  const { on, server, run, fallBehind, recover } = scene({
+    disconnected: () => "ECONNREFUSED",
+  });
+  await fallBehind();
+  await run(6_000, 1);
+  const calls = Array.from(
+    { length: 50 },
+    (_, i) => acquireLock(on, `w${i}`, { waitMs: Infinity }).catch(() => {}),
+  );
+  Object.assign(server, {
+    error: new LockBackendError("a", "away"),
+    perTick: 1_000,
+  });
+  recover();
+  await run(TICK_MS);
+  const asked = server.sent.filter((one) => one.startsWith("tryAcquire w"));
+  assertEquals(asked.length, calls.length);
+});
