@@ -18,8 +18,12 @@ export interface Deferred {
   readonly until: number;
   /** From when on an answer might not reach it in time. */
   readonly lateAt: number;
+  /** When it times out, unless the process is blocked then. */
+  readonly endsAt: number;
   readonly isCut: (error: unknown) => boolean;
   readonly admit: () => void;
+  /** Lets it time out now. */
+  readonly giveUp: () => void;
   readonly fail: (error: unknown) => void;
 }
 
@@ -127,18 +131,27 @@ export class Admission implements WaitingCalls {
     const rounds = this.#rounds;
     if (rounds === undefined) return;
     if (error !== undefined) return this.#admitAfter(error, rounds);
-    const waiting = [...this.#deferred];
+    const now = this.#clock.now();
+    // One that times out under way costs more than one that succeeds.
+    const hasTime = ({ lateAt, endsAt }: Deferred) =>
+      now < lateAt || now + 2 * behindMs < endsAt || now > endsAt;
+    const waiting = [...this.#deferred].filter(hasTime);
     const { size, current } = rounds;
     if (current !== undefined) {
       size.after({ aheadMs: current.aheadMs, behindMs }, waiting.length);
     }
     const next: Rounds["current"] = rounds.current = {};
-    if (waiting.length > size.calls) {
-      void this.#pings.measure(waiting[0].key).then(({ tookMs }) => {
+    const calls = choose(waiting, size.calls, now);
+    if (size.hasGrown && calls.length === waiting.length) {
+      // The server has caught up. For their sake, the rounds might never end.
+      for (const call of this.#deferred) if (!hasTime(call)) call.giveUp();
+    }
+    if (calls.length > 0 && calls.length < this.#deferred.size) {
+      void this.#pings.measure(calls[0].key).then(({ tookMs }) => {
         next.aheadMs = tookMs;
       });
     }
-    this.#admit(rounds, choose(waiting, size.calls, this.#clock.now()), 0);
+    this.#admit(rounds, calls, 0);
   }
 
   /** A ping has failed. Those who would wait out an outage do that here. */

@@ -76,6 +76,7 @@ function deferFor(
   const calledAt = clockOf(backend).now();
   const until = calledAt + waitMs;
   const lateAt = until + responseMs(backend, ttlMs) / 2;
+  const endsAt = until + responseMs(backend, ttlMs);
   const isCut = watchForCut(backend);
   let waiting: Deferred | undefined;
   const admitted = new Promise<void>((resolve, reject) => {
@@ -90,8 +91,9 @@ function deferFor(
       if (server === undefined) return end(resolve);
       const { admission, key } = server;
       const call: Deferred = {
-        ...{ key, until, lateAt, isCut },
+        ...{ key, until, lateAt, endsAt, isCut },
         admit: () => waitFor(others.next().value),
+        giveUp: () => timeOut(clockOf(backend).now() - calledAt),
         fail(error) {
           admission.remove(call);
           end(() => reject(error));

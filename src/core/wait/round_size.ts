@@ -8,8 +8,14 @@ const LEAST = 8;
 const GROWTH = 8;
 /** How many commands follow the first of a call, as a rule at most. */
 const FOLLOWING = 4;
+/** How much of the time of a ping may have other causes than our commands. */
+const EXCUSED_MS = 2_000;
 /** Two times that differ by less than this part count as the same. */
 const SAME = 0.1;
+/** For so many rounds, a backlog of clean-ups can look like a round trip. */
+const CLEAN_UP_ROUNDS = 3;
+/** The longest round trip that is believed before. */
+const FAR_MS = 500;
 
 /** The times of the pings around a round, in milliseconds. */
 export interface Round {
@@ -18,32 +24,36 @@ export interface Round {
   readonly behindMs: number;
 }
 
-/** How long the server has worked on the first commands of the calls. */
-const workMs = ({ aheadMs, behindMs }: Round): number =>
-  aheadMs === undefined ? 0 : behindMs - aheadMs;
-
 /** The size of the rounds, from the first deferred call until none is left. */
 export class RoundSize {
   /** How many calls the next round has room for. */
   calls = LEAST;
   readonly #link: { roundTripMs: number };
-  #last: Round | undefined;
+  /** The times of the last rounds, while they are the same and not of their making. */
+  #steadyMs: number[] = [];
 
   /** @param link Has the round trip, and is told if that has grown. */
   constructor(link: { roundTripMs: number }) {
     this.#link = link;
   }
 
+  /** Whether there is room for more than the least. */
+  get hasGrown(): boolean {
+    return this.calls > LEAST;
+  }
+
   /** A round has ended, and `waiting` calls are left. */
-  after(round: Round, waiting: number): void {
-    this.#learnRoundTrip(round);
+  after({ aheadMs, behindMs }: Round, waiting: number): void {
+    const causedMs = FOLLOWING * (behindMs - (aheadMs ?? behindMs));
+    this.#learnRoundTrip(aheadMs ?? behindMs, causedMs);
     const { roundTripMs } = this.#link;
-    // What the round can't have caused is due to the network, or to a busy process.
-    const delayMs = Math.min(
-      round.behindMs - roundTripMs,
-      FOLLOWING * workMs(round),
+    // What the round can't have caused is due to the network or a busy process, up to a point.
+    const delayMs = Math.max(
+      Math.min(behindMs - roundTripMs, causedMs),
+      behindMs - Math.max(EXCUSED_MS, roundTripMs),
+      1,
     );
-    const room = Math.max(ROUND_MS, roundTripMs) / Math.max(1, delayMs);
+    const room = Math.max(ROUND_MS, roundTripMs) / delayMs;
     const calls = this.calls * Math.min(Math.max(room, 1 / 2), GROWTH);
     // Unless it is limited, it grows without end.
     this.calls = Math.max(LEAST, Math.min(Math.round(calls), waiting));
@@ -52,17 +62,21 @@ export class RoundSize {
   /** A ping has failed. */
   reset(): void {
     this.calls = LEAST;
-    this.#last = undefined;
+    this.#steadyMs = [];
   }
 
   /** After a failover the server may be further away. */
-  #learnRoundTrip(round: Round): void {
-    const last = this.#last;
-    this.#last = round;
-    if (last?.aheadMs === undefined || round.aheadMs === undefined) return;
-    const ms = Math.min(last.aheadMs, round.aheadMs);
-    const isSteady = Math.abs(last.aheadMs - round.aheadMs) < SAME * ms;
-    const isOurs = 2 * FOLLOWING * workMs(last) >= ms;
-    if (isSteady && !isOurs) this.#link.roundTripMs = ms;
+  #learnRoundTrip(ms: number, causedMs: number): void {
+    const [firstMs = ms] = this.#steadyMs;
+    if (Math.abs(ms - firstMs) > SAME * ms) this.#steadyMs = [];
+    const rounds = this.#steadyMs.push(ms);
+    if (rounds > 1) {
+      const mostMs = rounds > CLEAN_UP_ROUNDS ? Infinity : FAR_MS;
+      const learnedMs = Math.min(...this.#steadyMs, mostMs);
+      this.#link.roundTripMs = Math.max(this.#link.roundTripMs, learnedMs);
+    }
+    // The commands that follow this round will be ahead of the next.
+    const isOurs = 2 * causedMs >= ms;
+    if (isOurs || rounds > CLEAN_UP_ROUNDS) this.#steadyMs = [];
   }
 }

@@ -219,6 +219,22 @@ test("if the connection breaks, waiters go on and the others are told why", asyn
   assertEquals(await stateOf(waiter), "ran");
 });
 
+test("a call is not sent when its answer would come too late", async () => {
+  const { on, server, run, fallBehind, recover } = scene();
+  await fallBehind();
+  await run(5_000);
+  const call = acquireLock(on, "late").catch(() => "timed out");
+  const other = acquireLock(on, "other", { waitMs: 60_000 });
+  await run(300);
+  server.perTick = 1_000;
+  await run(4_000);
+  recover();
+  await run(TICK_MS);
+  assertEquals(server.sent.includes("tryAcquire late"), false);
+  await run(1_000);
+  await Promise.all([call, other]);
+});
+
 test("a ping that is lost holds up no call for long", async () => {
   const { on, server, run, fallBehind, recover } = scene();
   await fallBehind();
@@ -275,6 +291,15 @@ test("nor for long if it is further away after a failover", async () => {
   recover();
   await run(15_000, 10);
   assertEquals(await run(5_000, 10), Array(500).fill("ran"));
+});
+
+test("nor for ever if each answer takes most of a call's time", async () => {
+  const { server, run } = scene();
+  server.perTick = 1_000;
+  await run(1_000, 3);
+  server.roundTripMs = 3_000;
+  await run(40_000, 3);
+  assertEquals(await run(5_000, 3), Array(150).fill("ran"));
 });
 
 test("a burst of calls is sent as it is", async () => {
