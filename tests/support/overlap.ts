@@ -51,7 +51,8 @@ export async function overlap(how: Overlap): Promise<Outcome> {
   let served = 0;
   let longestMs = 0;
   await Promise.all(Array.from({ length: clients }, async (_, i) => {
-    while (performance.now() < endsAt) {
+    // Each has a turn, however slow the machine is.
+    do {
       const keys = Array.from(
         { length: 2 + upTo(5) },
         () => `${prefix}:${upTo(KEYS)}`,
@@ -75,7 +76,7 @@ export async function overlap(how: Overlap): Promise<Outcome> {
       } catch (error) {
         strange.push(String(error));
       }
-    }
+    } while (performance.now() < endsAt);
   }));
   return { served, longestMs, strange };
 }
