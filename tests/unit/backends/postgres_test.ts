@@ -1,8 +1,9 @@
 /** What is sent to PostgreSQL, where each statement may take another connection. */
 import { assertEquals, assertMatch } from "@std/assert";
 
+import { acquireLock } from "@dreamer/utils/lock";
 import { PostgresBackend } from "../../../src/backends/postgres.ts";
-import { failure } from "../../../src/backends/postgres/failure.ts";
+import { failure, isCut } from "../../../src/backends/postgres/failure.ts";
 import { extendAt } from "../../../src/backends/redlock/extensions.ts";
 import type { PostgresPort } from "../../../src/clients/postgres.ts";
 import { isTransient } from "../../../src/core/common/errors.ts";
@@ -102,5 +103,79 @@ test("what postgres.js decides by itself is not called silence, nor a hang a sta
   assertMatch(
     say("CONNECTION_DESTROYED", { code: "CANCEL_UNANSWERED" }),
     /no answer from the server/,
+  );
+});
+
+const refusal = (code: string, message: string) =>
+  Object.assign(new Error(message), { code });
+
+for (
+  const cause of [
+    refusal(
+      "25P03",
+      "terminating connection due to idle-in-transaction timeout",
+    ),
+    refusal("25P04", "terminating connection due to transaction timeout"),
+    ...[
+      "no more connections allowed (max_client_conn)",
+      "client connections exceeded (max_db_client_connections)",
+      "query_wait_timeout",
+      'database "lock" is disabled',
+      "server conn crashed?",
+      "server shutting down",
+      "query timeout",
+    ].map((message) => refusal("08P01", message)),
+  ]
+) {
+  test(`a waiter goes on after "${cause.message}"`, async () => {
+    const sent: string[] = [];
+    const on = answering((sql) => {
+      const [, name] = /dreamer_lock\.(\w+)\(\$/.exec(sql)!;
+      if (sent.push(name) === 2) return Promise.reject(cause);
+      const grant = { granted: true };
+      return Promise.resolve(
+        JSON.stringify({ ...grant, 1: grant, verdict: "done" }),
+      );
+    });
+    // Not through the core, so that only the error can tell it that the server was there.
+    await on.tryAcquire(claimOf("earlier"));
+    const lock = await acquireLock(on, "a", { waitMs: 30_000 });
+    assertEquals([lock.isAcquired(), sent.at(-1)], [true, "enqueue"]);
+    await lock.release();
+  });
+}
+
+test("a pooler that refuses the login is not asked again", () => {
+  for (
+    const message of [
+      "password authentication failed",
+      "no such database: query_timeout",
+    ]
+  ) {
+    const cause = refusal("08P01", message);
+    const error = failure("acquire", "k", cause, false);
+    assertEquals([isTransient(error), isCut(cause)], [false, false]);
+  }
+});
+
+test("a connection that a time limit has ended is not called silent", () => {
+  const say = (code: string) =>
+    failure("acquire", "k", { code }, false).message;
+  assertMatch(say("25P03"), /its idle_in_transaction_session_timeout$/);
+  assertMatch(say("25P04"), /its transaction_timeout$/);
+});
+
+test("no statement may be sent to a standby by Pgpool-II", async () => {
+  const sent: string[] = [];
+  const on = answering((sql) => {
+    sent.push(sql);
+    return Promise.resolve(
+      sent.length === 1 ? null : sent.length === 2 ? "1" : "{}",
+    );
+  });
+  await on.inquire(claimOf("k"));
+  assertEquals(
+    sent.map((sql) => sql.startsWith("/*NO LOAD BALANCE*/SELECT ")),
+    [true, true, true],
   );
 });
