@@ -155,7 +155,8 @@ async function runUnder(
     );
   if (stopped !== undefined) {
     tellEnd();
-    if (!lock.signal.aborted) await release(lock, LAST_MS);
+    // Its other keys may still be held.
+    await release(lock, LAST_MS);
     return EXIT.lost;
   }
   // Who has waited for the end of the last --keep was due before. Else each run would be

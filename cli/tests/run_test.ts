@@ -91,6 +91,17 @@ testFew([
     await isGone("b:2");
   }],
 
+  ["if one of several keys is lost, the others are released", async () => {
+    await using cli = await holdOn(
+      env,
+      ["run", "rest:a", "rest:b"],
+      "echo up $$; read x",
+    );
+    await ask("free", "--yes", "rest:b");
+    assertEquals(await cli.exited, 76);
+    assertEquals(await redis("EXISTS", "rest:a"), 0);
+  }],
+
   ["taken is 75 and names holder, since when, and the queue", async () => {
     await using _ = await hold("taken", "--label", "web-3");
     const said =
