@@ -278,6 +278,11 @@ export async function lossOf(
   return undefined;
 }
 
+/** Asks the server if a clock was set, which leaves it uncertain whether the lock is held. */
+export async function makeSure(lock: DistributedLock): Promise<void> {
+  if (!lock.isAcquired() && !lock.signal.aborted) await lock.extend();
+}
+
 /** How long to wait for the release of a lost lock, as the server may be down. */
 export const LAST_MS = 250;
 
@@ -287,7 +292,8 @@ export async function lostEarly(
   reporter: Reporter,
 ): Promise<number> {
   const { keys, signal } = lock;
-  const { reason } = signal.reason as LockLostError;
+  const reason = (signal.reason as LockLostError | undefined)?.reason ??
+    "unreachable";
   reporter.say(`${quoted(keys)} was lost (${reason}) before it could be used`, {
     event: "lost",
     keys,

@@ -3,11 +3,12 @@ import {
   type Backend,
   type DistributedLock,
   LockBackendError,
+  LockError,
   LockLostError,
   type Verdict,
 } from "@dreamer/utils/lock";
 
-import { lossOf, release } from "./hold.ts";
+import { lossOf, makeSure, release } from "./hold.ts";
 import { setLease } from "./lease.ts";
 import { after } from "./timers.ts";
 
@@ -53,8 +54,7 @@ export async function keep(
   const loss = await whenReady(async () => {
     await lock.extend(msUntil(endsAt) / 1_000);
     isKept = true;
-    // toJSON() ends the renewal without a release.
-    void lock.toJSON();
+    letGo(lock);
   });
   if (isKept) await store();
   if (isTakenAway(loss)) return loss;
@@ -75,8 +75,10 @@ async function shorten(
   endsAt: number,
 ): Promise<void> {
   lock.signal.throwIfAborted();
+  await makeSure(lock);
   // The renewal ends first, or it would make a short lease a whole one before the answer.
-  const { key, owner } = lock.toJSON();
+  if (!letGo(lock)) return;
+  const { key, owner } = lock;
   const { verdict } = await setLease(on, {
     key,
     owner,
@@ -84,6 +86,22 @@ async function shorten(
   });
   // The answer may take longer than what was left to keep.
   if (performance.now() < endsAt) assertOurs(key, verdict);
+}
+
+/**
+ * Ends the renewal without a release. Returns whether it could: not while an extension may
+ * still arrive, nor while the lock is uncertain. Then the end of this program does.
+ */
+function letGo(lock: DistributedLock): boolean {
+  try {
+    void lock.toJSON();
+    return true;
+  } catch (error) {
+    if (error instanceof LockError && error.code === "LOCK_NOT_HELD") {
+      return false;
+    }
+    throw error;
+  }
 }
 
 function assertOurs(key: string, verdict: Verdict): void {

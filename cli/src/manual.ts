@@ -9,7 +9,9 @@ import type { Verdict } from "@dreamer/utils/lock";
 import { codeOf } from "./command.ts";
 import { EXIT, Failure, misused } from "./failure.ts";
 import {
+  lossOf,
   lostEarly,
+  makeSure,
   obtain,
   quoted,
   release as giveBack,
@@ -54,7 +56,8 @@ export async function acquire(
     await giveBack(lock);
     return codeOf(signals.first);
   }
-  if (lock.signal.aborted) return await lostEarly(lock, reporter);
+  await lossOf(makeSure(lock));
+  if (!lock.isAcquired()) return await lostEarly(lock, reporter);
   const { key, fencingToken, remainingMs } = lock;
   const expiresAtMs = Date.now() + Math.floor(remainingMs);
   // toJSON() gives the lock up, so that it is not released when this program ends.

@@ -51,3 +51,32 @@ test("a loss is reported though --keep ends before the lease is shortened", asyn
   await lock.release();
   assertEquals(loss?.reason, "taken");
 });
+
+test("the exit code is stored though the first extension had no answer", async () => {
+  const on = memory({ clock: new FakeClock() });
+  const lock = await acquireLock(on, "k", { ttl: 30, autoExtend: true });
+  const { extend } = on;
+  let failures = 2;
+  on.extend = () => {
+    if (--failures === 0) on.extend = extend;
+    return Promise.reject(new LockBackendError("k", "No answer"));
+  };
+  let stored = 0;
+  const loss = await keep(on, lock, 29_900, () => Promise.resolve(stored++));
+  assertEquals([loss, stored], [undefined, 1]);
+  await lock.release();
+});
+
+test("a lease is shortened though the clock was set meanwhile", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, "k", HELD);
+  const { inquire } = on;
+  on.inquire = (hold) => {
+    on.inquire = inquire;
+    return on.inquire(hold).finally(() => clock.stepWall(3_600_000));
+  };
+  assertEquals(await keep(on, lock, 700, store), undefined);
+  const { remainingMs } = await inspectLock(on, "k");
+  assert(remainingMs !== undefined && remainingMs <= 700, `${remainingMs} ms`);
+});
