@@ -3,7 +3,7 @@
 import { inspection } from "./backends/redis/inspect.ts";
 import { able } from "./capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
-import type { Backend } from "./core/backend/backend.ts";
+import type { Backend, Entry } from "./core/backend/backend.ts";
 import { isReleased } from "./core/backend/claim.ts";
 import { answered } from "./core/backend/timeout.ts";
 import { checkKey, checkOptions, wrongType } from "./core/common/checks.ts";
@@ -96,12 +96,7 @@ async function releaseById(
   key: string,
   id: string,
 ): Promise<boolean> {
-  const { owner, holders } = await able(
-    backend,
-    "inspect",
-    "free a lock",
-    INSPECTED,
-  ).inspect(key);
+  const { owner, holders } = await entryOf(backend, key);
   const owners = holders?.map((holder) => holder.owner) ?? [owner];
   for (const owner of owners) {
     if (owner === undefined || await idOf(owner) !== id) continue;
@@ -112,4 +107,16 @@ async function releaseById(
   // A replica that is behind answers the inspection, but rejects this.
   await backend.inquire({ key, owner: "nobody" });
   return false;
+}
+
+/** The lock as `listLocks` shows it: on a quorum, also while its votes are split. */
+async function entryOf(backend: Backend, key: string): Promise<Entry> {
+  if (backend.servers === undefined || backend.inspectAll === undefined) {
+    return await able(backend, "inspect", "free a lock", INSPECTED).inspect(
+      key,
+    );
+  }
+  const [entry] = await backend.inspectAll([key]);
+  if (entry instanceof Error) throw entry;
+  return entry;
 }

@@ -34,6 +34,8 @@ const ANSWER_MS = 10_000;
 /** How often to look at a lock of a quorum whose state is unknown, and after what pause. */
 const MOST_LOOKS = 6;
 const LOOK_AGAIN_MS = 30;
+/** For how long at most, as each look may wait for a server that is away. */
+const LOOKS_MS = 1_500;
 
 /** How many holders `inspectLock` lists. */
 const MOST_LISTED = 100;
@@ -203,16 +205,33 @@ export async function locksOf(
 export function stateOf(servers: Servers, key: string): Promise<LockInfo> {
   const { on } = servers;
   return ask(servers, async () => {
+    const until = performance.now() + LOOKS_MS;
     for (let looks = 1;; looks++) {
       try {
         return await inspectLock(on, key);
       } catch (error) {
         const mayPass = on.servers && error instanceof LockBackendError;
-        if (!mayPass || looks === MOST_LOOKS) throw error;
+        if (!mayPass) throw error;
+        if (looks === MOST_LOOKS || performance.now() > until) {
+          return await asListed(on, key, error);
+        }
       }
       await after(LOOK_AGAIN_MS);
     }
   });
+}
+
+/** A lock that nobody can get while a server is away, though it has too few votes to be seen. */
+async function asListed(
+  on: Servers["on"],
+  key: string,
+  error: unknown,
+): Promise<LockInfo> {
+  const listed = listLocks(on, key.replace(/[\\*?[\]]/g, "\\$&"));
+  const info = await listed.next().catch(() => undefined);
+  await listed.return();
+  if (info?.value === undefined) throw error;
+  return info.value;
 }
 
 /** The answer of the server, or an error if there is none. */

@@ -3,6 +3,7 @@ import { assertEquals, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
+  forceRelease,
   LockBackendError,
   LockNotAcquiredError,
   redlock,
@@ -46,3 +47,22 @@ test("a lock that changes hands is looked at again", async () => {
   const servers = { on: await split(), names: [], settle: async () => {} };
   assertEquals((await stateOf(servers, "k")).held, false);
 });
+
+test(
+  "a lock whose other vote is away is shown, and freed by its id",
+  async () => {
+    const members = [memory(), memory(), memory()];
+    const [, second, third] = members;
+    const away = () => Promise.reject(new LockBackendError("k", "away"));
+    Object.assign(third, { inspect: away, release: away, tryAcquire: away });
+    await acquireLock(second, "k[1]*", { label: "web-3" });
+    const on = redlock(members);
+    const servers = { on, names: [], settle: async () => {} };
+    const { held, label, id } = await stateOf(servers, "k[1]*");
+    assertEquals([held, label], [true, "web-3"]);
+    assertEquals(await forceRelease(on, "k[1]*", { id: "another" }), false);
+    assertEquals(await forceRelease(on, "k[1]*", { id }), true);
+    await (await acquireLock(on, "k[1]*")).release();
+  },
+  { allowTimers: "the server that is away is cleaned up" },
+);
