@@ -3,7 +3,7 @@
 import { type Backend, clockOf } from "../backend/backend.ts";
 import type { Clock } from "../common/clock.ts";
 import { type Usage, usageOf, type WaitingCalls } from "../hold/usage.ts";
-import { BEHIND_MS, Pings, type Pong } from "./pings.ts";
+import { OVERDUE_MS, Pings, type Pong } from "./pings.ts";
 import { RoundSize } from "./round_size.ts";
 
 /** With fewer attempts under way, a call pays for none of this. */
@@ -16,10 +16,8 @@ export interface Deferred {
   readonly key: string;
   /** The end of its `waitMs`. */
   readonly until: number;
-  /** From when on an answer might not reach it in time. */
-  readonly lateAt: number;
-  /** When it times out, unless the process is blocked then. */
-  readonly endsAt: number;
+  /** How long after that it waits for an answer. */
+  readonly answerMs: number;
   readonly isCut: (error: unknown) => boolean;
   readonly admit: () => void;
   /** Lets it time out now. */
@@ -64,6 +62,8 @@ export class Admission implements WaitingCalls {
   /** In the order of their arrival. */
   readonly #deferred = new Set<Deferred>();
   #rounds: Rounds | undefined;
+  /** What pings ask for. Not always the same, as a proxy may hide that one shard hangs. */
+  #lastKey = "";
 
   constructor(backend: Backend) {
     this.#backend = backend;
@@ -73,17 +73,18 @@ export class Admission implements WaitingCalls {
   }
 
   /** Whether a new call for `key` has to wait. Counts it, if many commands are under way. */
-  mustDefer(key: string): boolean {
+  mustDefer(key: string, answerMs: number): boolean {
     if (this.#rounds !== undefined) return true;
     if (this.#usage.unanswered < MANY) return false;
     this.#pings.count(key);
-    return this.#pings.isBehind;
+    return this.#pings.isBehindFor(answerMs);
   }
 
   /** Keeps `call` until its round. */
   add(call: Deferred): void {
     this.#usage.join(this, call.key);
     this.#deferred.add(call);
+    this.#lastKey = call.key;
     if (this.#rounds === undefined) this.#beginRounds();
   }
 
@@ -103,7 +104,7 @@ export class Admission implements WaitingCalls {
     this.#usage.deferring++;
     this.#rounds = { size: new RoundSize(this.#pings), callOffPing: () => {} };
     const { sentAt = -Infinity } = this.#pings;
-    this.#pingIn(this.#rounds, sentAt + BEHIND_MS - this.#clock.now());
+    this.#pingIn(this.#rounds, sentAt + OVERDUE_MS - this.#clock.now());
   }
 
   #endRounds(): void {
@@ -116,13 +117,12 @@ export class Admission implements WaitingCalls {
   /** Pings after `ms`, and again and again until one ends, as a ping may be lost. */
   #pingIn(rounds: Rounds, ms: number): void {
     const ping = () => {
-      const [{ key }] = this.#deferred;
       // A closed client may leave a ping unanswered.
       if (this.#backend.isClosed?.()) {
         return this.#admit(rounds, [...this.#deferred], 0);
       }
-      this.#pingIn(rounds, BEHIND_MS);
-      this.#pings.send(key);
+      this.#pingIn(rounds, OVERDUE_MS);
+      this.#pings.send(this.#lastKey);
     };
     rounds.callOffPing = this.#clock.setTimer(ping, Math.max(0, ms), true);
   }
@@ -131,21 +131,20 @@ export class Admission implements WaitingCalls {
     const rounds = this.#rounds;
     if (rounds === undefined) return;
     if (error !== undefined) return this.#admitAfter(error, rounds);
-    const now = this.#clock.now();
-    // One that times out under way costs more than one that succeeds.
-    const hasTime = ({ lateAt, endsAt }: Deferred) =>
-      now < lateAt || now + 2 * behindMs < endsAt || now > endsAt;
-    const waiting = [...this.#deferred].filter(hasTime);
     const { size, current } = rounds;
     if (current !== undefined) {
-      size.after({ aheadMs: current.aheadMs, behindMs }, waiting.length);
+      size.after({ aheadMs: current.aheadMs, behindMs }, this.#deferred.size);
     }
     const next: Rounds["current"] = rounds.current = {};
-    const calls = choose(waiting, size.calls, now);
-    if (size.hasGrown && calls.length === waiting.length) {
-      // The server has caught up. For their sake, the rounds might never end.
-      for (const call of this.#deferred) if (!hasTime(call)) call.giveUp();
-    }
+    const now = this.#clock.now();
+    const { calls, hopeless } = choose(
+      this.#deferred,
+      size.calls,
+      now,
+      behindMs,
+    );
+    // The server has caught up. For their sake, the rounds might never end.
+    if (size.hasRoom) { for (const call of hopeless) call.giveUp(); }
     if (calls.length > 0 && calls.length < this.#deferred.size) {
       void this.#pings.measure(calls[0].key).then(({ tookMs }) => {
         next.aheadMs = tookMs;
@@ -162,7 +161,7 @@ export class Admission implements WaitingCalls {
     const ready = [...this.#deferred].filter(({ until, isCut }) =>
       !isCut(error) || now >= until
     );
-    const chosen = new Set(choose(ready, rounds.size.calls, now));
+    const chosen = new Set(choose(ready, rounds.size.calls, now, 0).calls);
     // A client may take a minute to fail, and they might wait for many of those.
     const isAway = this.#backend.disconnected?.() !== undefined;
     const calls = ready.filter((call) =>
@@ -187,11 +186,32 @@ export class Admission implements WaitingCalls {
   }
 }
 
-/** The `count` of `calls` that go next, in their order. */
-function choose(calls: Deferred[], count: number, now: number): Deferred[] {
-  // The answers for those who are late would be wasted, and lead to clean-ups.
-  const inTime = calls.filter(({ lateAt }) => now < lateAt);
-  const late = calls.filter(({ lateAt }) => now >= lateAt).reverse();
-  const chosen = new Set([...inTime, ...late].slice(0, count));
-  return calls.filter((call) => chosen.has(call));
+/**
+ * The `count` of `all` that go next, in their order; and if that leaves only calls whose answers
+ * would come too late, those. One that times out under way costs more than one that succeeds.
+ *
+ * @param pingMs How long an answer takes.
+ */
+function choose(
+  all: Iterable<Deferred>,
+  count: number,
+  now: number,
+  pingMs: number,
+): { calls: Deferred[]; hopeless: Deferred[] } {
+  const seen: Deferred[] = [];
+  const inTime: Deferred[] = [];
+  const late: Deferred[] = [];
+  const hopeless: Deferred[] = [];
+  for (const call of all) {
+    if (inTime.length === count) return { calls: inTime, hopeless: [] };
+    seen.push(call);
+    const leftMs = call.until + call.answerMs - now;
+    if (leftMs > Math.min(4 * pingMs, call.answerMs / 2)) inTime.push(call);
+    // With less than nothing left, the process was blocked, and the call is given more.
+    else (leftMs > 2 * pingMs || leftMs < 0 ? late : hopeless).push(call);
+  }
+  const chosen = new Set([...inTime, ...late.reverse()].slice(0, count));
+  const isRest = chosen.size === inTime.length + late.length;
+  const calls = seen.filter((call) => chosen.has(call));
+  return { calls, hopeless: isRest ? hopeless : [] };
 }

@@ -37,9 +37,12 @@ export function deferIfBehind(
 ): Deferral | undefined {
   const usage = usageOf(backend);
   if (usage.unanswered < MANY && usage.deferring === 0) return undefined;
-  // Where timers end with a request, so would the rounds.
-  if (backend.isLocal || clockOf(backend).endsTimers) return undefined;
-  const behind = serversBehind(backend, keys);
+  if (backend.isLocal) return undefined;
+  const behind = serversBehind(
+    backend,
+    keys,
+    responseMs(backend, settings.ttlMs),
+  );
   const first = behind.next().value;
   return first && deferFor(backend, first, behind, settings);
 }
@@ -54,13 +57,14 @@ interface Behind {
 function* serversBehind(
   backend: Backend,
   keys: string | readonly string[],
+  answerMs: number,
 ): Generator<Behind, undefined> {
   const seen = new Set<Admission>();
   for (const key of typeof keys === "string" ? [keys] : keys) {
     const admission = admissionOf(backend, key);
     if (admission === undefined || seen.has(admission)) continue;
     seen.add(admission);
-    if (admission.mustDefer(key)) yield { admission, key };
+    if (admission.mustDefer(key, answerMs)) yield { admission, key };
   }
 }
 
@@ -75,8 +79,7 @@ function deferFor(
   usageOf(backend).assertOpen(first.key);
   const calledAt = clockOf(backend).now();
   const until = calledAt + waitMs;
-  const lateAt = until + responseMs(backend, ttlMs) / 2;
-  const endsAt = until + responseMs(backend, ttlMs);
+  const answerMs = responseMs(backend, ttlMs);
   const isCut = watchForCut(backend);
   let waiting: Deferred | undefined;
   const admitted = new Promise<void>((resolve, reject) => {
@@ -91,7 +94,7 @@ function deferFor(
       if (server === undefined) return end(resolve);
       const { admission, key } = server;
       const call: Deferred = {
-        ...{ key, until, lateAt, endsAt, isCut },
+        ...{ key, until, answerMs, isCut },
         admit: () => waitFor(others.next().value),
         giveUp: () => timeOut(clockOf(backend).now() - calledAt),
         fail(error) {

@@ -10,8 +10,8 @@ import { callAsync, hasNoReply, isLasting } from "../common/errors.ts";
 import { drawOwner } from "../common/keys.ts";
 import { type Usage, usageOf } from "../hold/usage.ts";
 
-/** A server is behind if no ping is answered for so long, besides the round trip. */
-export const BEHIND_MS = 1_000;
+/** A ping is overdue if none is answered for so long, besides the round trip. */
+export const OVERDUE_MS = 1_000;
 /** How many calls, and how much time, lie between two pings of a server that keeps up. */
 const PING_CALLS = 16;
 const PING_MS = 250;
@@ -40,7 +40,11 @@ export class Pings {
   #underWay: { sentAt: number; callOff: () => void } | undefined;
   /** When the first ping was sent that came after the last answer. */
   #silentSince = Infinity;
-  #isBehind = false;
+  #isOverdue = false;
+  /** How many attempts were ahead of that ping. */
+  #ahead = 1;
+  /** How long the last ping took for each attempt ahead of it. */
+  #eachMs = 0;
   #calls: Calls = { count: 0, firstAt: 0, lastAt: -Infinity };
   #roundTripMs: number | undefined;
 
@@ -65,18 +69,30 @@ export class Pings {
     return this.#underWay?.sentAt;
   }
 
-  /** Whether the server is behind. */
-  get isBehind(): boolean {
-    return this.#isBehind;
+  /**
+   * Whether the server is behind for a call that waits `answerMs` for an answer. One that is
+   * only busy is not: deferring would make no call quicker, and some slower.
+   */
+  isBehindFor(answerMs: number): boolean {
+    if (!this.#isOverdue) return false;
+    const now = this.#clock.now();
+    const { heardAt, unanswered } = this.#usage;
+    if (now - heardAt > OVERDUE_MS) return true;
+    const eachMs = Math.max(
+      this.#eachMs,
+      (now - this.#silentSince) / this.#ahead,
+    );
+    return unanswered * eachMs > answerMs;
   }
 
   /** Counts a call for `key` that finds many commands under way, and pings from time to time. */
   count(key: string): void {
     const now = this.#clock.now();
     // What was found before a break says nothing any more.
-    if (now - this.#calls.lastAt > BEHIND_MS) {
+    if (now - this.#calls.lastAt > OVERDUE_MS) {
       this.#calls = { count: 0, firstAt: now, lastAt: now };
       this.#end(true);
+      this.#eachMs = 0;
     }
     const calls = this.#calls;
     calls.lastAt = now;
@@ -89,11 +105,15 @@ export class Pings {
     const sentAt = this.#clock.now();
     const underWay = this.#underWay ??= { sentAt, callOff: this.#expect() };
     underWay.sentAt = sentAt;
-    this.#silentSince = Math.min(this.#silentSince, sentAt);
+    if (this.#silentSince === Infinity) {
+      this.#silentSince = sentAt;
+      this.#ahead = Math.max(1, this.#usage.unanswered);
+    }
     this.#calls = { count: 0, firstAt: sentAt, lastAt: sentAt };
     void this.measure(key).then((pong) => {
       if (underWay !== this.#underWay) return;
       this.#end(pong.error === undefined);
+      this.#eachMs = pong.tookMs / this.#ahead;
       this.#onPong(pong);
     });
   }
@@ -117,8 +137,8 @@ export class Pings {
 
   /** By a timer and not by the clock, as a process that was blocked has answers to read first. */
   #expect(): () => void {
-    const limitMs = BEHIND_MS + this.roundTripMs;
-    const overdue = () => this.#isBehind = true;
+    const limitMs = OVERDUE_MS + this.roundTripMs;
+    const overdue = () => this.#isOverdue = true;
     return unlessAnswered(this.#clock, this.#clock.now(), limitMs, overdue);
   }
 
@@ -129,6 +149,6 @@ export class Pings {
     if (isAnswered) this.#silentSince = Infinity;
     // A client with a time limit of its own may fail each ping before it is overdue.
     const silentMs = this.#clock.now() - this.#silentSince;
-    this.#isBehind = silentMs > BEHIND_MS + this.roundTripMs;
+    this.#isOverdue = silentMs > OVERDUE_MS + this.roundTripMs;
   }
 }

@@ -28,6 +28,8 @@ export interface Round {
 export class RoundSize {
   /** How many calls the next round has room for. */
   calls = LEAST;
+  /** Whether the last round took no longer than it should. */
+  hasRoom = false;
   readonly #link: { roundTripMs: number };
   /** The times of the last rounds, while they are the same and not of their making. */
   #steadyMs: number[] = [];
@@ -35,11 +37,6 @@ export class RoundSize {
   /** @param link Has the round trip, and is told if that has grown. */
   constructor(link: { roundTripMs: number }) {
     this.#link = link;
-  }
-
-  /** Whether there is room for more than the least. */
-  get hasGrown(): boolean {
-    return this.calls > LEAST;
   }
 
   /** A round has ended, and `waiting` calls are left. */
@@ -54,6 +51,7 @@ export class RoundSize {
       1,
     );
     const room = Math.max(ROUND_MS, roundTripMs) / delayMs;
+    this.hasRoom = room >= 1;
     const calls = this.calls * Math.min(Math.max(room, 1 / 2), GROWTH);
     // Unless it is limited, it grows without end.
     this.calls = Math.max(LEAST, Math.min(Math.round(calls), waiting));
@@ -62,6 +60,7 @@ export class RoundSize {
   /** A ping has failed. */
   reset(): void {
     this.calls = LEAST;
+    this.hasRoom = false;
     this.#steadyMs = [];
   }
 

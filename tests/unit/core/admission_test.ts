@@ -302,6 +302,44 @@ test("nor for ever if each answer takes most of a call's time", async () => {
   assertEquals(await run(5_000, 3), Array(150).fill("ran"));
 });
 
+test("workers that keep a server busy are not deferred while none times out", async () => {
+  const { on, run } = scene();
+  const outcomes: string[] = [];
+  const work = async (worker: number) => {
+    for (let i = 0; i < 5; i++) {
+      const call = withLock(on, `w${worker}:${i}`, () => "ran");
+      outcomes.push(await call.catch(({ message }) => message));
+    }
+  };
+  for (let worker = 0; worker < 300; worker++) {
+    void work(worker);
+    if (worker % 10 === 0) await run(TICK_MS);
+  }
+  await run(30_000);
+  assertEquals(ranIn(outcomes), 1_500);
+});
+
+test("the rounds end though a lease is shorter than two round trips", async () => {
+  const { server, run, recover } = scene();
+  const options = { ttl: 1 };
+  Object.assign(server, { roundTripMs: 600, perTick: 1_000 });
+  await run(2_000, 1, options);
+  server.isStalled = () => true;
+  await run(4_000, 3, options);
+  recover();
+  await run(10_000, 1, options);
+  assertEquals(await run(5_000, 1, options), Array(50).fill("ran"));
+});
+
+test("calls are deferred with a client that can't subscribe, too", async () => {
+  const { clock, on, server, fallBehind } = scene();
+  Object.assign(clock, { endsTimers: true });
+  await fallBehind();
+  void acquireLock(on, "a").catch(() => {});
+  await settle();
+  assertEquals(server.sent, []);
+});
+
 test("a burst of calls is sent as it is", async () => {
   const { server, run } = scene();
   await run(TICK_MS, 100);
