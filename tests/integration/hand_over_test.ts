@@ -159,7 +159,7 @@ for (const kind of clients) {
             // As a logger does it.
             JSON.stringify({ lock });
             assertStringIncludes(String(signal.reason), "handed over");
-          }, { ttl: 0.6 }),
+          }, { ttl: 30 }),
         LockLostError,
       );
       assertStringIncludes(error.message, "nobody resumed it");
