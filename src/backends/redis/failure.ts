@@ -197,6 +197,11 @@ export function failing(
   };
 }
 
+/** Whether a script was refused one of its commands. What it did before stays done. */
+export function stoppedHalfway({ cause }: LockBackendError): boolean {
+  return /can't run this command|ACL failure in script/.test(String(cause));
+}
+
 /** Whether an error for several keys may not occur for each of them alone. */
 export function isAboutSome({ reply }: LockBackendError): boolean {
   return reply === "NOPERM" || reply === "CROSSSLOT" || reply === "ERR";
