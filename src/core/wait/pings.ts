@@ -7,7 +7,7 @@ import { type Backend, clockOf } from "../backend/backend.ts";
 import { unlessAnswered } from "../backend/timeout.ts";
 import type { Clock } from "../common/clock.ts";
 import { callAsync, hasNoReply, isLasting } from "../common/errors.ts";
-import { drawOwner } from "../common/keys.ts";
+import { PING } from "../common/keys.ts";
 import { type Usage, usageOf } from "../hold/usage.ts";
 
 /** A ping is overdue if none is answered for so long, besides the round trip. */
@@ -122,7 +122,7 @@ export class Pings {
   async measure(key: string): Promise<Pong> {
     const sentAt = this.#clock.now();
     try {
-      await callAsync(() => this.#backend.inquire({ key, owner: drawOwner() }));
+      await callAsync(() => this.#backend.inquire({ key, owner: PING }));
     } catch (error) {
       // A refusal is an answer, too. Each call is to get its own.
       if (hasNoReply(error) && !isLasting(error)) {
