@@ -17,7 +17,7 @@ const NOT_READY = [
   ...["READONLY", "REDIRECT", "LOADING", "MASTERDOWN", "NOREPLICAS"],
   ...["BUSY", "MISCONF"],
   ...["25006", "40001", "40P01", "53100", "53200", "53300", "55000", "55P03"],
-  ...["57014", "57P01", "57P02", "57P03"],
+  ...["57014", "57P01", "57P02", "57P03", "08P01"],
 ];
 /** What Redis says beyond its `maxclients`, with the reply `ERR`. */
 const NO_ROOM = /max number of clients/;

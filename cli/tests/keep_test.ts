@@ -80,3 +80,16 @@ test("a lease is shortened though the clock was set meanwhile", async () => {
   const { remainingMs } = await inspectLock(on, "k");
   assert(remainingMs !== undefined && remainingMs <= 700, `${remainingMs} ms`);
 });
+
+test("a pooler that is full is asked again", async () => {
+  const on = memory({ clock: new FakeClock() });
+  const lock = await acquireLock(on, "k", HELD);
+  const { extend } = on;
+  on.extend = () => {
+    on.extend = extend;
+    return Promise.reject(
+      new LockBackendError("k", "Full", undefined, "08P01"),
+    );
+  };
+  assertEquals(await keep(on, lock, 3_600_000, store), undefined);
+});

@@ -1,8 +1,9 @@
 /** Every command on PostgreSQL, and what is said where it can't be used. */
 import { assertEquals, assertMatch, assertStringIncludes } from "@std/assert";
+import { Buffer } from "node:buffer";
+import { createConnection, createServer } from "node:net";
 import { execFileSync } from "node:child_process";
 import { chmodSync, chownSync, writeFileSync } from "node:fs";
-import { createServer } from "node:net";
 import { dirname } from "node:path";
 
 import { pgKind } from "../../tests/support/postgres_clients.ts";
@@ -266,6 +267,35 @@ testFew([
     await admin.query("GRANT USAGE ON SCHEMA dreamer_lock TO busy");
     await admin.query("ALTER ROLE busy CONNECTION LIMIT -1");
     assertEquals((await waiting).code, 0);
+  }],
+
+  ["run waits while its pooler is full", async () => {
+    const fields =
+      "SFATAL\0C08P01\0Mno more connections allowed (max_client_conn)\0\0";
+    const full = Buffer.from(
+      `E\0\0\0${String.fromCharCode(4 + fields.length)}${fields}`,
+      "latin1",
+    );
+    const sockets = [];
+    const pooler = createServer((socket) => {
+      socket.on("error", () => {});
+      if (sockets.push(socket) <= 3) {
+        return void socket.once("data", () => socket.end(full));
+      }
+      const behind = createConnection(server.port, "127.0.0.1").on(
+        "error",
+        () => {},
+      );
+      socket.on("close", () => behind.destroy()).pipe(behind).pipe(socket);
+    });
+    await new Promise<void>((done) => pooler.listen(0, "127.0.0.1", done));
+    const LOCK_SERVER =
+      `postgres://lock@127.0.0.1:${pooler.address().port}/lock`;
+    const args = ["run", "--wait", "30s", "pooled", "--", "true"];
+    const { code, stderr } = await asked(args, { env: { LOCK_SERVER } });
+    for (const socket of sockets) socket.destroy();
+    await new Promise((done) => pooler.close(done));
+    assertEquals(code, 0, stderr);
   }],
 
   ["run waits while the database takes no connections", async () => {
