@@ -29,3 +29,6 @@ export function literal(text: string): string {
   const hex = new TextDecoder().decode(digits);
   return `convert_from(decode('${hex}', 'hex'), 'UTF8')`;
 }
+
+/** Begins each query, or Pgpool-II would send those that only read to a standby. */
+export const SELECT = "/*NO LOAD BALANCE*/SELECT";

@@ -297,18 +297,19 @@ BEGIN
   END IF;
   -- Before the row is read: see is_bound().
   PERFORM pg_advisory_xact_lock_shared(dreamer_lock.binding(i, o));
-  IF current_setting('transaction_isolation') = 'read committed' THEN
-    SELECT l.holders INTO h FROM dreamer_lock.locks l WHERE l.id = i ORDER BY l.gen DESC LIMIT 1;
-  ELSE
-    -- Fails with 40001 if the row has changed since the snapshot of this transaction. The
-    -- end of the subtransaction unlocks the row, or nobody could renew the lock.
-    BEGIN
+  -- The end of the subtransaction unlocks row and table. Or nobody could renew this lock,
+  -- and all others would wait behind a VACUUM FULL.
+  BEGIN
+    IF current_setting('transaction_isolation') = 'read committed' THEN
+      SELECT l.holders INTO h FROM dreamer_lock.locks l WHERE l.id = i ORDER BY l.gen DESC LIMIT 1;
+    ELSE
+      -- Fails with 40001 if the row has changed since the snapshot of this transaction.
       SELECT l.holders INTO h FROM dreamer_lock.locks l WHERE l.id = i
         ORDER BY l.gen DESC LIMIT 1 FOR SHARE;
-      RAISE EXCEPTION USING ERRCODE = 'LOCK2';
-    EXCEPTION WHEN SQLSTATE 'LOCK2' THEN NULL;
-    END;
-  END IF;
+    END IF;
+    RAISE EXCEPTION USING ERRCODE = 'LOCK2';
+  EXCEPTION WHEN SQLSTATE 'LOCK2' THEN NULL;
+  END;
   IF (h->o->>1)::float8 > dreamer_lock.ms() THEN RETURN true; END IF;
   RAISE EXCEPTION 'The lock "%" is lost: it is not held in the database "%"', k, current_database()
     USING ERRCODE = 'LOCK4';
