@@ -143,7 +143,7 @@ export class Admission implements WaitingCalls {
       now,
       behindMs,
     );
-    // The server has caught up. For their sake, the rounds might never end.
+    // The server has caught up, and these would keep the rounds from ending.
     if (size.hasRoom) { for (const call of hopeless) call.giveUp(); }
     if (calls.length > 0 && calls.length < this.#deferred.size) {
       void this.#pings.measure(calls[0].key).then(({ tookMs }) => {

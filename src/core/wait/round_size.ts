@@ -6,7 +6,7 @@ const ROUND_MS = 200;
 const LEAST = 8;
 /** By how much a round grows at most. */
 const GROWTH = 8;
-/** How many commands follow the first of a call, as a rule at most. */
+/** How many commands of a call usually follow its first, at most. */
 const FOLLOWING = 4;
 /** How much of the time of a ping may have other causes than our commands. */
 const EXCUSED_MS = 2_000;
@@ -14,7 +14,7 @@ const EXCUSED_MS = 2_000;
 const SAME = 0.1;
 /** For so many rounds, a backlog of clean-ups can look like a round trip. */
 const CLEAN_UP_ROUNDS = 3;
-/** The longest round trip that is believed before. */
+/** The longest round trip that is learned within those rounds. */
 const FAR_MS = 500;
 
 /** The times of the pings around a round, in milliseconds. */
@@ -28,7 +28,7 @@ export interface Round {
 export class RoundSize {
   /** How many calls the next round has room for. */
   calls = LEAST;
-  /** Whether the last round took no longer than it should. */
+  /** Whether the delay of the last round was within the aim. */
   hasRoom = false;
   readonly #link: { roundTripMs: number };
   /** The times of the last rounds, while they are the same and not of their making. */

@@ -340,7 +340,7 @@ test("calls are deferred with a client that can't subscribe, too", async () => {
   assertEquals(server.sent, []);
 });
 
-test("a burst of calls is sent as it is", async () => {
+test("calls that are made at once are sent as they are", async () => {
   const { server, run } = scene();
   await run(TICK_MS, 100);
   assertEquals(await run(2_000), Array(100).fill("ran"));
