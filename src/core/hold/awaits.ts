@@ -28,28 +28,41 @@ export interface Call {
   readonly call: () => Promise<unknown>;
   /** What it returned. */
   result?: Promise<unknown>;
+  /** What it is called in stack traces, once it was looked for. */
+  name?: string;
 }
 
 /**
- * Whether `caller` awaits the function that calls this and awaits the answer. `false` if the
- * engine doesn't tell: in code that was compiled to ES2016 or older, and under Bun if there is
- * a `Promise.all()` in between. It can't tell `Promise.race()` from `await`.
+ * One of `callers` that `counts`, and awaits the function that calls this and awaits the answer.
+ * None if the engine doesn't tell: in code that was compiled to ES2016 or older, and under Bun
+ * if there is a `Promise.all()` in between. It can't tell `Promise.race()` from `await`.
  */
-export async function awaits(caller: Call): Promise<boolean> {
-  return awaitsAtOnce(caller) ||
-    "Bun" in globalThis && await isShownByBun(caller);
+export async function findAwaiter<C extends { readonly run: Call }>(
+  callers: readonly C[],
+  counts: (caller: C) => boolean,
+): Promise<C | undefined> {
+  if (!("Bun" in globalThis)) return awaitersNow(callers).find(counts);
+  for (const caller of callers) {
+    if (counts(caller) && await isShownByBun(caller.run)) return caller;
+  }
 }
 
 let serial = 0;
 
-/** The same without a pause. Always `false` under Bun. */
-export function awaitsAtOnce({ call }: Call): boolean {
-  const name = `holds a lock ${++serial}`;
-  Object.defineProperty(call, "name", { value: name, configurable: true });
+/** All of `callers` that await the current function, by one stack trace. None under Bun. */
+export function awaitersNow<C extends { readonly run: Call }>(
+  callers: readonly C[],
+): C[] {
+  for (const { run } of callers) {
+    if (run.name !== undefined) continue;
+    run.name = `holds a lock ${++serial}`;
+    Object.defineProperty(run.call, "name", { value: run.name });
+  }
   const names = namesOfCallers();
-  const index = names.indexOf(name);
-  // With Promise.any() it may go on without this call.
-  return index >= 0 && !names.slice(0, index).includes("any");
+  // With Promise.any() they may go on without this call.
+  const end = names.indexOf("any");
+  const awaiting = new Set(end < 0 ? names : names.slice(0, end));
+  return callers.filter(({ run }) => awaiting.has(run.name!));
 }
 
 function namesOfCallers(): (string | null)[] {
