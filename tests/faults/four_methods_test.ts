@@ -1,0 +1,87 @@
+/** An object with four methods is not taken for a test double because its server fails. */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+
+import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test } from "../support/test.ts";
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(() => server.stop());
+
+type Words = (string | number)[];
+
+function fourMethods(send: (words: Words) => Promise<unknown>) {
+  const method = (name: string) => (...args: Words) => send([name, ...args]);
+  const [set, get, del, run] = ["SET", "GET", "DEL", "EVAL"].map(method);
+  return { set, get, del, eval: run };
+}
+
+const isProbe = ([, lua]: Words) => lua === "return {KEYS[1], ARGV[1]}";
+
+test("it needs no right to other keys than those of locks", async () => {
+  await using server = await startRedis();
+  await server.command(
+    "ACL",
+    "SETUSER",
+    "default",
+    "resetkeys",
+    "~lock:*",
+    "~{lock:*}:*",
+  );
+  const on = fourMethods((words) => server.command(...words));
+  assert(await (await acquireLock(on, "lock:k", { permits: 2 })).release());
+});
+
+const failures = {
+  fails: () => Promise.reject(new Error("Anything")),
+  "has no answer": () => new Promise(() => {}),
+};
+for (const [what, fail] of Object.entries(failures)) {
+  test(`a late copy shortens no lease if the first probe ${what}`, async () => {
+    const sent: Words[] = [];
+    let probes = 0;
+    const on = fourMethods((words) => {
+      sent.push(words);
+      return isProbe(words) && probes++ === 0
+        ? fail()
+        : server.command(...words);
+    });
+    await using lock = await acquireLock(on, what, { ttl: 600 });
+    sent.length = 0;
+    await lock.extend(30);
+    const copies = sent.splice(0);
+    await lock.extend(900);
+    for (const words of copies) await server.command(...words);
+    assert(Number(await server.command("PTTL", what)) > 600_000);
+  });
+}
+
+test("no lease is shortened while each probe times out", async () => {
+  const on = fourMethods((words) =>
+    isProbe(words)
+      ? Promise.reject(new Error("Command timed out"))
+      : server.command(...words)
+  );
+  await using lock = await acquireLock(on, "unknown", { ttl: 600 });
+  await assertRejects(() => lock.extend(30), LockBackendError);
+  assert(Number(await server.command("PTTL", "unknown")) > 30_000);
+});
+
+test("a waiter that repeats its attempt sends no clean-up that could hit its grant", async () => {
+  await server.command("SET", "polled", "theirs");
+  let attempts = 0;
+  const late: Words[] = [];
+  const on = fourMethods(async (words) => {
+    if (isProbe(words)) throw new Error("Command timed out");
+    if (words[1] === "polled" && words[0] === "SET" && ++attempts === 2) {
+      await server.command("DEL", "polled");
+      throw new Error("Command timed out");
+    }
+    if (words[0] === "EVAL" && attempts === 2) late.push(words);
+    return await server.command(...words);
+  });
+  const lock = await acquireLock(on, "polled", { ttl: 600, waitMs: 60_000 });
+  for (const words of late) await server.command(...words);
+  assertEquals(await server.command("GET", "polled"), lock.owner);
+});
