@@ -198,3 +198,18 @@ test("no release is repeated of an owner that has the lock again", async () => {
   await quorum.discarded!();
   assertEquals(await has("k"), 1);
 });
+
+test("a late vote stays if a renewal follows a longer extension", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const [, , slow] = servers;
+  const { tryAcquire } = slow;
+  const back = new Promise<void>((go) => clock.setTimer(go, 5_000));
+  slow.tryAcquire = (claim) => tryAcquire.call(slow, claim).finally(() => back);
+  const quorum = redlock(servers);
+  const { key, owner } = await acquireLock(quorum, "k", { ttl: 3 });
+  await quorum.extend([{ key, owner, ttlMs: 60_000 }]);
+  await quorum.extend([{ key, owner, ttlMs: 3_000 }], true);
+  await clock.advance(5_100);
+  assertEquals((await slow.inquire({ key, owner })).verdict, "done");
+});
