@@ -1,11 +1,15 @@
 /** When a request in the server's queue is repeated. */
 import { assert } from "@std/assert";
 
+import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { driverOf } from "../../../src/core/wait/queue_driver.ts";
 import {
   leaseOf,
   pauseMs,
   type QueueEntry,
 } from "../../../src/core/wait/queue_entry.ts";
+import { FakeClock } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
 test("a waiter that polls asks again before a lock that it is granted expires", () => {
@@ -23,4 +27,33 @@ test("a request that the server had dropped trusts no notification, whatever its
   const notification = { leftMs: 800, serverTime: 5_020 };
   assert(leaseOf(entry, notification, 1_060));
   assert(!leaseOf({ ...entry, wasDropped: true }, notification, 1_060));
+});
+
+test("nor does one that had no answer for a whole lease", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const queue = on.queue!;
+  await acquireLock(on, "k", { ttl: 600 });
+  const waiting = acquireLock(on, "k", {
+    ttl: 10,
+    waitMs: 30_000,
+    throwOnFail: false,
+  });
+  await clock.advance(100);
+  const enqueue = queue.enqueue.bind(queue);
+  let owner = "";
+  // The answer that it was dropped is among the lost ones.
+  queue.enqueue = ([request]) => {
+    owner = request.owner;
+    return Promise.reject(new LockBackendError("k", "Command timed out"));
+  };
+  await clock.advance(11_000);
+  queue.enqueue = enqueue;
+  await clock.advance(500);
+  driverOf(on, queue).onNotified({
+    ...{ type: "notified", owner, leftMs: 10_000 },
+    ...{ serverTime: clock.now(), fencingToken: undefined },
+  });
+  await clock.advance(20_000);
+  assert(await waiting === null);
 });
