@@ -4,7 +4,7 @@ import { assertEquals, assertRejects } from "@std/assert";
 import { acquireLock, LockNotAcquiredError } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
-import { acquireOnce, storeExitCode } from "../src/once.ts";
+import { acquireOnce, RunByAnother, storeExitCode } from "../src/once.ts";
 
 test("once ends though the exit code of the other run never arrives", async () => {
   const on = memory();
@@ -50,3 +50,24 @@ for (const failures of [1, 2]) {
     assertEquals(await lock.release(), true);
   });
 }
+
+test("once does not take the lease of a run that then ends for the end of --keep", async () => {
+  const on = memory();
+  const other = await acquireLock(on, "k", { ttl: 30, fencing: true });
+  const inspect = on.inspect!.bind(on);
+  on.inspect = (key) =>
+    inspect(key).finally(async () => {
+      await storeExitCode(on, other, 0, 600_000);
+      // As at the end of `--keep`.
+      await other.release();
+    });
+  await assertRejects(
+    () =>
+      acquireOnce(
+        on,
+        { key: "k", keepMs: 600_000, waitMs: 900_000 },
+        (waitMs, [signal]) => acquireLock(on, "k", { waitMs, signal }),
+      ),
+    RunByAnother,
+  );
+});
