@@ -2,7 +2,8 @@
  * Tells an attempt that the client has lost from one that is slow. A client of a Cluster
  * never settles what it sent to a master that hangs, though it goes on with the next one.
  * It has one connection to each, so no other answers are out of order. Those of a pool are: a
- * read overtakes a grant that waits for the disk. So only Clusters are watched.
+ * read overtakes a grant that waits for the disk. So only Clusters are asked. But any client
+ * may drop an attempt when it is closed.
  */
 
 import { type Backend, type Claim, clockOf } from "../backend/backend.ts";
@@ -25,7 +26,6 @@ export function watchForLoss(
   until: number,
   onLost: (error: Error) => void,
 ): () => void {
-  if (backend.masterOf === undefined) return () => {};
   const clock = clockOf(backend);
   const sentAt = clock.now();
   let isDecided = false;
@@ -41,6 +41,9 @@ export function watchForLoss(
   };
   const ask = (unanswered: number) => {
     if (backend.isClosed?.()) return giveUp();
+    if (backend.masterOf === undefined) {
+      return after(HEARTBEAT_MS, () => ask(0));
+    }
     after(patienceMs(unanswered), () => ask(unanswered + 1));
     callAsync(() => backend.inquire(claim)).then(() => {
       // The attempt may need a second round trip, as for a script that is not cached.

@@ -136,3 +136,24 @@ test("a call goes on if only its first error says that the connection broke", as
   comeBack();
   assertEquals(await after(10_000), "ran");
 });
+
+test("a call for several keys ends if its client is closed, and drops the attempt", async () => {
+  const clock = new FakeClock();
+  let isClosed = false;
+  const on = Object.assign(memory({ clock }), {
+    isLocal: false,
+    isClosed: () => isClosed,
+    tryAcquireAll: () => new Promise<never>(() => {}),
+  });
+  let outcome = "waits";
+  acquireLock(on, ["a", "b"], { waitMs: Infinity }).catch(({ message }) =>
+    outcome = message
+  );
+  await clock.advance(60_000);
+  assertEquals(outcome, "waits");
+  isClosed = true;
+  on.tryAcquire = on.queue!.enqueue = () =>
+    Promise.reject(new LockBackendError("a", "closed"));
+  await clock.advance(2_000);
+  assertEquals(outcome, "closed");
+});
