@@ -7,7 +7,9 @@ let decoder: TextDecoder | undefined;
 export function inText(reply: unknown): unknown {
   if (typeof reply !== "object" || reply === null) return reply;
   if (reply instanceof Uint8Array) {
-    return (decoder ??= new TextDecoder()).decode(reply);
+    // A byte order mark is a part of the key that begins with it.
+    decoder ??= new TextDecoder("utf-8", { ignoreBOM: true });
+    return decoder.decode(reply);
   }
   return Array.isArray(reply) ? reply.map(inText) : reply;
 }

@@ -323,6 +323,42 @@ test("GLIDE: a value that is no text does not hide the locks", async () => {
   glide.close();
 });
 
+test("GLIDE: with compression, a lock with a long label is released", async () => {
+  const glide = await GlideClient.createClient({
+    addresses: [{ host: server.host, port: server.port }],
+    compression: { enabled: true },
+  });
+  const options = { label: "a".repeat(200), throwOnFail: false };
+  try {
+    // The first lock of a client is taken by a script anyway.
+    for (const key of ["packed:1", "packed:2"]) {
+      const lock = await acquireLock(glide, key, options);
+      assertEquals(await acquireLock(glide, key, options), null);
+      assert(await client.pttl(key) > 0);
+      assertEquals(await lock?.release(), true);
+    }
+  } finally {
+    glide.close();
+  }
+});
+
+test("a key that comes as bytes keeps its byte order mark", async () => {
+  const send = ([name, ...args]: string[]) => client.callBuffer(name, ...args);
+  await using lock = await acquireLock(client, "\ufeffmarked");
+  assertEquals(await keysOf(send, "*marked"), [lock.key]);
+});
+
+test("ioredis: locks are found under a prefix that is a Buffer", async () => {
+  const keyPrefix = Buffer.from("bytes:") as never;
+  const prefixed = new Redis(server.url, { keyPrefix });
+  try {
+    await using lock = await acquireLock(prefixed, "mine");
+    assertEquals(await keysOf(prefixed, "mi*"), [lock.key]);
+  } finally {
+    prefixed.disconnect();
+  }
+});
+
 test("node-redis 3: locks are found under its prefix", async () => {
   const { createClient } = (await import("redis3")).default;
   const prefixed = createClient({ url: server.url, prefix: "app[1]:" });

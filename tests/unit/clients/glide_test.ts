@@ -1,6 +1,7 @@
-/** How a Cluster client of GLIDE is led away from a former master. */
+/** What is sent through GLIDE, as to lead it away from a former master. */
 import { assertEquals, assertRejects } from "@std/assert";
 
+import { heedMinReplicas } from "../../../src/backends/redis/min_replicas.ts";
 import { glide } from "../../../src/clients/glide.ts";
 import { test } from "../../support/test.ts";
 
@@ -56,4 +57,19 @@ test("GLIDE: a node that was removed does not make a list empty", async () => {
   };
   assertEquals(await list(2), ["k"]);
   await assertRejects(() => list(Infinity), Error, "CLUSTERDOWN");
+});
+
+test("GLIDE: only with compression is SET a script, behind the check for replicas", async () => {
+  for (const enabled of [false, true]) {
+    const sent: string[] = [];
+    const client = {
+      config: { compression: { enabled } },
+      close() {},
+      customCommand: ([name]: string[]) => Promise.resolve(sent.push(name)),
+    };
+    const port = glide(client);
+    heedMinReplicas(port, true);
+    await port.setIfAbsent("k", "owner", "EX", 1);
+    assertEquals(sent, enabled ? ["SET", "EVAL"] : ["SET"]);
+  }
 });
