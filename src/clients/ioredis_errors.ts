@@ -1,0 +1,45 @@
+/**
+ * Finds out why an ioredis client can't connect. It does not listen to `error`, as ioredis
+ * prints only the errors that nobody listens to.
+ */
+
+/** The members of a client that are used. A wrapper may lack them. */
+export interface Failing {
+  readonly status?: string | undefined;
+  on?(event: string, listener: (error: unknown) => void): unknown;
+  /** Emits an event, or prints an error without a listener. A Cluster has none. */
+  silentEmit?(event: string, ...args: unknown[]): unknown;
+}
+
+/** Only this word of a reply is kept, as the error has the password in it. */
+const REFUSED_LOGIN = /\b(?:WRONGPASS|NOAUTH)(?= )/;
+
+/** Where each request makes a port of its own, a client is still wrapped only once. */
+const watched = new WeakMap<Failing, () => string | undefined>();
+
+/** Returns a function for the last known reason since the client was ready. */
+export function watchErrors(client: Failing): () => string | undefined {
+  if (!watched.has(client)) watched.set(client, watch(client));
+  return watched.get(client)!;
+}
+
+function watch(client: Failing): () => string | undefined {
+  let reason: string | undefined;
+  const note = (error: unknown) => {
+    if (client.status === "ready") return;
+    const { code, message } = Object(error) as Record<string, unknown>;
+    const [word] = REFUSED_LOGIN.exec(String(message)) ?? [];
+    if (word !== undefined) reason = `its login is refused: ${word}`;
+    else if (typeof code === "string") reason = code;
+  };
+  client.on?.("ready", () => reason = undefined);
+  client.on?.("node error", note);
+  const { silentEmit } = client;
+  if (typeof silentEmit === "function") {
+    client.silentEmit = function (event, ...args) {
+      if (event === "error") note(args[0]);
+      return silentEmit.call(this, event, ...args);
+    };
+  }
+  return () => reason;
+}
