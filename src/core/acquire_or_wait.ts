@@ -21,11 +21,18 @@ export function acquireOrWait<T>(
   backend: Backend,
   wanted: Wanted,
   terms: Terms,
-  options: WaitOptions,
+  options: WaitOptions & Partial<Pick<Settings, "isTentative">>,
   settle: (answer: LockDriver | Refusal) => T,
 ): Promise<T> {
-  const { waitMs, label, calledAt } = options;
-  const told = reporting(backend, wanted.key, label, settle, calledAt);
+  const { waitMs, label, calledAt, isTentative } = options;
+  const told = reporting(
+    backend,
+    wanted.key,
+    label,
+    settle,
+    calledAt,
+    isTentative,
+  );
   if (waitMs === 0) {
     const claim = claimFor(wanted, label, terms);
     options.claims?.push(claim);

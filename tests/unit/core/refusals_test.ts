@@ -1,0 +1,70 @@
+/** What observers and callers learn of calls that take several steps. */
+import { assertEquals, assertRejects } from "@std/assert";
+
+import {
+  acquireLock,
+  lead,
+  type LockEvent,
+  LockNotAcquiredError,
+  once,
+  type RefreshFailedEvent,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { test } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+function observed() {
+  const events: (LockEvent | RefreshFailedEvent)[] = [];
+  const on = memory({ label: "web-3", onEvent: (it) => events.push(it) });
+  const labelsOf = (type: string) =>
+    events.filter((it) => it.type === type).map((it) => it.label);
+  const told = (type: string) => until(type, () => labelsOf(type).length > 0);
+  return { on, labelsOf, told };
+}
+
+for (const call of [once, lead] as (typeof lead)[]) {
+  test(`${call.name}() reports no refusal if it waits and succeeds`, async () => {
+    const { on, labelsOf, told } = observed();
+    const holder = await acquireLock(on, "k");
+    const result = call(on, "k", () => 1);
+    await told("waiting");
+    await holder.release();
+    assertEquals([await result, labelsOf("refused")], [1, []]);
+  });
+}
+
+test("once() reports one refusal if it gives up", async () => {
+  for (const waitMs of [0, 20]) {
+    const { on, labelsOf } = observed();
+    await using _holder = await acquireLock(on, "k");
+    await once(on, "k", () => 1, { waitMs, throwOnFail: false });
+    assertEquals(labelsOf("refused"), ["web-3"]);
+  }
+});
+
+test("once() refuses a caller that shares a run like any other", async () => {
+  const { on, labelsOf } = observed();
+  const retryAfterMs = await once(on, "k", async () => {
+    const other = () => once(on, "k", () => 1, { waitMs: 0 });
+    return (await assertRejects(other, LockNotAcquiredError)).retryAfterMs;
+  });
+  assertEquals([retryAfterMs, labelsOf("refused")], [1_000, ["web-3"]]);
+});
+
+test("once() reports no refusal if it returns a stale result", async () => {
+  const { on, labelsOf } = observed();
+  await once(on, "k", () => 1, { stale: 60 });
+  await using _refresher = await acquireLock(on, "k");
+  assertEquals(await once(on, "k", () => 2, { stale: 60 }), 1);
+  // It is answered after the attempt in the background.
+  await acquireLock(on, "k", { label: "later", throwOnFail: false });
+  assertEquals(labelsOf("refused"), ["later"]);
+});
+
+test("refresh-failed has the label of the backend", async () => {
+  const { on, labelsOf, told } = observed();
+  await once(on, "k", () => 1, { stale: 60 });
+  await once(on, "k", () => Promise.reject(new Error("no")), { stale: 60 });
+  await told("refresh-failed");
+  assertEquals(labelsOf("refresh-failed"), ["web-3"]);
+});
