@@ -340,6 +340,13 @@ testFew([
       [`lock@${here}/lock?sslmode=require`, 69, "not trusted (see --cacert)"],
       [`lock@${here}/lock?sslmode=no-verify`, 1, ""],
       [`lock@${here}/lock?ssl=false`, 1, ""],
+      [`lock@127.0.0.1:${plain}/x?channel_binding=require`, 69, "has no TLS"],
+      [
+        `lock@${here}/lock?channel_binding=require&sslmode=disable`,
+        64,
+        "remove one",
+      ],
+      [`closed:${password}@${here}/lock?options=-crole=lock`, 69, "set a role"],
       [`lock@127.0.0.1:${plain}/x?sslmode=prefer`, 69, "?sslmode=disable"],
       [`lock:hunter2/x@${here}/lock`, 64, "is no URL of a server"],
       [`lock:2/hunter2@${here}/lock`, 64, "is no URL of a server"],
@@ -367,6 +374,9 @@ testFew([
     const tls = server.url.replace("127.0.0.1", "localhost");
     const args = ["show", "k", "--server", tls, "--cacert", CERTIFICATE];
     assertEquals(await ask(...args), await ask("show", "k"));
+    const hosted =
+      `${tls}?sslmode=require&channel_binding=require&sslrootcert=${CERTIFICATE}`;
+    assertEquals((await ask("show", "k", "--server", hosted)).code, 1);
     const three = [1, 2, 3].flatMap(() => ["--server", server.url]);
     const quorum = await ask("ls", ...three);
     assertEquals(quorum.code, 64);
