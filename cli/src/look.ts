@@ -325,7 +325,8 @@ function renewalOf(
   // `once` extends its lock, and leaves it.
   const isKept = remainingMs > leaseMs;
   if (autoExtend === undefined || isKept) return "unless renewed";
-  return autoExtend ? "renewed by its process" : "not renewed";
+  // The server does not know whether that process has ended.
+  return autoExtend ? "renewed while its process runs" : "not renewed";
 }
 
 /** Asks at the terminal. Ctrl-D means no. */

@@ -162,7 +162,12 @@ export function readArguments(
         : "";
       misused(`${name} does not know what to do with "${extra}"${hint}`);
     }
-    if (positionals.includes("")) misused("a key must not be empty");
+    const empty = positionals.indexOf("");
+    if (empty >= 0) {
+      // The last operand may be repeated.
+      const [what] = (operands[empty] ?? operands.at(-1)).split(":");
+      misused(`a ${what.toLowerCase()} must not be empty`);
+    }
     if (command[0] === "") misused("a command must not be empty");
   }
   return {

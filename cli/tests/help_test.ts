@@ -246,6 +246,7 @@ testFew([
       [["run", "--", "true"], /run needs a KEY/],
       [["run", "key"], /run needs a command, after --/],
       [["run", "", "--", "true"], /a key must not be empty/],
+      [["release", "key", ""], /a token must not be empty/],
       [["run", "key", "--", "", "x"], /a command must not be empty/],
       [
         ["run", "key", "--now", "--", "true"],

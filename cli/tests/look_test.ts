@@ -233,7 +233,7 @@ testFew([
           new RegExp(
             `^key        shown\nholder     web-1\n` +
               `held       \\S+, since [\\d :-]+\n` +
-              `remaining  \\S+, (renewed by its process|not renewed)\n` +
+              `remaining  \\S+, (renewed while its process runs|not renewed)\n` +
               `token      ${token}\nqueue      1\n` +
               `  1        web-2, for \\S+, since [\\d:]+\n$`,
           ),
