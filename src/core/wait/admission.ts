@@ -127,7 +127,7 @@ export class Admission implements WaitingCalls {
     rounds.callOffPing = this.#clock.setTimer(ping, Math.max(0, ms), true);
   }
 
-  #nextRound({ tookMs: behindMs, error }: Pong): void {
+  #nextRound({ tookMs: behindMs, error, endsPause }: Pong): void {
     const rounds = this.#rounds;
     if (rounds === undefined) return;
     if (error !== undefined) return this.#admitAfter(error, rounds);
@@ -137,11 +137,15 @@ export class Admission implements WaitingCalls {
     }
     const next: Rounds["current"] = rounds.current = {};
     const now = this.#clock.now();
+    if (endsPause) {
+      // Single attempts have no time for the rounds to grow, and are not repeated.
+      size.set([...this.#deferred].filter(({ until }) => until <= now).length);
+    }
     const { calls, hopeless } = choose(
       this.#deferred,
       size.calls,
       now,
-      behindMs,
+      endsPause ? 0 : behindMs,
     );
     // The server has caught up, and these would keep the rounds from ending.
     if (size.hasRoom) { for (const call of hopeless) call.giveUp(); }

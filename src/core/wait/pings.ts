@@ -21,6 +21,8 @@ export interface Pong {
   readonly tookMs: number;
   /** Why it has no answer, if it has none. */
   readonly error: Error | undefined;
+  /** Whether it ends a silence so short that no call has timed out in it. */
+  readonly endsPause?: boolean;
 }
 
 /** The calls since the last ping. */
@@ -41,6 +43,8 @@ export class Pings {
   /** When the first ping was sent that came after the last answer. */
   #silentSince = Infinity;
   #isOverdue = false;
+  /** Until when a silence is only a pause, if the server was found silent. */
+  #pauseUntil = -Infinity;
   /** How many attempts were ahead of that ping. */
   #ahead = 1;
   /** How long the last ping took for each attempt ahead of it. */
@@ -77,7 +81,10 @@ export class Pings {
     if (!this.#isOverdue) return false;
     const now = this.#clock.now();
     const { heardAt, unanswered } = this.#usage;
-    if (now - heardAt > OVERDUE_MS) return true;
+    if (now - heardAt > OVERDUE_MS) {
+      this.#pauseUntil = this.#silentSince + answerMs;
+      return true;
+    }
     const eachMs = Math.max(
       this.#eachMs,
       (now - this.#silentSince) / this.#ahead,
@@ -112,9 +119,12 @@ export class Pings {
     this.#calls = { count: 0, firstAt: sentAt, lastAt: sentAt };
     void this.measure(key).then((pong) => {
       if (underWay !== this.#underWay) return;
+      const endsPause = this.#clock.now() < this.#pauseUntil;
+      this.#pauseUntil = -Infinity;
       this.#end(pong.error === undefined);
-      this.#eachMs = pong.tookMs / this.#ahead;
-      this.#onPong(pong);
+      // A pause says nothing about the speed of the server.
+      this.#eachMs = endsPause ? 0 : pong.tookMs / this.#ahead;
+      this.#onPong({ ...pong, endsPause });
     });
   }
 

@@ -4,6 +4,8 @@
 const ROUND_MS = 200;
 /** How many calls a round has at least. */
 const LEAST = 8;
+/** And at most: the pings misjudge a round that keeps the process itself busy. */
+const MOST = 2_048;
 /** By how much a round grows at most. */
 const GROWTH = 8;
 /** How many commands of a call usually follow its first, at most. */
@@ -54,7 +56,12 @@ export class RoundSize {
     this.hasRoom = room >= 1;
     const calls = this.calls * Math.min(Math.max(room, 1 / 2), GROWTH);
     // Unless it is limited, it grows without end.
-    this.calls = Math.max(LEAST, Math.min(Math.round(calls), waiting));
+    this.set(Math.min(Math.round(calls), waiting));
+  }
+
+  /** Makes room for `calls` in the next round, as far as that is allowed. */
+  set(calls: number): void {
+    this.calls = Math.max(LEAST, Math.min(calls, MOST));
   }
 
   /** A ping has failed. */

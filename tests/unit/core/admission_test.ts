@@ -402,3 +402,26 @@ test("waiters that came during an outage all go on at its first failed ping", as
   const asked = server.sent.filter((one) => one.startsWith("tryAcquire w"));
   assertEquals(asked.length, calls.length);
 });
+
+test("no call fails after a stall that is just short of its time limit", async () => {
+  const { server, run, recover } = scene();
+  server.perTick = 1_000;
+  const outcomes = await run(1_000, 10);
+  Object.assign(server, { roundTripMs: 800, isStalled: () => true });
+  outcomes.push(...await run(4_000, 10));
+  recover();
+  outcomes.push(...await run(3_000, 10), ...await run(6_000));
+  assertEquals(ranIn(outcomes), 800);
+});
+
+test("after a short stall at twice its capacity, a server keeps a held lock", async () => {
+  const { on, server, run, recover } = scene();
+  const taking = acquireLock(on, "held", { ttl: 15, autoExtend: true });
+  const options = { waitMs: 3_000 };
+  await run(1_000, 10, options);
+  server.isStalled = () => true;
+  await run(3_500, 10, options);
+  recover();
+  await run(30_000, 10, options);
+  assertEquals((await taking).signal.aborted, false);
+});

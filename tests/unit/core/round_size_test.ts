@@ -46,3 +46,10 @@ test("a time that stays the same is the round trip, however long", () => {
 test("but not if the rounds can explain it", () => {
   assertEquals(after([100, 200], [100, 200], [100, 200]), "8/0 8/0 8/0");
 });
+
+test("a round has a limit, however quick its pings were", () => {
+  assertEquals(
+    after([0, 0], [0, 0], [0, 0], [0, 0]),
+    "64/0 512/0 2048/0 2048/0",
+  );
+});
