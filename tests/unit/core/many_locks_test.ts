@@ -12,6 +12,8 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { Holders } from "../../../src/backends/memory/holders.ts";
+import { Requests } from "../../../src/backends/memory/requests.ts";
 import { CallerQueues } from "../../../src/core/wait/caller_queues.ts";
 import { locksOf } from "../../../src/distributed_lock.ts";
 import { claimOf } from "../../support/direct.ts";
@@ -108,5 +110,38 @@ test("a waiter looks at no queue with another label", () => {
   const all = keys.map(join);
   const looks = countReads(all[0], "label");
   assert(keys.every((label, i) => join(label) === all[i]));
+  assertFew(looks);
+});
+
+test("memory() looks at no other holder before a lease may be over", () => {
+  const holders = new Holders();
+  const first = { since: 0, expiresAt: 500 };
+  const looks = countReads(first, "expiresAt");
+  holders.set("first", first);
+  for (const [now, owner] of keys.entries()) {
+    holders.expire(now);
+    holders.set(owner, { since: now, expiresAt: 1_000 + now });
+  }
+  for (const _ of keys) assertEquals(holders.ends, { first: 500, last: 1_199 });
+  assertFew(looks);
+  holders.setEnd("k199", 300);
+  holders.expire(300);
+  assertEquals(holders.ends, { first: 500, last: 1_198 });
+});
+
+test("memory() finds a request without a look at the first", () => {
+  const requests = new Requests();
+  for (const [i, owner] of keys.entries()) {
+    // Two have each ticket.
+    requests.add({
+      ...claimOf("k"),
+      owner,
+      fencing: false,
+      ticket: i >> 1,
+      since: 0,
+    });
+  }
+  const looks = countReads(requests.all[0], "owner");
+  assertEquals(keys.map((owner) => requests.indexOf(owner)), [...keys.keys()]);
   assertFew(looks);
 });

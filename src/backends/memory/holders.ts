@@ -1,0 +1,64 @@
+/** The holders of one lock in `memory()`. A command looks at few of them, however many share it. */
+
+import { permitsOf } from "../../core/common/keys.ts";
+
+/** One holder of a lock. */
+export interface Holder {
+  readonly since: number;
+  readonly expiresAt: number;
+}
+
+/** When the first and the last lease end. */
+interface Ends {
+  readonly first: number;
+  readonly last: number;
+}
+
+/** The holders by owner, in the order of their grants. */
+export class Holders extends Map<string, Holder> {
+  /** No lease ends before that. */
+  #safeUntil = Infinity;
+  /** Kept until the next change. */
+  #ends: Ends | undefined;
+
+  override set(owner: string, holder: Holder): this {
+    this.#safeUntil = Math.min(this.#safeUntil, holder.expiresAt);
+    this.#ends = undefined;
+    return super.set(owner, holder);
+  }
+
+  override delete(owner: string): boolean {
+    const wasThere = super.delete(owner);
+    if (wasThere) this.#ends = undefined;
+    return wasThere;
+  }
+
+  /** Makes the lease of `owner`, who is a holder, end then. */
+  setEnd(owner: string, expiresAt: number): void {
+    this.set(owner, { since: this.get(owner)!.since, expiresAt });
+  }
+
+  /** Drops those whose lease is over. */
+  expire(now: number): void {
+    if (now < this.#safeUntil) return;
+    for (const [owner, { expiresAt }] of this) {
+      if (expiresAt <= now) this.delete(owner);
+    }
+    this.#safeUntil = this.ends.first;
+  }
+
+  get ends(): Ends {
+    if (this.#ends !== undefined) return this.#ends;
+    let [first, last] = [Infinity, -Infinity];
+    for (const { expiresAt } of this.values()) {
+      first = Math.min(first, expiresAt);
+      last = Math.max(last, expiresAt);
+    }
+    return this.#ends = { first, last };
+  }
+
+  /** Whether one holds it who shares with nobody. */
+  get isExclusive(): boolean {
+    return this.size === 1 && permitsOf([...this.keys()][0]) === 0;
+  }
+}

@@ -1,0 +1,56 @@
+/** The wait queue of one lock in `memory()`. A request is found without a look at all others. */
+
+import type { QueueRequest } from "../../core/backend/server_queue.ts";
+
+/** A request in the queue. */
+export interface QueuedRequest extends QueueRequest {
+  readonly ticket: number;
+  readonly since: number;
+}
+
+/** The requests for one lock. */
+export class Requests {
+  readonly #all: QueuedRequest[] = [];
+  /** By owner. Most locks never have a waiter. */
+  #tickets: Map<string, number> | undefined;
+
+  /** In the order of their tickets. */
+  get all(): readonly QueuedRequest[] {
+    return this.#all;
+  }
+
+  /** The index of the request of `owner`; -1 if it has none. */
+  indexOf(owner: string): number {
+    const ticket = this.#tickets?.get(owner);
+    if (ticket === undefined) return -1;
+    let index = this.#indexBehind(ticket) - 1;
+    // A request has the same ticket as the one that it replaces.
+    while (this.#all[index].owner !== owner) index--;
+    return index;
+  }
+
+  /** Adds the request of an owner that has none. */
+  add(request: QueuedRequest): void {
+    (this.#tickets ??= new Map()).set(request.owner, request.ticket);
+    this.#all.splice(this.#indexBehind(request.ticket), 0, request);
+  }
+
+  /** Removes the request of `owner`, if it has one. */
+  remove(owner: string): void {
+    const index = this.indexOf(owner);
+    if (index < 0) return;
+    this.#all.splice(index, 1);
+    this.#tickets!.delete(owner);
+  }
+
+  /** The index of the first request with a greater ticket. */
+  #indexBehind(ticket: number): number {
+    let [low, high] = [0, this.#all.length];
+    while (low < high) {
+      const middle = (low + high) >> 1;
+      if (this.#all[middle].ticket > ticket) high = middle;
+      else low = middle + 1;
+    }
+    return low;
+  }
+}
