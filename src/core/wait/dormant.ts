@@ -3,7 +3,7 @@
  * asked at every heartbeat, the server would do nothing else.
  */
 
-import { HEARTBEAT_MS, SILENT_AFTER } from "./queue_entry.ts";
+import { HEARTBEAT_MS, type QueueEntry, SILENT_AFTER } from "./queue_entry.ts";
 import type { Waiter, WaitQueue } from "./wait_queue.ts";
 
 /** How many requests of a process for one key are always repeated: one command's worth. */
@@ -11,6 +11,15 @@ export const ACTIVE = 250;
 
 /** So long before it gives up, a waiter asks again, to tell a taken lock from a silent server. */
 const WAKE_MS = (SILENT_AFTER + 1) * HEARTBEAT_MS;
+
+/** Whether the question that `entry` asks `now` is its first after it has left some out. */
+export function isWaking(
+  { answered, unanswered }: QueueEntry,
+  now: number,
+): boolean {
+  return answered !== undefined && unanswered <= 1 &&
+    now - answered.askedAt.now > 2 * HEARTBEAT_MS;
+}
 
 /**
  * The `queues` for one key, without those that are dormant `now`. The server grants in the order
@@ -21,12 +30,19 @@ export function withoutDormant<Q extends WaitQueue<Waiter>>(
   now: number,
 ): readonly Q[] {
   if (queues.length <= ACTIVE) return queues;
-  const tickets = queues.map(({ entry }) => entry?.ticket ?? Infinity)
-    .sort((a, b) => a - b);
-  return queues.filter(({ entry, failure, permits = 0, waiters }) => {
-    // As many as `permits` may be granted the lock at once.
-    const firstDormant = tickets[ACTIVE + permits] ?? Infinity;
-    if (entry?.ticket === undefined || entry.ticket < firstDormant) return true;
+  // All readers may be granted the lock at once, and of the others as many as `permits`.
+  const tickets: number[] = [];
+  let together = 0;
+  for (const { entry, permits = 0 } of queues) {
+    if (entry?.ticket === undefined || permits === Infinity) continue;
+    tickets.push(entry.ticket);
+    together = Math.max(together, permits);
+  }
+  const firstDormant = tickets.sort((a, b) => a - b)[ACTIVE + together];
+  if (firstDormant === undefined) return queues;
+  return queues.filter(({ entry, failure, permits, waiters }) => {
+    if (entry?.ticket === undefined || permits === Infinity) return true;
+    if (entry.ticket < firstDormant) return true;
     return entry.unanswered > 0 || failure !== undefined ||
       waiters.some(({ deadline }) => deadline - now <= WAKE_MS);
   });

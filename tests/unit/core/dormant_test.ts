@@ -13,7 +13,11 @@ const MANY = 520;
 const inOrder = Array.from({ length: MANY }, (_, i) => i);
 
 /** A held lock with `MANY` waiters, which have their positions and will hold it for `holdMs`. */
-async function longQueue(options: LockOptions, isPolled: boolean, holdMs = 1) {
+async function longQueue(
+  options: LockOptions | ((nth: number) => LockOptions),
+  isPolled: boolean,
+  holdMs = 1,
+) {
   const clock = new FakeClock();
   const on = memory({ clock });
   const queue = on.queue!;
@@ -34,7 +38,8 @@ async function longQueue(options: LockOptions, isPolled: boolean, holdMs = 1) {
   const errors: string[] = [];
   for (const i of inOrder) {
     const work = () => (served.push(i), pause(clock, holdMs));
-    withLock(on, "k", work, { waitMs: Infinity, ...options })
+    const own = typeof options === "function" ? options(i) : options;
+    withLock(on, "k", work, { waitMs: Infinity, ...own })
       .catch((error) => errors.push(error.name));
   }
   await clock.advance(1);
@@ -122,3 +127,30 @@ for (const name of ["LockNotAcquiredError", "LockBackendError"]) {
     },
   );
 }
+
+withJitter("a writer behind many readers is not dormant", async () => {
+  const { clock, asked } = await longQueue(
+    (i) => ({ shared: i < MANY - 1 }),
+    false,
+  );
+  await clock.advance(1_300);
+  assertEquals(asked.requests.size, MANY);
+});
+
+withJitter(
+  "dormant requests wake at once if those ahead are cancelled",
+  async () => {
+    const abort = new AbortController();
+    const { clock, asked } = await longQueue(
+      (i) => ({ fencing: true, signal: i < 250 ? abort.signal : undefined }),
+      false,
+    );
+    const waking = () =>
+      [...asked.requests.values()].filter(({ isWaking }) => isWaking).length;
+    await clock.advance(5_000);
+    assertEquals(waking(), 0);
+    abort.abort();
+    await clock.advance(10);
+    assertEquals(waking(), 250);
+  },
+);
