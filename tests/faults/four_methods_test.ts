@@ -4,6 +4,7 @@ import { assert, assertEquals, assertRejects } from "@std/assert";
 import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
+import { until } from "../support/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -84,4 +85,55 @@ test("a waiter that repeats its attempt sends no clean-up that could hit its gra
   const lock = await acquireLock(on, "polled", { ttl: 600, waitMs: 60_000 });
   for (const words of late) await server.command(...words);
   assertEquals(await server.command("GET", "polled"), lock.owner);
+});
+
+test("what a waiter that gives up may have been granted is released for the next", async () => {
+  await server.command("SET", "left", "theirs");
+  const abort = new AbortController();
+  let attempts = 0;
+  const on = fourMethods(async (words) => {
+    if (isProbe(words)) throw new Error("Command timed out");
+    if (words[1] === "left" && words[0] === "SET" && ++attempts === 2) {
+      await server.command("SET", "left", words[2]);
+      abort.abort();
+      return await new Promise(() => {});
+    }
+    return await server.command(...words);
+  });
+  const waitMs = 20_000;
+  // With another lease, it needs a request of its own.
+  const next = { waitMs, ttl: 90, signal: new AbortController().signal };
+  acquireLock(on, "left", { waitMs, signal: abort.signal }).catch(() => {});
+  assert(await (await acquireLock(on, "left", next)).release());
+});
+
+test("a waiter joins the queue although the first probe has failed, and leaves it", async () => {
+  await server.command("SET", "queued", "theirs");
+  let probes = 0;
+  const on = fourMethods((words) =>
+    isProbe(words) && probes++ === 0
+      ? failures.fails()
+      : server.command(...words)
+  );
+  const abort = new AbortController();
+  acquireLock(on, "queued", { waitMs: 60_000, signal: abort.signal }).catch(
+    () => {},
+  );
+  const waiting = () => server.command("ZCARD", "{queued}:line");
+  await until("it is in the queue", waiting).finally(() => abort.abort());
+  await server.command("PERSIST", "{queued}:line");
+  await until("it has left", async () => !await waiting());
+});
+
+test("the probe deletes no lock of a double that takes any script for a release", async () => {
+  await server.command("SET", "kept", "theirs");
+  const on = fourMethods((words) =>
+    server.command(...words[0] === "EVAL" ? ["DEL", words[3]] : words)
+  );
+  await assertRejects(
+    () => acquireLock(on, "kept", { permits: 2 }),
+    LockBackendError,
+    "runs no scripts",
+  );
+  assertEquals(await server.command("GET", "kept"), "theirs");
 });

@@ -12,12 +12,13 @@ import { failure } from "./failure.ts";
 /**
  * Whether the client answers a script that no double knows. Rejects with its error.
  *
- * @param key That of a lock, as the user may have no right to others.
+ * @param key That of a lock, as the user may have a right only to keys like it.
  */
 export async function echoes(port: Port, key: string): Promise<boolean> {
-  // Nobody's owner, as a double may take any script for the release.
   const word = drawOwner();
-  const reply = await port.eval("return {KEYS[1], ARGV[1]}", [key], [word]);
+  // Not the lock's own key, as a double may take any script for the release.
+  const beside = `${key}:{${word}}:seen`;
+  const reply = await port.eval("return {KEYS[1], ARGV[1]}", [beside], [word]);
   return Array.isArray(reply) && inText(reply[1]) === word;
 }
 
@@ -35,7 +36,9 @@ export async function echoesAfterAll(
   } catch (cause) {
     const error = failure("ask for", key, cause, port);
     const isOfServer = isTransient(error) || saysCut(error) ||
-      /NOPERM|timed? ?out|connection|max retries/i.test(String(cause));
+      /NOPERM|timed? ?out|connect|ECONN|socket|fetch|max retries/i.test(
+        String(cause),
+      );
     if (isOfServer) throw cause;
     return false;
   }
