@@ -10,10 +10,11 @@ import {
   redlock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { Lock } from "@dreamer/utils/lock/upstash";
 import { PostgresBackend } from "../../src/backends/postgres.ts";
 import { portOf } from "../../src/clients/postgres.ts";
 import { clients } from "../support/clients.ts";
-import { FakeClock } from "../support/fake_clock.ts";
+import { FakeClock, settle } from "../support/fake_clock.ts";
 import { pgKind } from "../support/postgres_clients.ts";
 import { startPostgres } from "../support/postgres_server.ts";
 import { startProxy } from "../support/proxy.ts";
@@ -212,4 +213,38 @@ test("a late vote stays if a renewal follows a longer extension", async () => {
   await quorum.extend([{ key, owner, ttlMs: 3_000 }], true);
   await clock.advance(5_100);
   assertEquals((await slow.inquire({ key, owner })).verdict, "done");
+});
+
+test("a uuid that is used again keeps its votes while a server is silent", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  servers[2].rename = () => new Promise(() => {});
+  const lock = new Lock({
+    id: "k",
+    redis: redlock(servers),
+    retry: { attempts: 1, delay: 0 },
+  });
+  assert(await lock.acquire({ uuid: "worker" }));
+  await lock.release();
+  assert(await lock.acquire({ uuid: "worker" }));
+  await settle();
+  assertEquals(await lock.getStatus(), "ACQUIRED");
+});
+
+test("holds are told apart whose owner and key are the same text together", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const back = new Promise<void>((go) => clock.setTimer(go, 20));
+  for (const server of servers) {
+    const { tryAcquire } = server;
+    server.tryAcquire = (claim) =>
+      back.then(() => tryAcquire.call(server, claim));
+  }
+  const quorum = redlock(servers);
+  const ours = { owner: "worker-1", key: "12", ttlMs: 60_000 };
+  const attempt = quorum.tryAcquire(ours);
+  await quorum.release({ owner: "worker-11", key: "2" });
+  await clock.advance(100);
+  assert((await attempt).granted);
+  assertEquals((await quorum.inquire(ours)).verdict, "done");
 });

@@ -15,6 +15,7 @@ import { HOLD_UP_MS } from "../../core/backend/withdrawn.ts";
 import { systemClock, within } from "../../core/common/clock.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
 import { permitsOf } from "../../core/common/keys.ts";
+import { holdName } from "../../core/common/hold_name.ts";
 import { CleanUps } from "../clean_up.ts";
 import { failure, mayBeDone } from "./failure.ts";
 import { keysAtRest, keysOf } from "./keys.ts";
@@ -98,8 +99,8 @@ export class Attempts {
    */
   async #callOffCleanUps(claims: readonly Claim[]): Promise<void> {
     for (const { key, owner } of claims) {
-      await this.#lateCopies.callOff(owner + key);
-      await this.#cleanUps.callOff(owner + key);
+      await this.#lateCopies.callOff(holdName(owner, key));
+      await this.#cleanUps.callOff(holdName(owner, key));
     }
   }
 
@@ -114,7 +115,9 @@ export class Attempts {
       // Nobody will release it.
       const isRefused = (Object(answer) as Partial<Refusal>).granted === false;
       if (isRefused && !claims[0].isVote) {
-        for (const { owner, key } of claims) this.#lateCopies.end(owner + key);
+        for (const { owner, key } of claims) {
+          this.#lateCopies.end(holdName(owner, key));
+        }
       }
       return answer;
     };
@@ -140,7 +143,7 @@ export class Attempts {
   /** A request may have been sent twice. `member` is how it stands in a queue, if it does. */
   expectCopies(hold: Hold, member: string): void {
     this.#lateCopies.expect(
-      hold.owner + hold.key,
+      holdName(hold.owner, hold.key),
       () => takeOut(this.#port, hold, member),
     );
   }
@@ -150,16 +153,16 @@ export class Attempts {
     this.#notes?.remove(hold);
     const copies = this.#lateCopies;
     if (copies.isEmpty) return;
-    copies.end(hold.owner + hold.key);
+    copies.end(holdName(hold.owner, hold.key));
     // It was asked for under that owner.
     const former = this.missed.formerOf(hold);
-    if (former !== undefined) copies.end(former + hold.key);
+    if (former !== undefined) copies.end(holdName(former, hold.key));
   }
 
   /** Keeps clean-ups from overtaking the release of `hold`. Returns that. */
   yieldTo<T>({ owner, key }: Hold, releasing: Promise<T>): Promise<T> {
     const copies = this.#lateCopies;
-    if (!copies.isEmpty) copies.pauseFor(owner + key, releasing);
+    if (!copies.isEmpty) copies.pauseFor(holdName(owner, key), releasing);
     return releasing;
   }
 
@@ -200,7 +203,7 @@ export class Attempts {
   ): void {
     // After its QUIT, a client would only report that the connection has ended.
     const isClosed = () => this.#port.isClosed?.() ?? false;
-    this.#cleanUps.add(owner + key, forMs, async () => {
+    this.#cleanUps.add(holdName(owner, key), forMs, async () => {
       if (!isClosed()) await release();
       if (asking === undefined) return;
       // An answer after that leads to another clean-up.

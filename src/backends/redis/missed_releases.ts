@@ -12,6 +12,7 @@ import type { Claim, Hold, Verdict } from "../../core/backend/backend.ts";
 import { systemClock } from "../../core/common/clock.ts";
 import { drewToken, hasInbox } from "../../core/common/keys.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
+import { holdName } from "../../core/common/hold_name.ts";
 import { derivedKey } from "./keys.ts";
 import { memberOf, SEVERAL } from "./queue_scripts.ts";
 import { define, run } from "./script.ts";
@@ -89,20 +90,21 @@ export class MissedReleases {
     this.#released[this.#count++ % MOST] = { key, owner, ttlMs, at };
     const isLost = verdict !== undefined && verdict !== "done";
     if (isLost) this.withdraw({ key, owner, ttlMs });
-    const former = this.#former.size > 0 && this.#former.get(owner + key);
+    const former = this.#former.size > 0 &&
+      this.#former.get(holdName(owner, key));
     if (!former) return;
-    this.#former.delete(owner + key);
+    this.#former.delete(holdName(owner, key));
     const claim = { key, owner: former, ttlMs };
     this.add(claim);
     const isDrawn = leaseIn(former) !== undefined &&
-      !this.#chosen.has(former + key);
+      !this.#chosen.has(holdName(former, key));
     if (isDrawn && isLost) this.#release(claim, memberFor(claim));
   }
 
   /** A server that has missed the grant of a lock still has its request, and would grant it. */
   withdraw({ key, owner, ttlMs = 0 }: Hold & Partial<Claim>): void {
     const member = memberFor({ key, owner });
-    if (member === "" || this.#chosen.has(owner + key)) return;
+    if (member === "" || this.#chosen.has(holdName(owner, key))) return;
     const longestMs = Math.max(ttlMs, leaseIn(owner)!.leaseMs);
     this.#release({ key, owner, ttlMs: longestMs }, member);
   }
@@ -111,12 +113,12 @@ export class MissedReleases {
   rename({ key, owner: former }: Hold, owner: string): void {
     const [oldest] = this.#former.keys();
     if (this.#former.size >= MOST) this.#former.delete(oldest);
-    this.#former.set(owner + key, former);
+    this.#former.set(holdName(owner, key), former);
   }
 
   /** The owner that `hold` had before it got another one here. */
   formerOf({ key, owner }: Hold): string | undefined {
-    return this.#former.get(owner + key);
+    return this.#former.get(holdName(owner, key));
   }
 
   /** An owner asks for a lock that it may have had: none of its releases may be repeated. */
@@ -126,7 +128,7 @@ export class MissedReleases {
       this.#chosen.clear();
       this.#released.length = this.#count = 0;
     }
-    this.#chosen.add(owner + key);
+    this.#chosen.add(holdName(owner, key));
   }
 
   /** Another server may answer from here on, which misses the last releases. */
@@ -151,7 +153,7 @@ export class MissedReleases {
     );
     const indexes = new Set(found);
     for (const [i, { claim, member }] of all.entries()) {
-      const isChosen = this.#chosen.has(claim.owner + claim.key);
+      const isChosen = this.#chosen.has(holdName(claim.owner, claim.key));
       if (indexes.has(i) && !isChosen) this.#release(claim, member);
     }
   }

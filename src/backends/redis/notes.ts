@@ -8,6 +8,7 @@ import type { Port } from "../../clients/port.ts";
 import { systemClock } from "../../core/common/clock.ts";
 import type { Claim, Hold } from "../../core/backend/backend.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
+import { holdName } from "../../core/common/hold_name.ts";
 import { derivedKey } from "./keys.ts";
 import { SEVERAL } from "./queue_scripts.ts";
 import { define, run } from "./script.ts";
@@ -112,5 +113,5 @@ export function notesOf(port: Port): HoldNotes | undefined {
 }
 
 function nameOf({ key, owner }: Hold): string {
-  return owner + key;
+  return holdName(owner, key);
 }

@@ -8,6 +8,7 @@
 
 import type { Port } from "../../clients/port.ts";
 import type { Hold } from "../../core/backend/backend.ts";
+import { holdName } from "../../core/common/hold_name.ts";
 
 /** Two ends count as the same if they differ by no more, as time passes during a script. */
 export const SAME_MS = 2;
@@ -71,15 +72,15 @@ export function findShortenings(
   port: Port,
   { key, owner }: Hold,
 ): Shortenings | undefined {
-  return all.get(port)?.get(owner + key);
+  return all.get(port)?.get(holdName(owner, key));
 }
 
 /** Those of `hold`, which is about to have one. */
 export function shorteningsOf(port: Port, { key, owner }: Hold): Shortenings {
   const holds = all.get(port) ?? new Map<string, Shortenings>();
-  const shortenings = holds.get(owner + key) ?? new Shortenings();
-  holds.delete(owner + key);
-  all.set(port, holds.set(owner + key, shortenings));
+  const shortenings = holds.get(holdName(owner, key)) ?? new Shortenings();
+  holds.delete(holdName(owner, key));
+  all.set(port, holds.set(holdName(owner, key), shortenings));
   const [oldest] = holds.keys();
   if (holds.size > MOST_HOLDS) holds.delete(oldest);
   return shortenings;

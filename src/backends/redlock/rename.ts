@@ -18,9 +18,8 @@ export function renaming(
   owner: string,
 ): Question<Verdict, Verdict> {
   const claim = { key: former.key, owner, ttlMs: former.ttlMs };
-  const open = votes.expect(claim, members.length);
   // The lease stays as it is, and its end is not known here.
-  open.until = Infinity;
+  const open = votes.begin(claim, Infinity);
   // An owner of the caller's choice may hold the lock again.
   const isDrawn = leaseIn(former.owner) !== undefined;
   let isRenamed = false;
