@@ -34,6 +34,8 @@ const REASONS: Record<string, string> = {
   WRONGTYPE: "a key holds other data than a lock",
   MISCONF: "it can't write to its disk, and takes no writes",
   // The SQLSTATEs of PostgreSQL.
+  "22023":
+    "it refuses the value of a parameter, such as a role that it does not know",
   "25006": "it is a replica, or this user may only read",
   "28000": "it does not let this user in, or not without ?sslmode=require",
   "28P01": "it refuses this user and password",
@@ -41,6 +43,7 @@ const REASONS: Record<string, string> = {
   "42501":
     "this user may not use the schema dreamer_lock: run this once as a " +
     "user who may create it, then GRANT USAGE ON SCHEMA dreamer_lock",
+  "42704": "it does not know a parameter or another name",
   "53300": "it has no connection left",
   "55000": "its database takes no connections for now",
   "57P03": "it is starting or stopping",

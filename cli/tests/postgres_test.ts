@@ -340,6 +340,11 @@ testFew([
       [`lock@${here}/lock?sslmode=require`, 69, "not trusted (see --cacert)"],
       [`lock@${here}/lock?sslmode=no-verify`, 1, ""],
       [`lock@${here}/lock?ssl=false`, 1, ""],
+      [`lock@${here}/lock?sslcrl=revoked.pem`, 64, "sslcrl is not supported"],
+      [`lock@${here}/lock?requiressl=1`, 64, "requiressl is not supported"],
+      [`lock@${here}/lock?gssencmode=disable`, 1, ""],
+      [`lock@${here}/lock?options=-crole=nobody`, 69, "such as a role"],
+      [`lock@${here}/lock?options=-cnone=1`, 69, "not know a parameter"],
       [`lock@127.0.0.1:${plain}/x?channel_binding=require`, 69, "has no TLS"],
       [
         `lock@${here}/lock?channel_binding=require&sslmode=disable`,
