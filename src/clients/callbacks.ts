@@ -41,7 +41,7 @@ export function callbacks(client: CallbackClient): Port {
         else resolve(reply);
       });
     });
-  const keyPrefix = extras.options?.prefix ?? "";
+  const keyPrefix = String(extras.options?.prefix ?? "");
   return {
     ...command(send),
     keyPrefix,

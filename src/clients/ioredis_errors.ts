@@ -36,10 +36,15 @@ function watch(client: Failing): () => string | undefined {
   client.on?.("node error", note);
   const { silentEmit } = client;
   if (typeof silentEmit === "function") {
-    client.silentEmit = function (event, ...args) {
+    const noting = function (this: Failing, event: string, ...args: unknown[]) {
       if (event === "error") note(args[0]);
       return silentEmit.call(this, event, ...args);
     };
+    try {
+      client.silentEmit = noting;
+    } catch {
+      // A wrapper may be read-only. Then errors only lack the reason.
+    }
   }
   return () => reason;
 }

@@ -374,3 +374,25 @@ async function keysOf(on: LockTarget, pattern: string): Promise<string[]> {
   for await (const { key } of listLocks(on, pattern)) keys.push(key);
   return keys.sort();
 }
+
+test("ioredis: a wrapper that can't be changed locks", async () => {
+  const readOnly = new Proxy(client, {
+    set: () => false,
+    get: (it, name) => it[name]?.bind?.(it) ?? it[name],
+  });
+  assert(await (await acquireLock(readOnly, "read-only")).release());
+});
+
+test("node-redis 3: locks are found under a prefix that is a Buffer", async () => {
+  const { createClient } = (await import("redis3")).default;
+  const prefixed = createClient({
+    url: server.url,
+    prefix: Buffer.from("three:"),
+  });
+  try {
+    await using lock = await acquireLock(prefixed, "mine");
+    assertEquals(await keysOf(prefixed, "mi*"), [lock.key]);
+  } finally {
+    prefixed.end(true);
+  }
+});
