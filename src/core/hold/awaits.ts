@@ -6,6 +6,8 @@
  * Node 20 and 22.
  */
 
+import { drawOwner } from "../common/keys.ts";
+
 /** How many functions to look at. */
 const DEPTH = 200;
 
@@ -47,15 +49,14 @@ export async function findAwaiter<C extends { readonly run: Call }>(
   }
 }
 
-let serial = 0;
-
 /** All of `callers` that await the current function, by one stack trace. None under Bun. */
 export function awaitersNow<C extends { readonly run: Call }>(
   callers: readonly C[],
 ): C[] {
   for (const { run } of callers) {
     if (run.name !== undefined) continue;
-    run.name = `holds a lock ${++serial}`;
+    // Not counted, as a program may have two copies of this package.
+    run.name = `holds a lock ${drawOwner()}`;
     Object.defineProperty(run.call, "name", { value: run.name });
   }
   const names = namesOfCallers();
