@@ -10,6 +10,7 @@ import {
   type RefreshFailedEvent,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
@@ -67,4 +68,34 @@ test("refresh-failed has the label of the backend", async () => {
   await once(on, "k", () => Promise.reject(new Error("no")), { stale: 60 });
   await told("refresh-failed");
   assertEquals(labelsOf("refresh-failed"), ["web-3"]);
+});
+
+/** A server on which `z` is taken, and the keys and times of its refusals. */
+async function taken() {
+  const clock = new FakeClock();
+  const refusals: [string, number][] = [];
+  const on = memory({
+    clock,
+    onEvent: (it) =>
+      it.type === "refused" && refusals.push([it.key, it.tookMs]),
+  });
+  await acquireLock(on, "z");
+  return { clock, on, refusals };
+}
+
+test("tookMs of once() counts from the call, also if it takes over from another", async () => {
+  const { clock, on, refusals } = await taken();
+  for (const waitMs of [900, 1_000]) {
+    void once(on, "z", () => 1, { waitMs, throwOnFail: false });
+  }
+  await clock.advance(2_000);
+  assertEquals(refusals, [["z", 900], ["z", 1_000]]);
+});
+
+test("a call for several keys reports its refusal if its time ends at a free one", async () => {
+  const { clock, on, refusals } = await taken();
+  on.tryAcquire = on.queue!.enqueue = () => new Promise<never>(() => {});
+  const call = acquireLock(on, ["a", "z"], { waitMs: 10, throwOnFail: false });
+  await clock.advance(1_000);
+  assertEquals([await call, refusals], [null, [["z", 25]]]);
 });
