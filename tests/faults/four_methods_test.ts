@@ -1,7 +1,8 @@
 /** An object with four methods is not taken for a test double because its server fails. */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
-import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
+import { acquireLock, LockBackendError, redlock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -20,15 +21,15 @@ function fourMethods(send: (words: Words) => Promise<unknown>) {
 
 const isProbe = ([, lua]: Words) => lua === "return {KEYS[1], ARGV[1]}";
 
-test("it needs no right to other keys than those of locks", async () => {
+test("it needs no right to other keys than those of its lock", async () => {
   await using server = await startRedis();
   await server.command(
     "ACL",
     "SETUSER",
     "default",
     "resetkeys",
-    "~lock:*",
-    "~{lock:*}:*",
+    "~lock:k",
+    "~{lock:k}:*",
   );
   const on = fourMethods((words) => server.command(...words));
   assert(await (await acquireLock(on, "lock:k", { permits: 2 })).release());
@@ -136,4 +137,44 @@ test("the probe deletes no lock of a double that takes any script for a release"
     "runs no scripts",
   );
   assertEquals(await server.command("GET", "kept"), "theirs");
+});
+
+test("without a right to the queue, it waits by attempts and can shorten a lease", async () => {
+  await using server = await startRedis();
+  await server.command("ACL", "SETUSER", "default", "resetkeys", "~lock:*");
+  await server.command("SET", "lock:k", "theirs");
+  const on = fourMethods(async (words) => {
+    const reply = await server.command(...words);
+    if (reply === "theirs") await server.command("DEL", "lock:k");
+    return reply;
+  });
+  await using lock = await acquireLock(on, "lock:k", {
+    ttl: 600,
+    waitMs: 20_000,
+  });
+  await lock.extend(30);
+  assert(Number(await server.command("PTTL", "lock:k")) < 31_000);
+});
+
+test("a key in the error of a double is not read as its cause", async () => {
+  const on = fourMethods((words) =>
+    isProbe(words)
+      ? Promise.reject(new Error(`Unknown script for ${words[3]}`))
+      : server.command(...words)
+  );
+  await assertRejects(
+    () => acquireLock(on, "fetch-prices", { permits: 2 }),
+    LockBackendError,
+    "runs no scripts",
+  );
+});
+
+test("as the first server of a quorum, it has the queue", async () => {
+  const first = fourMethods((words) => server.command(...words));
+  const on = redlock([first, memory(), memory()], { serverTimeoutMs: 9_000 });
+  const lock = await acquireLock(on, "voted", { waitMs: 20_000 });
+  const turns = await server.command("EXISTS", "voted:turn");
+  await until("it has voted", () => server.command("EXISTS", "voted"));
+  await lock.release();
+  assertEquals(turns, 1);
 });
