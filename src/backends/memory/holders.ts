@@ -6,6 +6,8 @@ import { permitsOf } from "../../core/common/keys.ts";
 export interface Holder {
   readonly since: number;
   readonly expiresAt: number;
+  /** The token that was drawn when the queue let it in. */
+  readonly fencingToken?: number | undefined;
 }
 
 /** When the first and the last lease end. */
@@ -35,7 +37,7 @@ export class Holders extends Map<string, Holder> {
 
   /** Makes the lease of `owner`, who is a holder, end then. */
   setEnd(owner: string, expiresAt: number): void {
-    this.set(owner, { since: this.get(owner)!.since, expiresAt });
+    this.set(owner, { ...this.get(owner)!, expiresAt });
   }
 
   /** Drops those whose lease is over. */
