@@ -99,3 +99,11 @@ test("a call for several keys reports its refusal if its time ends at a free one
   await clock.advance(1_000);
   assertEquals([await call, refusals], [null, [["z", 25]]]);
 });
+
+test("tookMs for several keys includes the wait for the first", async () => {
+  const { clock, on, refusals } = await taken();
+  await acquireLock(on, "a", { ttl: 0.9 });
+  void acquireLock(on, ["a", "z"], { waitMs: 1_000, throwOnFail: false });
+  await clock.advance(2_000);
+  assertEquals(refusals, [["z", 1_000]]);
+});
