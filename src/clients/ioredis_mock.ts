@@ -28,7 +28,7 @@ interface Commands {
  */
 export function ioredisMock(client: IoredisMockClient): Port {
   const { options, scan } = client as unknown as Commands;
-  const prefix = options?.keyPrefix ?? "";
+  const prefix = String(options?.keyPrefix ?? "");
   return {
     canQueue: false,
     setIfAbsent: (key, value, unit, amount) =>
