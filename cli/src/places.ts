@@ -132,10 +132,6 @@ function readPlace(url: string, source: string): Place {
   };
 }
 
-/** Parameters of `psql` that protect a connection, and that the client would ignore. */
-const UNHEEDED =
-  /^(?:(?:sslcrl|sslcrldir|sslpassword|require_auth|requirepeer)=.|requiressl=1|gssencmode=require|ssl_min_protocol_version=TLSv1\.3)/i;
-
 /** The client reads the URL again, with all parameters. */
 function readPostgres(given: string, source: string): PostgresPlace {
   const { PGHOST, PGPORT } = process.env;
@@ -170,12 +166,6 @@ function readPostgres(given: string, source: string): PostgresPlace {
     misused(
       `${source}: the parameter ${ignored} is not supported: write postgres://host/database`,
     );
-  }
-  const unheeded = [...searchParams].find(([name, value]) =>
-    UNHEEDED.test(`${name}=${value}`)
-  );
-  if (unheeded !== undefined) {
-    misused(`${source}: the parameter ${unheeded[0]} is not supported`);
   }
   const port = searchParams.get("port") ?? (parsed.port || PGPORT || "5432");
   const where = host.startsWith("/") ? host : `${host}:${port}`;

@@ -319,6 +319,39 @@ testFew([
     assertEquals((await waiting).code, 0);
   }],
 
+  ["no setting of TLS is passed over in silence", async () => {
+    const url = server.url.replace("127.0.0.1", "localhost");
+    const calls: [string, Record<string, string>, number, string][] = [
+      ["", { PGSSLMODE: "required" }, 64, "PGSSLMODE is not supported"],
+      ["sslmode=disabled", {}, 64, "sslmode is not supported"],
+      ["channel_binding=required", {}, 64, "channel_binding is not supported"],
+      ["ssl=off", {}, 64, "ssl is not supported"],
+      ["sslcertmode=require", {}, 64, "sslcertmode"],
+      ["", { PGSSLCRL: "revoked.pem" }, 64, "PGSSLCRL is not supported"],
+      ["", { PGREQUIRESSL: "1" }, 64, "PGREQUIRESSL"],
+      ["gssencmode=disable", { PGGSSENCMODE: "require" }, 1, ""],
+      ["sslmode=allow", {}, 1, ""],
+      ["sslmode=", { PGSSLMODE: "require" }, 69, "not trusted"],
+      ["ssl=require", {}, 69, "not trusted"],
+      ["ssl=true", { PGSSLMODE: "disable" }, 69, "not trusted"],
+      ["ssl=true&sslmode=allow", {}, 69, "not trusted"],
+      ["ssl=false", { PGSSLMODE: "require" }, 1, ""],
+      ["sslmode=require", { PGSSLROOTCERT: CERTIFICATE }, 1, ""],
+      ["sslmode=require", { PGSSLCERT: "/none" }, 64, "cannot read /none"],
+      ["sslmode=disable", { PGSSLROOTCERT: "/none" }, 1, ""],
+      ["channel_binding=prefer&channel_binding=require", {}, 69, "not trusted"],
+    ];
+    const wrong = [];
+    for (const [parameters, variables, code, says] of calls) {
+      const env = { ...variables, LOCK_SERVER: `${url}?${parameters}` };
+      const outcome = await asked(["show", "k"], { env });
+      if (outcome.code !== code || !outcome.stderr.includes(says)) {
+        wrong.push([env, outcome.code, outcome.stderr]);
+      }
+    }
+    assertEquals(wrong, []);
+  }],
+
   ["the reason is named, and no password", async () => {
     const { port } = server;
     const here = `127.0.0.1:${port}`;
