@@ -31,8 +31,10 @@ test("it needs no right to other keys than those of its lock", async () => {
     "~lock:k",
     "~{lock:k}:*",
   );
-  const on = fourMethods((words) => server.command(...words));
-  assert(await (await acquireLock(on, "lock:k", { permits: 2 })).release());
+  for (const options of [{}, { permits: 2 }, { waitMs: 20_000 }]) {
+    const on = fourMethods((words) => server.command(...words));
+    assert(await (await acquireLock(on, "lock:k", options)).release());
+  }
 });
 
 const failures = {
