@@ -17,7 +17,7 @@ import { setTimeout } from "node:timers/promises";
 
 const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
   // After a failover, the connection may stay open at the former primary.
-  reconnectOnError: (error) => error.message.includes("READONLY") && 2,
+  reconnectOnError: (e) => /READONLY|LOADING|MASTERDOWN/.test(e.message) && 2,
 });
 
 /** Stands for a language model. */

@@ -20,6 +20,8 @@ const SETTLE_STEP_MS = 5;
 const RECONNECT_MOST_MS = 500;
 /** How often to look for the new primary behind the same address. */
 const PRIMARY_MS = 1_000;
+/** What a former primary answers, also while it catches up with the new one. */
+const NO_PRIMARY = /READONLY|LOADING|MASTERDOWN/;
 
 /**
  * Connects to all servers, or to at least a majority.
@@ -60,7 +62,7 @@ export async function connectToRedis(
       // After a planned failover, the connection may stay open at the old primary.
       reconnectOnError({ message }) {
         const now = performance.now();
-        if (!message.includes("READONLY") || now < leaveAt) return false;
+        if (!NO_PRIMARY.test(message) || now < leaveAt) return false;
         leaveAt = now + PRIMARY_MS;
         return true;
       },

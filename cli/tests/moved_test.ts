@@ -29,6 +29,7 @@ async function startMoving() {
   };
   return {
     env: { REDIS_URL: wire.url },
+    old,
     next,
     wire,
     failOver,
@@ -74,6 +75,18 @@ testFew([
     await until("it is renewed", async () => await endOf() > endsAt + 2_000);
     assertEquals(await holder.end(), 0, holder.stderr);
     assertEquals(await waiter.exited, 0, waiter.stderr);
+  }],
+
+  ["a former primary is left while it has not caught up", async () => {
+    await using moving = await startMoving();
+    const { env, old, next } = moving;
+    const args = ["once", "k", "--keep", "1h", "--ttl", "2m"];
+    await using holder = await holdOn(env, args);
+    await moving.move("k");
+    await old.command("CONFIG", "SET", "replica-serve-stale-data", "no");
+    await old.command("REPLICAOF", old.host, await freePort());
+    assertEquals(await holder.end(), 0, holder.stderr);
+    assert(Number(await next.command("PTTL", "k")) > 3_000_000);
   }],
 
   [

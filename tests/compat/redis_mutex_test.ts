@@ -42,7 +42,11 @@ import { FakeClock } from "../support/fake_clock.ts";
 import { spawnScript } from "../support/process.ts";
 import { startProxy } from "../support/proxy.ts";
 import { startCluster } from "../support/redis_cluster.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import {
+  freePort,
+  type RedisServer,
+  startRedis,
+} from "../support/redis_server.ts";
 import {
   after,
   before,
@@ -696,6 +700,24 @@ test(
         0,
       ]);
     });
+  },
+  { allowTimers: "an attempt is looked after for a moment" },
+);
+
+test(
+  "its own connection leaves a former primary that has not caught up",
+  async () => {
+    const args = ["--replica-serve-stale-data", "no"];
+    await using old = await startRedis({ args });
+    await using wire = await startProxy(old.port);
+    await using mutex = new RedisMutex({
+      client: wire.url,
+      lockPrefix: "stale",
+    });
+    await mutex.checkLock("k");
+    await old.command("REPLICAOF", old.host, await freePort());
+    wire.moveTo(server.port);
+    assertEquals(await mutex.checkLock("k"), undefined);
   },
   { allowTimers: "an attempt is looked after for a moment" },
 );
