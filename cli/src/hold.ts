@@ -78,6 +78,7 @@ export async function obtain(
   signals: Signals,
   reporter: Reporter,
 ): Promise<Obtained | number> {
+  warnOfPrefix(wanted, reporter);
   const waiting = new Waiting(wanted, reporter);
   const connecting = connectTo(
     wanted.places,
@@ -122,6 +123,21 @@ export async function obtain(
     { event: "acquired", keys, waitedMs, ...tokensOf(lock) },
   );
   return { lock, servers, waitedMs };
+}
+
+/** A program that gives the same URL to ioredis locks another key under the same name. */
+function warnOfPrefix(
+  { places: [place], keys }: Wanted,
+  reporter: Reporter,
+): void {
+  const prefix = "keyPrefix" in place && place.keyPrefix || "";
+  const key = keys.find((key) => !key.startsWith(prefix));
+  if (key === undefined) return;
+  reporter.say(
+    "the keyPrefix of the URL is not added: to exclude programs that use it, " +
+      `write ${quoted([prefix + key])}`,
+    { event: "unprefixed", key },
+  );
 }
 
 /** Acquires the lock with its full lease. */

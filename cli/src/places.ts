@@ -25,6 +25,8 @@ export interface RedisPlace {
   readonly password?: string;
   readonly db: number;
   readonly isSecure: boolean;
+  /** What ioredis would put before each key, given this URL. This program does not. */
+  readonly keyPrefix?: string | null;
 }
 
 /** A URL on the command line, and the option before it. */
@@ -88,7 +90,13 @@ function unquoted(value: string): string {
 
 /** Reads one URL. Errors do not show it, as it may contain a password. */
 function readPlace(url: string, source: string): Place {
-  if (/^postgres(?:ql)?:/i.test(url)) return readPostgres(url, source);
+  const read = /^postgres(?:ql)?:/i.test(url) ? readPostgres : readRedis;
+  const place = read(url, source);
+  // Without its `?`, a parameter is a part of the name, which messages show.
+  return /(?:password|pwd)=/i.test(place.name) ? misread(source) : place;
+}
+
+function readRedis(url: string, source: string): RedisPlace {
   // A URL without its protocol is no path.
   if (url.startsWith("//")) return misread(source);
   const socket = /^(?:unix:\/\/(?:([^/@]*)@)?)?(\/[^?]*)(?:\?(.*))?$/.exec(url);
@@ -103,7 +111,8 @@ function readPlace(url: string, source: string): Place {
     // What looks like a login may be one that came there by mistake.
     const shown = plain(path.replace(/^.*:.*@/s, "***@"));
     const name = shown + (db === 0 ? "" : `?db=${db}`);
-    return { name, path, db, isSecure: false, ...secrets };
+    const keyPrefix = params.get("keyPrefix");
+    return { name, path, db, isSecure: false, keyPrefix, ...secrets };
   }
   let parsed: URL;
   try {
@@ -127,7 +136,9 @@ function readPlace(url: string, source: string): Place {
     host,
     port: Number(port || 6379),
     db,
-    isSecure: /(?:redis|valkey)s:/.test(protocol),
+    isSecure: /(?:redis|valkey)s:/.test(protocol) ||
+      /[?&](?:tls|ssl)=(?:true|1)(?:&|$)/i.test(search),
+    keyPrefix: searchParams.get("keyPrefix"),
     ...readLogin(username, password, source, searchParams),
   };
 }
@@ -201,6 +212,6 @@ function misread(source: string): never {
     `${source} is no URL of a server: redis://user:password@host:6379/0, ` +
       "rediss:// for TLS, unix:///path/to/socket, " +
       "postgres://user:password@host:5432/database. " +
-      "In a password, write / ? # % as %2F %3F %23 %25",
+      "In a password, write / ? # % as %2F %3F %23 %25; in a parameter, @ as %40",
   );
 }

@@ -66,7 +66,7 @@ export function withTls(url: string, cacert: string | undefined): string {
   const changed = new URL(url);
   const { searchParams } = changed;
   const settings = readSettings(searchParams);
-  const sslmode = cacert ? "verify-full" : modeOf(settings, searchParams);
+  const sslmode = modeOf(settings, searchParams, cacert);
   for (const name of Object.keys(SETTINGS)) searchParams.delete(name);
   searchParams.set("sslmode", sslmode);
   if (sslmode === "disable") return changed.href;
@@ -95,7 +95,11 @@ function readSettings(parameters: URLSearchParams): Settings {
   return settings;
 }
 
-function modeOf(settings: Settings, parameters: URLSearchParams): string {
+function modeOf(
+  settings: Settings,
+  parameters: URLSearchParams,
+  cacert: string | undefined,
+): string {
   const { ssl, sslmode, sslrootcert, sslcert, sslkey } = settings;
   // `allow` leaves it to the other settings, and the URL comes before the environment.
   const named = sslmode === "allow" ? undefined : sslmode;
@@ -104,7 +108,9 @@ function modeOf(settings: Settings, parameters: URLSearchParams): string {
   // The client can't insist on channel binding, so the certificate has to prove who is there.
   const strict = settings.channel_binding === "require"
     ? "channel_binding=require"
-    : sslrootcert === "system" && "sslrootcert=system";
+    : sslrootcert === "system"
+    ? "sslrootcert=system"
+    : cacert && "--cacert";
   if (strict && (mode === "disable" || mode === "no-verify")) {
     misused(
       `${strict} needs a checked certificate here, ` +

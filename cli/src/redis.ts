@@ -38,7 +38,7 @@ export async function connectToRedis(
   /** The clients whose first connection has neither succeeded nor failed yet. */
   const opening = new Set<Redis>();
   const clients = places.map((place) => {
-    const { name: _, isSecure, ...where } = place;
+    const { name: _, keyPrefix: __, isSecure, ...where } = place;
     let wasUp = places.length > 1;
     let leaveAt = 0;
     let wasRefused = false;

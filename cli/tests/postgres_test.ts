@@ -412,6 +412,9 @@ testFew([
     const tls = server.url.replace("127.0.0.1", "localhost");
     const args = ["show", "k", "--server", tls, "--cacert", CERTIFICATE];
     assertEquals(await ask(...args), await ask("show", "k"));
+    const off = `${tls}?sslmode=disable`;
+    const both = await ask("ls", "--server", off, "--cacert", CERTIFICATE);
+    assertStringIncludes(both.stderr, "remove one of them");
     const hosted =
       `${tls}?sslmode=require&channel_binding=require&sslrootcert=${CERTIFICATE}`;
     assertEquals((await ask("show", "k", "--server", hosted)).code, 1);

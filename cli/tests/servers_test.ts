@@ -114,6 +114,27 @@ testFew([
     },
   ],
 
+  ["a password that a typing error has misplaced is not shown", async () => {
+    const here = `127.0.0.1:${await freePort()}`;
+    const urls = [
+      `postgres://lock@${here}/db&password=hunter2`,
+      `postgres://lock@${here}/db;Pwd=hunter2`,
+      `unix://${SOCKET}&password=hunter2`,
+    ];
+    for (const url of urls) {
+      const { code, stderr } = await at(url);
+      assertNoSecret(stderr);
+      assertEquals(code, 64, stderr);
+    }
+  }],
+
+  ["a key without the keyPrefix of the URL is warned of", async () => {
+    const { code, stderr } = await run(`${open.url}/9?keyPrefix=app:`);
+    assertEquals(code, 0);
+    assertStringIncludes(stderr, 'write "app:key"');
+    assertEquals(await run(`${open.url}/9?keyPrefix=k&tls=false`), silent);
+  }],
+
   ["a server with too many clients says so", async () => {
     await using full = await startRedis();
     await full.command("CONFIG", "SET", "maxclients", 1);
@@ -379,6 +400,10 @@ testFew([
         `cannot reach the server at localhost:${port}: ` +
           "its certificate is not trusted (see --cacert)",
       );
+      for (const name of ["tls", "ssl"]) {
+        const byParameter = `redis://localhost:${port}?${name}=true`;
+        assertEquals(await at(byParameter, "--cacert", cacert), free);
+      }
       const told = await refusal(at(url.replace("rediss", "redis")));
       assertStringIncludes(told, "with TLS it is rediss://");
       const { code } = await at(url, "--cacert", "/no/such.pem");
