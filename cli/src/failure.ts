@@ -8,7 +8,7 @@ export const EXIT = {
   usage: 64,
   /** The server can't be reached. */
   unavailable: 69,
-  /** The token of a lock can't be printed. */
+  /** The output, such as the token of a lock, can't be written. */
   unwritten: 74,
   /** The lock is taken. */
   taken: 75,

@@ -17,7 +17,7 @@ import process from "./process.ts";
 import { ENDLESS, heldMsOf, isEndless, nameOf, showHolder } from "./report.ts";
 import type { Servers } from "./connected.ts";
 import { unavailable } from "./unavailable.ts";
-import { stderr, stdout } from "./streams.ts";
+import { print, stderr, stdout } from "./streams.ts";
 import {
   jsonLine,
   plain,
@@ -357,8 +357,4 @@ function confirm(question: string): Promise<"yes" | "no" | "interrupted"> {
 
 export function widthOf(): number {
   return stdout.columns || 80;
-}
-
-export function print(text: string): void {
-  stdout.write(text);
 }

@@ -21,7 +21,7 @@ import type { Verbosity } from "./report.ts";
 import { type Errand, run } from "./run.ts";
 import { type Place, readPlaces } from "./places.ts";
 import { connectTo } from "./servers.ts";
-import { stderr, stdout } from "./streams.ts";
+import { flush, print, stderr, stdout, whyUnwritten } from "./streams.ts";
 import { SUBCOMMANDS } from "./subcommands.ts";
 import { isTypo, jsonLine, redact, toLine } from "./text.ts";
 import { watch } from "./watch.ts";
@@ -36,7 +36,11 @@ const LONGEST_LABEL = 200;
 /** Runs the program with `args`. Returns the exit code. */
 export async function main(args: readonly string[]): Promise<number> {
   try {
-    return await dispatch(args);
+    const exitCode = await dispatch(args);
+    await flush(stdout);
+    const why = whyUnwritten();
+    if (why === undefined) return exitCode;
+    throw new Failure(EXIT.unwritten, `cannot write to stdout (${why})`);
   } catch (error) {
     if (!(error instanceof Failure)) throw error;
     const { exitCode, message } = error;
@@ -63,11 +67,11 @@ async function dispatch(all: readonly string[]): Promise<number> {
   }
   if (name === "--help" || name === "-h" || name === "help") {
     const [about] = args;
-    stdout.write(helpOf(isSubcommand(about) ? about : undefined));
+    print(helpOf(isSubcommand(about) ? about : undefined));
     return 0;
   }
   if (name === "--version" || name === "-V") {
-    stdout.write(`lock-cli ${VERSION}\n`);
+    print(`lock-cli ${VERSION}\n`);
     return 0;
   }
   if (name.startsWith("-")) {
@@ -86,13 +90,13 @@ async function dispatch(all: readonly string[]): Promise<number> {
   const subcommand = SUBCOMMANDS[name];
   const said = readArguments(name, subcommand, args);
   if (said.has("help")) {
-    stdout.write(helpOf(name));
+    print(helpOf(name));
     return 0;
   }
   if (name === "completion") {
     const script = completionFor(said.operands[0]);
     if (script === undefined) misused("completion knows bash and zsh");
-    stdout.write(script);
+    print(script);
     return 0;
   }
   if (subcommand.takesCommand) return await run(readErrand(name, said));

@@ -22,7 +22,7 @@ import { ask } from "./look.ts";
 import { Reporter, type Verbosity } from "./report.ts";
 import { reachAll, type Servers } from "./connected.ts";
 import { Signals } from "./signals.ts";
-import { print, stderr, stdout } from "./streams.ts";
+import { print, stderr } from "./streams.ts";
 import { jsonLine } from "./text.ts";
 
 /** The length of the random part at the start of an owner. */
@@ -119,7 +119,7 @@ function conclude(
 ): number {
   // `unclear`: the client sent it twice, and the first one was successful.
   if (verdict === "done" || verdict === "unclear") {
-    if (json) stdout.write(jsonLine({ key, ...result }));
+    if (json) print(jsonLine({ key, ...result }));
     return 0;
   }
   const reason = verdict === "taken" ? "taken" : "expired";

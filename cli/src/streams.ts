@@ -67,7 +67,7 @@ function writeSome(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
 
 /** What this program uses of a stream. The size is only known of a terminal. */
 export type Output =
-  & Pick<Writable, "write" | "on">
+  & Pick<Writable, "write" | "on" | "emit">
   & Partial<Pick<WriteStream, "isTTY" | "columns" | "rows">>;
 
 function open(fd: 1 | 2): Output {
@@ -87,27 +87,37 @@ function open(fd: 1 | 2): Output {
 export const stdout: Output = open(1);
 export const stderr: Output = open(2);
 
-/** Whether stdout has thrown, as that of Deno does. It calls nobody back after that. */
-let hasThrown = false;
+/** The first error of `print()`. After one, the stdout of Deno calls nobody back. */
+let printError: NodeJS.ErrnoException | undefined;
 
 /** Writes to stdout. Resolves with the error if that fails. */
 export function print(
   text: string,
-): Promise<NodeJS.ErrnoException | null | undefined> {
-  return new Promise((done) => {
+): Promise<NodeJS.ErrnoException | undefined> {
+  return new Promise((resolve) => {
+    const done = (error?: Error | null) =>
+      resolve(printError ??= error ?? undefined);
+    if (printError !== undefined) return done();
     try {
       stdout.write(text, done);
     } catch (error) {
-      hasThrown = true;
+      // That of Deno throws instead.
       done(error as Error);
+      stdout.emit("error", error);
     }
   });
 }
 
 /** Resolves when all is written that `stream` was given. */
 export function flush(stream: Output): Promise<unknown> {
-  if (stream === stdout && hasThrown) return Promise.resolve();
+  if (stream === stdout && printError !== undefined) return Promise.resolve();
   return new Promise((done) => stream.write("", done));
+}
+
+/** Why output was lost, if it was. The reader of a pipe may close it, which is not an error. */
+export function whyUnwritten(): string | undefined {
+  const why = printError?.code ?? printError?.name;
+  return why === "EPIPE" ? undefined : why;
 }
 
 /** Loads a module that looks for colours on stderr, as the package `debug` does. */

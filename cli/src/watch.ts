@@ -7,7 +7,6 @@ import {
   inBatches,
   locksOf,
   page,
-  print,
   stateOf,
   tableOf,
   type View,
@@ -17,7 +16,7 @@ import { after } from "./timers.ts";
 import process from "./process.ts";
 import { canRedraw, showHolder } from "./report.ts";
 import type { Servers } from "./connected.ts";
-import { stdout } from "./streams.ts";
+import { print, stdout } from "./streams.ts";
 import { cut, FURTHEST_MS, jsonLine, plain, safe, showSince } from "./text.ts";
 
 /** How many waiters are named in a line. */
@@ -206,7 +205,7 @@ class Changes {
   }
 
   #tell(event: "held" | "line" | "free", info: LockInfo): void {
-    if (this.#json) return print(jsonLine({ event, ...info }));
+    if (this.#json) return void print(jsonLine({ event, ...info }));
     const key = plain(info.key);
     // A quorum does not know its waiters.
     const waiters = info.waiting === undefined ? "" : `, ${waitersOf(info)}`;

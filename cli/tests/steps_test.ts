@@ -11,6 +11,13 @@ import { word } from "./support/terminal.ts";
 
 const { env, redis, ask, start, hold } = onServer();
 
+function toFullDisk(...args: string[]) {
+  // Without /dev/full: open for reading only.
+  const to = existsSync("/dev/full") ? ">/dev/full" : "1</dev/null";
+  const line = `${[...PROGRAM, ...args].map(word).join(" ")} ${to}`;
+  return launch("sh", ["-c", line], { env });
+}
+
 testFew([
   ["acquire prints a token that extends and releases the lock", async () => {
     const { code, stdout, stderr } = await ask(
@@ -32,14 +39,19 @@ testFew([
   }],
 
   ["a lock whose token can't be printed is released", async () => {
-    const words = [...PROGRAM, "acquire", "full", "--ttl", "1h"];
-    // Without /dev/full: open for reading only.
-    const to = existsSync("/dev/full") ? ">/dev/full" : "1</dev/null";
-    const line = `${words.map(word).join(" ")} ${to}`;
-    await using cli = launch("sh", ["-c", line], { env });
+    await using cli = toFullDisk("acquire", "full", "--ttl", "1h");
     assertEquals(await cli.exited, 74, cli.stderr);
     assertMatch(cli.stderr, /cannot print the token .*"full" is released/);
     assertEquals(await redis("EXISTS", "full"), 0);
+  }],
+
+  ["other output that can't be written is a failure, too", async () => {
+    await ask("acquire", "shown", "--ttl", "1h");
+    for (const name of ["ls", "watch"]) {
+      await using cli = toFullDisk(name, "shown");
+      assertEquals(await cli.exited, 74, cli.stderr);
+      assertMatch(cli.stderr, /^lock-cli: cannot write to stdout .*\n$/);
+    }
   }],
 
   ["a shorter lease that arrives again shortens no later one", async () => {
