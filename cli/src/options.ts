@@ -34,7 +34,7 @@ export function putNameFirst(args: readonly string[]): readonly string[] {
     const found = Object.entries(options).find(([name, { short }]) =>
       written === `--${name}` || short && written === `-${short}`
     );
-    if (found === undefined) return args;
+    if (found === undefined) return args.slice(at);
     at += found[1].value === undefined || value !== undefined ? 1 : 2;
   }
   if (at >= args.length) return args;

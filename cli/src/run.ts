@@ -179,7 +179,7 @@ async function runUnder(
     const { reason } = loss;
     reporter.say(
       reason === "unreachable" && isToBeKept
-        ? `${quoted(keys)} could not be kept: the server can't be asked`
+        ? `${quoted(keys)} may not have been kept: the server can't be asked`
         : `${quoted(keys)} was lost (${reason}) before the command had ended`,
       { event: "lost", keys, reason },
     );

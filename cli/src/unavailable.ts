@@ -36,6 +36,7 @@ const REASONS: Record<string, string> = {
   // The SQLSTATEs of PostgreSQL.
   "22023":
     "it refuses the value of a parameter, such as a role that it does not know",
+  "22P05": "the encoding of its database lacks a character of the key or label",
   "25006": "it is a replica, or this user may only read",
   "28000": "it does not let this user in, or not without ?sslmode=require",
   "28P01": "it refuses this user and password",
@@ -109,6 +110,9 @@ export function reasonOf(error: unknown): string {
   // So may a name in a reply of the server, or that of a host or a socket.
   const isKnown = reply !== undefined || `${code}` in REASONS ||
     /^\d[\dA-Z]{4}$/.test(`${code}`);
+  if (code === "ERR_TLS_CERT_ALTNAME_INVALID") {
+    return "its certificate is for another host name";
+  }
   if (!isKnown && /certificate.?required/i.test(`${code} ${message}`)) {
     return "it wants a certificate of its clients, and this program sends none";
   }
@@ -125,7 +129,8 @@ export function reasonOf(error: unknown): string {
       : /\b(E[A-Z]{4,})\b/.exec(message)?.[1]);
   if (word !== undefined) {
     const reason = missingRight(whole) ?? REASONS[word];
-    return reason === undefined ? word : `${reason} (${word})`;
+    if (reason !== undefined) return `${reason} (${word})`;
+    return word === "ERR" ? reasonOfErr(String(cause)) : word;
   }
   if (/client password must be/.test(message)) return "it wants a password";
   if (/not support SSL/.test(message)) {
@@ -135,10 +140,22 @@ export function reasonOf(error: unknown): string {
     return "it refuses this user and password";
   }
   if (/timed? ?out|no answer/i.test(message)) return "no answer";
-  if (/max number of clients/.test(message)) return REASONS["53300"];
   if (/db index|invalid db|^ERR .*\bselect\b/i.test(message)) {
     return "it has no such database";
   }
+  if (message.startsWith("ERR ")) return reasonOfErr(message);
   const inner = cause ?? (error as Partial<AggregateError>).errors?.[0];
   return inner === undefined ? "the connection was closed" : reasonOf(inner);
+}
+
+/** The same for `ERR`, the reply of Redis for all that has no word of its own. */
+function reasonOfErr(text: string): string {
+  if (/max number of clients/.test(text)) return REASONS["53300"];
+  if (/requests? limit exceeded/.test(text)) {
+    return "its limit of requests is exceeded";
+  }
+  const [, command] = /unknown command ['`](\w+)/.exec(text) ?? [];
+  return command === undefined
+    ? "it answers with an error (ERR)"
+    : `it does not know ${command.toUpperCase()}`;
 }

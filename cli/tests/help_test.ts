@@ -226,6 +226,10 @@ testFew([
       [["start", "k", "--", "x"], /no command "start": run, once/],
       [["--now", "run"], /there is no option "--now"; see lock-cli --help\n$/],
       [["--sever", "x", "ls"], /option "--sever"; did you mean --server\?\n$/],
+      [
+        ["--server", "x", "--wiat", "3", "run"],
+        /"--wiat"; did you mean --wait/,
+      ],
       [["ls", "--limti=1s"], /option '--limti'; did you mean --limit\?\n$/],
       [
         ["run", "k", "ls", "-la"],

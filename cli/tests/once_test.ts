@@ -219,7 +219,7 @@ testFew([
     own.freeze();
     assertEquals(await cli.end(), 76, cli.stderr);
     const text =
-      'lock-cli: "away" could not be kept: the server can\'t be asked';
+      'lock-cli: "away" may not have been kept: the server can\'t be asked';
     assertEquals(cli.stderr, `${text}\n`);
     own.thaw();
   }],
@@ -232,7 +232,7 @@ testFew([
         ["once", key, ...keep, ...more],
         "echo up $$; read x; exit $x",
       );
-    const asks = "could not be kept: the server can't be asked";
+    const asks = "may not have been kept: the server can't be asked";
     await using own = await startRedis();
     const away = await hold("away", own.url);
     await own.kill();

@@ -56,3 +56,25 @@ test("a server that hangs up before the first write has closed the connection", 
   const error = Object.assign(new Error("write EPIPE"), { code: "EPIPE" });
   assertEquals(reasonOf(error), "the connection was closed (EPIPE)");
 });
+
+test("a reply with the word ERR has its reason, and is no closed connection", () => {
+  const reasons = {
+    "ERR max number of clients reached": "it has no connection left",
+    "ERR max requests limit exceeded": "its limit of requests is exceeded",
+    "ERR unknown command 'ping', with args": "it does not know PING",
+    "ERR of another kind": "it answers with an error (ERR)",
+  };
+  for (const [text, reason] of Object.entries(reasons)) {
+    const cause = new Error(text);
+    const ofLibrary = new LockBackendError("k", "failed", cause, "ERR");
+    assertEquals([reasonOf(cause), reasonOf(ofLibrary)], [reason, reason]);
+  }
+});
+
+test("a certificate for another host is not called untrusted", () => {
+  const code = "ERR_TLS_CERT_ALTNAME_INVALID";
+  const error = Object.assign(new Error("Hostname/IP does not match"), {
+    code,
+  });
+  assertEquals(reasonOf(error), "its certificate is for another host name");
+});

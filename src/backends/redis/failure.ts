@@ -123,6 +123,8 @@ export function failure(
     ? `the server answered WRONGTYPE; ${heldData(action, key, port)}`
     : reply !== undefined
     ? `the server answered ${reply}${missingRight(key, cause, port)}`
+    : name === "UpstashError"
+    ? "the service answered with an error: see the cause"
     : name === "UnexpectedReply"
     ? "the client's answer is not that of a script; it changes answers, or " +
       heldData(action, key, port)

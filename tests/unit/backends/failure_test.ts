@@ -95,3 +95,12 @@ for (const [server, text, reply] of wordings) {
     assertEquals(error.reply, reply);
   });
 }
+
+test("an error of Upstash without a word of Redis is not called no answer", () => {
+  const cause = new Error("Too Many Requests");
+  cause.name = "UpstashError";
+  assertEquals(
+    failure("acquire", "k", cause, {} as Port).message,
+    'Cannot acquire "k": the service answered with an error: see the cause',
+  );
+});
