@@ -11,7 +11,8 @@ import {
   toRecord,
 } from "../../core/backend/results.ts";
 import type { Database } from "./database.ts";
-import { decode, encode } from "./text.ts";
+import { UNENCODABLE } from "./failure.ts";
+import { decode, encode, inAscii } from "./text.ts";
 
 /** The results in one database. */
 export class PostgresResults implements Results {
@@ -34,7 +35,14 @@ export class PostgresResults implements Results {
       : fromRecord(decode(stored.record), stored.leftMs);
   }
 
-  write({ key, owner }: Hold, result: NewResult): Promise<Verdict> {
+  write(hold: Hold, result: NewResult): Promise<Verdict> {
+    return this.#write(hold, result).catch((error) => {
+      if (error.reply !== UNENCODABLE) throw error;
+      return this.#write(hold, { ...result, text: inAscii(result.text) });
+    });
+  }
+
+  #write({ key, owner }: Hold, result: NewResult): Promise<Verdict> {
     const { id, text, keepMs, spareMs, before } = result;
     const record = encode(toRecord(id, spareMs, text));
     const hold = { key: encode(key), owner: encode(owner) };

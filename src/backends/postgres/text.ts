@@ -14,6 +14,14 @@ export function decode(text: string): string {
     : text;
 }
 
+/** The same JSON for a database with any encoding, at up to three times the size. */
+export function inAscii(json: string): string {
+  return json.replace(
+    /[\u0080-\uffff]/g,
+    (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`,
+  );
+}
+
 const DIGITS = "0123456789abcdef";
 
 /** A literal that no setting of the server, and no client, reads in another way. */

@@ -20,6 +20,8 @@ export interface PostgresPort {
   readonly isUnseen?: boolean | undefined;
   /** Whether its clock is too coarse for a statement to tell that it is in a transaction. */
   readonly hasCoarseClock?: boolean | undefined;
+  /** Whether the server had let in the connection that failed with `error`, if that is known. */
+  isAfterLogin?(error: unknown): boolean;
   /** Whether the client was closed. */
   isClosed?(): boolean;
 }
