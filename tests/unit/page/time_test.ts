@@ -35,6 +35,27 @@ for (const fault of ["its clock was set back", "one search met a stall"]) {
   });
 }
 
+test("the page searches again within a minute if its first search met a stall", async () => {
+  const here = memory({ clock: new FakeClock() });
+  const page = lockPage(here);
+  const clock = FakeTimers.install({ toFake: ["performance", "Date"] });
+  const scan = here.scan!.bind(here);
+  let searches = 0;
+  here.scan = (pattern) => {
+    if (++searches === 1) clock.tick(2_000);
+    return scan(pattern);
+  };
+  try {
+    for (let i = 0; i < 12 && searches < 2; i++) {
+      await page(new Request("http://locks.example/?part=data"));
+      clock.tick(5_000);
+    }
+    assertEquals(searches, 2);
+  } finally {
+    clock.uninstall();
+  }
+});
+
 test("no hold or wait has lasted less than nothing, by a clock that was set back", async () => {
   const here = memory();
   const owner = "somebody";
