@@ -13,6 +13,7 @@ import {
   redis,
   redlock,
   type RedlockOptions,
+  releaseAll,
 } from "@dreamer/utils/lock";
 import { clients, type OpenClient } from "../support/clients.ts";
 import { ledgerHere, overlap, randomBy } from "../support/overlap.ts";
@@ -297,4 +298,17 @@ test("a client that is closed right after its release over a quorum leaves nothi
   assert(await holder.release());
   await Promise.all(own.map(({ close }) => close()));
   await (await waiting).release();
+});
+
+test("releaseAll() ends the subscription by which turns were waited for", async () => {
+  await using processes = new Processes("ending");
+  const [holder, waiter] = [await processes.open(), await processes.open()];
+  await using _ = await acquireLock(holder, "ending", { waitMs: 30_000 });
+  const waiting = acquireLock(waiter, "ending", { waitMs: 30_000 })
+    .catch((error) => error.name);
+  const isSubscribed = () =>
+    waiter.servers!.some(({ queue }) => queue!.isSubscribed);
+  await until("it has subscribed", isSubscribed);
+  await releaseAll(waiter);
+  assertEquals([isSubscribed(), await waiting], [false, "LockBackendError"]);
 });

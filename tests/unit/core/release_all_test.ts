@@ -11,6 +11,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { Lock } from "@dreamer/utils/lock/upstash";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -158,4 +159,18 @@ test("releaseAll() counts a release that the client has sent twice", async () =>
   await acquireLock(here, "k");
   here.release = () => Promise.resolve("unclear");
   assertEquals((await releaseAll(here)).released, 1);
+});
+
+test("Lock.acquire({ uuid }) that releaseAll() interrupts is not told that the lock is taken", async () => {
+  const here = memory({ clock: new FakeClock() });
+  const { rename } = here;
+  here.rename = async (hold, owner) => {
+    await releaseAll(here);
+    return await rename!.call(here, hold, owner);
+  };
+  await assertRejects(
+    () => new Lock({ id: "k", redis: here }).acquire({ uuid: "mine" }),
+    LockBackendError,
+    "releaseAll() was called",
+  );
 });
