@@ -6,6 +6,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Subscription } from "../../../src/backends/subscription.ts";
 import type { QueueRequest } from "../../../src/core/backend/server_queue.ts";
 import { pause } from "../../../src/core/common/clock.ts";
+import { driverOf } from "../../../src/core/wait/queue_driver.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { withJitter } from "../../support/jitter.ts";
 
@@ -45,7 +46,7 @@ async function longQueue(
   await clock.advance(1);
   const requests = [...asked.requests.values()].slice(-MANY);
   asked.requests.clear();
-  return { clock, queue, holder, served, errors, asked, requests };
+  return { on, clock, queue, holder, served, errors, asked, requests };
 }
 
 for (const isPolled of [false, true]) {
@@ -154,3 +155,27 @@ withJitter(
     assertEquals(waking(), 250);
   },
 );
+
+withJitter("dormant requests ask after an outage, not during it", async () => {
+  const { on, clock, queue, holder, served, asked } = await longQueue({
+    fencing: true,
+  }, false);
+  const driver = driverOf(on, queue);
+  const askedAfter = async (event: () => void) => {
+    asked.requests.clear();
+    event();
+    await clock.advance(1);
+    return asked.requests.size;
+  };
+  const { inbox } = queue;
+  Object.assign(queue, { inbox: undefined });
+  assertEquals(await askedAfter(() => driver.onDisconnected("cut")), 250);
+  // As after releases that have failed.
+  assertEquals(await askedAfter(() => driver.onResync(undefined, "k")), 250);
+  assertEquals(await askedAfter(() => driver.onResync(undefined, "other")), 0);
+  Object.assign(queue, { inbox });
+  assertEquals(await askedAfter(() => driver.onResync()), MANY);
+  await holder.release();
+  await clock.advance(600);
+  assertEquals(served, inOrder);
+});
