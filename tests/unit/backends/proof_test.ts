@@ -196,3 +196,10 @@ test(
   },
   { allowTimers: "a silent client is given up after a second" },
 );
+
+test("a client is not blamed for a server that loses its data during the trial", async () => {
+  const { client, keys, sets } = double();
+  const { has } = keys;
+  keys.has = (key) => sets.length !== 2 && has.call(keys, key);
+  assertEquals(await withLock(client, "k", () => "done"), "done");
+});
