@@ -180,3 +180,18 @@ test("as the first server of a quorum, it has the queue", async () => {
   await lock.release();
   assertEquals(turns, 1);
 });
+
+test("a quorum does not probe a server at each call that has failed", async () => {
+  let probes = 0;
+  const first = fourMethods((words) => {
+    if (!isProbe(words)) return server.command(...words);
+    probes++;
+    return Promise.reject(new Error("Command timed out"));
+  });
+  const on = redlock([first, memory(), memory()], { serverTimeoutMs: 9_000 });
+  for (const key of ["probed:1", "probed:2"]) {
+    await using _ = await acquireLock(on, key, { waitMs: 20_000 });
+    await until("it has voted", () => server.command("EXISTS", key));
+  }
+  assertEquals(probes, 1);
+});

@@ -35,12 +35,17 @@ export function byPresence(servers: readonly Backend[]): readonly Backend[] {
   return [...servers.filter((server) => !silent.includes(server)), ...silent];
 }
 
+/** Has `server` asked for turns after all others, for a while. */
+export function avoid(server: Backend): void {
+  silentAt.set(server, clockOf(server).now());
+}
+
 /** Takes in why `server` has failed. Returns whether it is silent, or of no use for now. */
 export function noteFailure(server: Backend, error: unknown): boolean {
   // An error of another kind is the reason of a signal.
   const isSilent = error instanceof LockBackendError &&
     (error.reply === undefined || isTransient(error));
-  if (isSilent) silentAt.set(server, clockOf(server).now());
+  if (isSilent) avoid(server);
   return isSilent;
 }
 
