@@ -13,7 +13,7 @@ import type {
 import type { Release } from "../../core/backend/server_queue.ts";
 import { HOLD_UP_MS } from "../../core/backend/withdrawn.ts";
 import { systemClock, within } from "../../core/common/clock.ts";
-import { LockBackendError } from "../../core/common/errors.ts";
+import { isTransient, LockBackendError } from "../../core/common/errors.ts";
 import { permitsOf } from "../../core/common/keys.ts";
 import { holdName } from "../../core/common/hold_name.ts";
 import { CleanUps } from "../clean_up.ts";
@@ -106,12 +106,11 @@ export class Attempts {
 
   #ask<T>(claims: readonly Claim[], ask: () => Promise<T>): Promise<T> {
     const epoch = epochOf(this.#port);
-    const expectCopies = () => {
-      for (const claim of claims) this.expectCopies(claim, "");
-    };
     const answered = (answer: T) => {
       // The client may have sent it twice.
-      if (epoch !== epochOf(this.#port)) expectCopies();
+      if (epoch !== epochOf(this.#port)) {
+        for (const claim of claims) this.expectCopies(claim, "");
+      }
       // Nobody will release it.
       const isRefused = (Object(answer) as Partial<Refusal>).granted === false;
       if (isRefused && !claims[0].isVote) {
@@ -124,12 +123,7 @@ export class Attempts {
     const failed = (cause: unknown): never => {
       if (cause instanceof LockBackendError) throw cause;
       const error = failure("acquire", claims[0].key, cause, this.#port);
-      // The server may have granted the locks.
-      if (mayBeDone(this.#port, error, epoch)) {
-        // A lost connection may still deliver it.
-        expectCopies();
-        for (const claim of claims) if (!claim.isVote) this.discard(claim);
-      }
+      this.cleanUpAfter(claims, error, epoch);
       throw error;
     };
     try {
@@ -137,6 +131,24 @@ export class Attempts {
     } catch (cause) {
       // A wrapper of a client may throw instead of rejecting.
       return Promise.reject(cause).catch(failed);
+    }
+  }
+
+  /** Removes what an attempt that was sent in `epoch` may have been granted in spite of `error`. */
+  cleanUpAfter(
+    claims: readonly Claim[],
+    error: LockBackendError,
+    epoch?: unknown,
+  ): void {
+    // The reply may be that of a former primary to a copy. But a chosen owner may hold the lock
+    // from before, and must not lose it on a guess.
+    const mayBeCopy = this.#port.hidesResends && isTransient(error) &&
+      !claims[0].isChosen;
+    if (!mayBeCopy && !mayBeDone(this.#port, error, epoch)) return;
+    for (const claim of claims) {
+      // A lost connection may still deliver it.
+      this.expectCopies(claim, "");
+      if (!claim.isVote) this.discard(claim);
     }
   }
 
