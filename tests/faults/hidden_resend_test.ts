@@ -1,10 +1,11 @@
 /** A wrapper hides that its client has sent a granted request again, to a former primary. */
-import { assertEquals, assertRejects } from "@std/assert";
+import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
   DistributedLock,
   LockBackendError,
+  releaseAll,
   withLock,
 } from "@dreamer/utils/lock";
 import { freePort, startRedis } from "../support/redis_server.ts";
@@ -48,4 +49,29 @@ for (const [name, wrap] of Object.entries(wrappers)) {
     await until("it is free", async () => !await server.command("EXISTS", "k"));
     assertEquals(await server.command("GET", "kept"), "me");
   }, { allowTimers: "late copies are looked for" });
+
+  test(
+    `${name}: an outage does not cost a clean-up for each call`,
+    async () => {
+      await using server = await startRedis();
+      let sent = 0;
+      const open = () =>
+        wrap((words) => {
+          if (words.includes("later")) sent++;
+          return server.command(...words);
+        });
+      const on = open();
+      await withLock(on, "first", () => {});
+      await server.command("REPLICAOF", server.host, await freePort());
+      await assertRejects(() => acquireLock(on, "k"), LockBackendError);
+      for (const each of [on, open()]) {
+        sent = 0;
+        await assertRejects(() => acquireLock(each, "later"), LockBackendError);
+        assert(sent <= 1, `${sent} commands`);
+      }
+      await server.command("REPLICAOF", "NO", "ONE");
+      await releaseAll(on);
+    },
+    { allowTimers: "late copies are looked for" },
+  );
 }

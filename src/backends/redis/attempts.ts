@@ -42,6 +42,8 @@ export class Attempts {
   readonly #lateCopies: LateCopies;
   /** Whether the server knows the script that withdraws a request. */
   #hasWithdrawn = false;
+  /** Whether the last attempt was granted or refused, as only a primary does. */
+  #isAtPrimary = false;
 
   /** @param releaseToNext Releases a lock that has waiters. */
   constructor(
@@ -63,6 +65,14 @@ export class Attempts {
       // If the client does not show that it was closed, it would be used long after.
       port.connection !== undefined && port.isClosed !== undefined,
     );
+  }
+
+  /**
+   * Whether an attempt that is sent now may be granted, and get the error of a former primary
+   * for a copy of it. Not throughout an outage: each failed call would cost a clean-up.
+   */
+  get mayBeResentUnseen(): boolean {
+    return this.#isAtPrimary && this.#port.hidesResends === true;
   }
 
   /**
@@ -106,7 +116,9 @@ export class Attempts {
 
   #ask<T>(claims: readonly Claim[], ask: () => Promise<T>): Promise<T> {
     const epoch = epochOf(this.#port);
+    const { mayBeResentUnseen } = this;
     const answered = (answer: T) => {
+      this.#isAtPrimary = answer !== undefined;
       // The client may have sent it twice.
       if (epoch !== epochOf(this.#port)) {
         for (const claim of claims) this.expectCopies(claim, "");
@@ -121,9 +133,10 @@ export class Attempts {
       return answer;
     };
     const failed = (cause: unknown): never => {
+      this.#isAtPrimary = false;
       if (cause instanceof LockBackendError) throw cause;
       const error = failure("acquire", claims[0].key, cause, this.#port);
-      this.cleanUpAfter(claims, error, epoch);
+      this.cleanUpAfter(claims, error, mayBeResentUnseen, epoch);
       throw error;
     };
     try {
@@ -138,11 +151,11 @@ export class Attempts {
   cleanUpAfter(
     claims: readonly Claim[],
     error: LockBackendError,
+    mayBeResentUnseen: boolean,
     epoch?: unknown,
   ): void {
-    // The reply may be that of a former primary to a copy. But a chosen owner may hold the lock
-    // from before, and must not lose it on a guess.
-    const mayBeCopy = this.#port.hidesResends && isTransient(error) &&
+    // A chosen owner may hold the lock from before, and must not lose it on a guess.
+    const mayBeCopy = mayBeResentUnseen && isTransient(error) &&
       !claims[0].isChosen;
     if (!mayBeCopy && !mayBeDone(this.#port, error, epoch)) return;
     for (const claim of claims) {
