@@ -179,3 +179,21 @@ withJitter("dormant requests ask after an outage, not during it", async () => {
   await clock.advance(600);
   assertEquals(served, inOrder);
 });
+
+withJitter(
+  "a grant is kept for the request that replaces its own",
+  async () => {
+    const { on, clock, queue, holder, served } = await longQueue({
+      fencing: true,
+    }, false);
+    const { enqueue } = queue;
+    queue.enqueue = (requests) =>
+      pause(clock, 50).then(() => enqueue(requests));
+    Object.assign(queue, { inbox: undefined });
+    driverOf(on, queue).onDisconnected("cut");
+    await clock.advance(1);
+    await holder.release();
+    await clock.advance(55);
+    assertEquals(served[0], 0);
+  },
+);
