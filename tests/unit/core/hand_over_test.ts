@@ -199,3 +199,17 @@ test("withLock() sees a late resume through a distant server", async () => {
   assertEquals(await giving, "given");
   await (await resuming).release();
 });
+
+test("resume() outlasts a server that is away for most of a second", async () => {
+  const clock = new FakeClock();
+  const here = memory({ clock });
+  const given = await acquireLock(here, "k", { ttl: 60 });
+  const { rename } = here;
+  here.rename = () => Promise.reject(new LockBackendError("k", "cut"));
+  clock.setTimer(() => here.rename = rename, 950);
+  const [resumed] = await Promise.all([
+    DistributedLock.resume(here, given.toJSON()),
+    clock.advance(1_000),
+  ]);
+  assertEquals(await resumed.release(), true);
+});
