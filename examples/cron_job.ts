@@ -23,7 +23,8 @@ async function writeReport(signal: AbortSignal): Promise<{ pages: number }> {
 
 const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
   // After a failover, the connection may stay open at the former primary.
-  reconnectOnError: (e) => /READONLY|LOADING|MASTERDOWN/.test(e.message) && 2,
+  reconnectOnError: (e) =>
+    /\b(READONLY|LOADING|MASTERDOWN) /.test(e.message) && 2,
 });
 try {
   const date = new Date().toISOString().slice(0, 10);

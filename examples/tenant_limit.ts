@@ -12,7 +12,8 @@ import process from "node:process";
 
 const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
   // After a failover, the connection may stay open at the former primary.
-  reconnectOnError: (e) => /READONLY|LOADING|MASTERDOWN/.test(e.message) && 2,
+  reconnectOnError: (e) =>
+    /\b(READONLY|LOADING|MASTERDOWN) /.test(e.message) && 2,
 });
 
 /** Runs `call` as one of two for `tenant`, and of four in all. */

@@ -21,7 +21,7 @@ const RECONNECT_MOST_MS = 500;
 /** How often to look for the new primary behind the same address. */
 const PRIMARY_MS = 1_000;
 /** What a former primary answers, also while it catches up with the new one. */
-const NO_PRIMARY = /READONLY|LOADING|MASTERDOWN/;
+const NO_PRIMARY = /\b(READONLY|LOADING|MASTERDOWN) /;
 
 /**
  * Connects to all servers, or to at least a majority.

@@ -722,6 +722,26 @@ test(
   { allowTimers: "an attempt is looked after for a moment" },
 );
 
+test(
+  "its own connection does not wait for a former primary to load its data",
+  async () => {
+    await using old = await startRedis();
+    await using wire = await startProxy(old.port);
+    await using mutex = new RedisMutex({ client: wire.url });
+    const readyChecks = () => wire.seen.match(/\r\ninfo\r\n/gi)?.length;
+    await mutex.checkLock("k");
+    await old.command("CONFIG", "SET", "replica-serve-stale-data", "no");
+    await old.command("REPLICAOF", old.host, await freePort());
+    await assertRejects(() => mutex.checkLock("k"), Error, "MASTERDOWN");
+    assertEquals(readyChecks(), 1);
+    // After a restart it is right to wait.
+    await old.command("REPLICAOF", "NO", "ONE");
+    await old.command("CLIENT", "KILL", "TYPE", "normal");
+    await until("it checks again", () => readyChecks() === 2);
+  },
+  { allowTimers: "an attempt is looked after for a moment" },
+);
+
 test("its own connection stays open at a replica if it would not reconnect", async () => {
   await using own = await startRedis();
   const client = { port: own.port, retryStrategy: () => null };
