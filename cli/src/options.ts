@@ -35,6 +35,7 @@ export function putNameFirst(args: readonly string[]): readonly string[] {
       written === `--${name}` || short && written === `-${short}`
     );
     if (found === undefined) return args.slice(at);
+    if (found[0] === "help" && at === args.length - 1) return args.slice(at);
     at += found[1].value === undefined || value !== undefined ? 1 : 2;
   }
   if (at >= args.length) return args;

@@ -193,6 +193,7 @@ testFew([
 
   ["each page of help fits a screen", async () => {
     const pages = [["--help"], ...names.map((name) => [name, "--help"])];
+    pages.push(["--server", "x", "--help"]);
     const answers = await Promise.all(pages.map((args) => asked(args)));
     for (const [i, { code, stdout, stderr }] of answers.entries()) {
       assertEquals([code, stderr], [0, ""], pages[i].join(" "));
