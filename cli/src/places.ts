@@ -12,6 +12,7 @@ export interface PostgresPlace {
   /** Its name in messages: the URL without user, password and parameters. */
   readonly name: string;
   readonly url: string;
+  readonly isSocket: boolean;
 }
 
 /** A Redis server. */
@@ -137,10 +138,16 @@ function readRedis(url: string, source: string): RedisPlace {
     port: Number(port || 6379),
     db,
     isSecure: /(?:redis|valkey)s:/.test(protocol) ||
-      /[?&](?:tls|ssl)=(?:true|1)(?:&|$)/i.test(search),
+      [...searchParams].some(asksForTls),
     keyPrefix: searchParams.get("keyPrefix"),
     ...readLogin(username, password, source, searchParams),
   };
+}
+
+/** Clients spell it in many ways. In doubt, the password is not sent as plain text. */
+function asksForTls([name, value]: [string, string]): boolean {
+  return /^(?:tls|ssl|sslmode)$/i.test(name) &&
+    !/^(?:|0|false|no|none|off|disabled?|allow|prefer)$/i.test(value);
 }
 
 /** The client reads the URL again, with all parameters. */
@@ -179,8 +186,9 @@ function readPostgres(given: string, source: string): PostgresPlace {
     );
   }
   const port = searchParams.get("port") ?? (parsed.port || PGPORT || "5432");
-  const where = host.startsWith("/") ? host : `${host}:${port}`;
-  return { name: plain(where + decode(pathname, source)), url };
+  const isSocket = host.startsWith("/");
+  const where = isSocket ? host : `${host}:${port}`;
+  return { name: plain(where + decode(pathname, source)), url, isSocket };
 }
 
 /** User and password, which may also be parameters, as for the clients of Python. */

@@ -3,6 +3,7 @@
  * them, most of their environment variables, and values that are misspelled.
  */
 import { misused } from "./failure.ts";
+import type { PostgresPlace } from "./places.ts";
 import process from "./process.ts";
 
 /** A parameter of the URL. */
@@ -28,6 +29,7 @@ const MODES_OF_SSL: Readonly<Record<string, string>> = {
 
 const SETTINGS = {
   ssl: { values: Object.keys(MODES_OF_SSL) },
+  tls: { values: Object.keys(MODES_OF_SSL) },
   sslmode: {
     variable: "PGSSLMODE",
     values: ["disable", "allow", ...CHECKED, "verify-full", "no-verify"],
@@ -57,15 +59,18 @@ const SETTINGS = {
 type Settings = { [name in keyof typeof SETTINGS]?: string };
 
 /**
- * `url` with the parameters for TLS that the client needs.
+ * The URL with the parameters for TLS that the client needs.
  *
  * @param cacert The file with the certificates to trust, if not those of the system.
  * @throws {Failure} A setting is not supported, or two contradict each other.
  */
-export function withTls(url: string, cacert: string | undefined): string {
+export function withTls(
+  { url, isSocket }: PostgresPlace,
+  cacert: string | undefined,
+): string {
   const changed = new URL(url);
   const { searchParams } = changed;
-  const settings = readSettings(searchParams);
+  const settings = readSettings(searchParams, isSocket);
   const sslmode = modeOf(settings, searchParams, cacert);
   for (const name of Object.keys(SETTINGS)) searchParams.delete(name);
   searchParams.set("sslmode", sslmode);
@@ -78,12 +83,18 @@ export function withTls(url: string, cacert: string | undefined): string {
   return changed.href;
 }
 
-function readSettings(parameters: URLSearchParams): Settings {
+function readSettings(
+  parameters: URLSearchParams,
+  isSocket: boolean,
+): Settings {
   const settings: Record<string, string> = {};
   for (const [name, setting] of Object.entries<Setting>(SETTINGS)) {
     const { variable, values } = setting;
     const inUrl = parameters.getAll(name).at(-1);
-    const value = inUrl || variable && process.env[variable];
+    // A socket has no TLS, and an empty name of a file means none.
+    const isUnset = isSocket && variable?.startsWith("PGSSL") ||
+      inUrl === "" && !values?.length;
+    const value = inUrl || variable && !isUnset && process.env[variable];
     if (!value) continue;
     if (values?.includes(value) === false) {
       const source = inUrl ? `the parameter ${name}` : variable;
@@ -100,7 +111,7 @@ function modeOf(
   parameters: URLSearchParams,
   cacert: string | undefined,
 ): string {
-  const { ssl, sslmode, sslrootcert, sslcert, sslkey } = settings;
+  const { tls, ssl = tls, sslmode, sslrootcert, sslcert, sslkey } = settings;
   // `allow` leaves it to the other settings, and the URL comes before the environment.
   const named = sslmode === "allow" ? undefined : sslmode;
   const isNamedInUrl = named && parameters.getAll("sslmode").at(-1);

@@ -400,8 +400,8 @@ testFew([
         `cannot reach the server at localhost:${port}: ` +
           "its certificate is not trusted (see --cacert)",
       );
-      for (const name of ["tls", "ssl"]) {
-        const byParameter = `redis://localhost:${port}?${name}=true`;
+      for (const parameter of ["tls=true", "ssl=yes", "sslmode=require"]) {
+        const byParameter = `redis://localhost:${port}?${parameter}`;
         assertEquals(await at(byParameter, "--cacert", cacert), free);
       }
       const told = await refusal(at(url.replace("rediss", "redis")));
