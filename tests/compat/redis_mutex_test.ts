@@ -742,6 +742,22 @@ test(
   { allowTimers: "an attempt is looked after for a moment" },
 );
 
+test(
+  "its own connection keeps the ready check in another database",
+  async () => {
+    await using old = await startRedis();
+    await using wire = await startProxy(old.port);
+    await using mutex = new RedisMutex({ client: `${wire.url}/2` });
+    await mutex.checkLock("k");
+    await old.command("CONFIG", "SET", "replica-serve-stale-data", "no");
+    await old.command("REPLICAOF", old.host, await freePort());
+    wire.moveTo(server.port);
+    await mutex.checkLock("k");
+    assertEquals(wire.seen.match(/\r\ninfo\r\n/gi)?.length, 2);
+  },
+  { allowTimers: "an attempt is looked after for a moment" },
+);
+
 test("its own connection stays open at a replica if it would not reconnect", async () => {
   await using own = await startRedis();
   const client = { port: own.port, retryStrategy: () => null };
