@@ -180,3 +180,27 @@ test("an old server is not sent one more guard for each backend of a client", as
     await backend.release(claim);
   }
 });
+
+for (const word of ["OOM", "NOPERM"]) {
+  test(`an old server without replicas gets no renewal if the write meets ${word}`, async () => {
+    const old = oldServer([]);
+    let renewals = 0;
+    const backend = direct(server, {
+      setIfAbsent: () => Promise.reject(new Error(`${word} refused`)),
+      async eval(lua, keys, args) {
+        if (args.length > 0 && !lua.includes("mayWantReplicas")) renewals++;
+        return await old.eval!(lua, keys, args);
+      },
+    });
+    const claim = claimOf(word);
+    await backend.tryAcquire(claim);
+    await want(1);
+    try {
+      const [error] = await backend.extend([claim]);
+      assertEquals([Object(error).reply, renewals], ["NOREPLICAS", 0]);
+    } finally {
+      await want(0);
+    }
+    assertEquals(await backend.extend([claim]), ["done"]);
+  });
+}

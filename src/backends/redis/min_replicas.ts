@@ -26,6 +26,12 @@ export const MAY_WANT_REPLICAS = `local function mayWantReplicas()
 end
 `;
 
+/** In place of a write that is refused for another reason first. It only notices if none is left. */
+const REQUIRE_A_REPLICA = `local info = redis.pcall("INFO", "replication")
+if string.find(tostring(info), "role:master.*min_slaves_good_slaves:0") then
+  return redis.error_reply("NOREPLICAS The primary has no replica")
+end`;
+
 /** The reply of a guarded script that has done nothing. */
 const NOT_RUN = "min-replicas-to-write";
 
@@ -61,11 +67,13 @@ export function heedMinReplicas(port: Port, mayBeSet: boolean): void {
     const now = systemClock.now();
     try {
       await port.setIfAbsent(derivedKey(port, key, "check"), "", "PX", 1);
-      acceptedAt = now;
     } catch (error) {
-      // The script needs fewer rights, and meets all other errors itself.
       if (/NOREPLICAS/.test(String(error))) throw error;
+      // The script needs less memory and fewer rights, and meets all other errors itself.
+      if (!/\b(OOM|NOPERM)\b/.test(String(error))) return;
+      await evalInFull(REQUIRE_A_REPLICA, [key], []);
     }
+    acceptedAt = now;
   };
   const run = async (
     script: Source,
