@@ -167,6 +167,9 @@ function missingRight(
   port: Port,
 ): string {
   const text = String(cause);
+  if (/no permissions to access database/i.test(text)) {
+    return "; its user may not use this database";
+  }
   if (/no permissions to access|can't access at least one/i.test(text)) {
     const { keyPrefix = "" } = port;
     const [own, others] = [key, derivedKey(port, key, "*")]

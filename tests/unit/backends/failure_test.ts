@@ -104,3 +104,9 @@ test("an error of Upstash without a word of Redis is not called no answer", () =
     'Cannot acquire "k": the service answered with an error: see the cause',
   );
 });
+
+test("a forbidden database is not told as a forbidden key", () => {
+  const cause = new Error("NOPERM No permissions to access database");
+  const { message } = failure("acquire", "k", cause, {} as Port);
+  assert(message.includes("may not use this database"), message);
+});
