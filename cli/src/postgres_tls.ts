@@ -87,6 +87,12 @@ function readSettings(
   parameters: URLSearchParams,
   isSocket: boolean,
 ): Settings {
+  for (const name of parameters.keys()) {
+    const lower = name.toLowerCase();
+    if (name !== lower && Object.hasOwn(SETTINGS, lower)) {
+      misused(`the parameter ${name} is not supported: write ${lower}`);
+    }
+  }
   const settings: Record<string, string> = {};
   for (const [name, setting] of Object.entries<Setting>(SETTINGS)) {
     const { variable, values } = setting;

@@ -325,6 +325,7 @@ testFew([
       ["", { PGSSLMODE: "required" }, 64, "PGSSLMODE is not supported"],
       ["sslmode=disabled", {}, 64, "sslmode is not supported"],
       ["channel_binding=required", {}, 64, "channel_binding is not supported"],
+      ["sslMode=require", {}, 64, "write sslmode"],
       ["ssl=off", {}, 64, "ssl is not supported"],
       ["sslcertmode=require", {}, 64, "sslcertmode"],
       ["", { PGSSLCRL: "revoked.pem" }, 64, "PGSSLCRL is not supported"],
