@@ -400,7 +400,14 @@ testFew([
         `cannot reach the server at localhost:${port}: ` +
           "its certificate is not trusted (see --cacert)",
       );
-      for (const parameter of ["tls=true", "ssl=yes", "sslmode=require"]) {
+      for (
+        const parameter of [
+          "tls=true",
+          "ssl=true",
+          "ssl=yes",
+          "sslmode=require",
+        ]
+      ) {
         const byParameter = `redis://localhost:${port}?${parameter}`;
         assertEquals(await at(byParameter, "--cacert", cacert), free);
       }

@@ -5,6 +5,7 @@ import {
   acquireLock,
   DistributedLock,
   LockBackendError,
+  redis,
   releaseAll,
   withLock,
 } from "@dreamer/utils/lock";
@@ -36,7 +37,9 @@ for (const [name, wrap] of Object.entries(wrappers)) {
       return await server.command(...words);
     });
     await withLock(on, "first", () => {});
-    const chosen = () => new DistributedLock(on, "kept", "me", 600);
+    // By another client, as only the first failure of each is cleaned up after.
+    const other = redis(wrap((words) => server.command(...words)));
+    const chosen = () => new DistributedLock(other, "kept", "me", 600);
     await chosen().acquire();
     await assertRejects(
       () => acquireLock(on, "k", { ttl: 600 }),
@@ -47,6 +50,7 @@ for (const [name, wrap] of Object.entries(wrappers)) {
     assertEquals(await server.command("EXISTS", "k"), 1);
     await server.command("REPLICAOF", "NO", "ONE");
     await until("it is free", async () => !await server.command("EXISTS", "k"));
+    await other.discarded!();
     assertEquals(await server.command("GET", "kept"), "me");
   }, { allowTimers: "late copies are looked for" });
 
