@@ -35,6 +35,7 @@ export interface WatchOptions extends TestOptions {
 
 /** A timer that is neither fired nor cleared. */
 interface LiveTimer {
+  /** When it was set, or the timer that set it: a later test is not to blame for that. */
   readonly serial: number;
   readonly ms: unknown;
   /** Read only for a suspect: to format a stack costs, to keep it does not. */
@@ -270,6 +271,7 @@ function isFrom(frame: string, folder?: string): boolean {
 function install(): Watcher {
   const watcher: Watcher = { live: new Map(), uncaught: [] };
   const { live } = watcher;
+  let firing: LiveTimer | undefined;
   for (const name of ["setTimeout", "setInterval"] as const) {
     const real = globalThis[name] as (...args: unknown[]) => unknown;
     const patched = function (
@@ -279,17 +281,22 @@ function install(): Watcher {
     ): unknown {
       // Bad arguments are for the runtime to refuse.
       if (typeof callback !== "function") return real(callback, ms, ...args);
+      const timer = { serial: firing?.serial ?? ++serial, ms, origin: {} };
       const handle = real(
         function (this: unknown, ...given: unknown[]) {
           if (name === "setTimeout") live.delete(handle);
-          return callback.apply(this, given);
+          firing = timer;
+          try {
+            return callback.apply(this, given);
+          } finally {
+            firing = undefined;
+          }
         },
         ms,
         ...args,
       );
-      const origin: { stack?: string } = {};
-      Error.captureStackTrace(origin, patched);
-      live.set(handle, { serial: ++serial, ms, origin });
+      Error.captureStackTrace(timer.origin, patched);
+      live.set(handle, timer);
       return handle;
     };
     // With all that hangs on the real one, e.g. what util.promisify() asks for.

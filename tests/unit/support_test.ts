@@ -67,6 +67,29 @@ test("watched() is content with timers fired, cleared, allowed or not ours", asy
   clearTimeout(timer);
 });
 
+test("a timer that another one sets belongs to the same test", async () => {
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  let isDue = false;
+  const chain = () =>
+    new Promise<void>((resolve) => {
+      const next = () => {
+        timer = setTimeout(next, isDue ? 60_000 : 1);
+        if (isDue) resolve();
+      };
+      timer = setTimeout(next, 1);
+    });
+  const earlier = chain();
+  await watched(() => {
+    isDue = true;
+    return earlier;
+  }, { folder }).finally(() => clearTimeout(timer));
+  await assertRejects(
+    () => watched(chain, { folder }).finally(() => clearTimeout(timer)),
+    Error,
+    "1 timer(s) left behind",
+  );
+});
+
 test("a patched timer calls back with its arguments, and repeats", async () => {
   const given = await new Promise((done) =>
     setTimeout((...args: unknown[]) => done(args), 1, "a", 2)
