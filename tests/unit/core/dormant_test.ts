@@ -197,3 +197,32 @@ withJitter(
     assertEquals(served[0], 0);
   },
 );
+
+withJitter(
+  "no request is withdrawn if the subscription changes faster than answers come",
+  async () => {
+    const { on, clock, queue, holder, served } = await longQueue({
+      fencing: true,
+    }, false);
+    const driver = driverOf(on, queue);
+    const { enqueue, withdraw, inbox } = queue;
+    let withdrawn = 0;
+    queue.withdraw = (request) => (withdrawn++, withdraw.call(queue, request));
+    queue.enqueue = (requests) =>
+      pause(clock, 50).then(() => enqueue(requests));
+    for (const downMs of [60, 20]) {
+      Object.assign(queue, { inbox: undefined });
+      driver.onDisconnected("cut");
+      await clock.advance(downMs);
+      Object.assign(queue, { inbox });
+      driver.onResync();
+      await clock.advance(20);
+    }
+    await clock.advance(200);
+    assertEquals(withdrawn, 0);
+    queue.enqueue = enqueue;
+    await holder.release();
+    await clock.advance(600);
+    assertEquals(served, inOrder);
+  },
+);
