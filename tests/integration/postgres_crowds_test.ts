@@ -4,6 +4,7 @@ import pg from "pg";
 
 import {
   acquireLock,
+  inspectLock,
   listLocks,
   redlock,
   releaseAll,
@@ -186,3 +187,25 @@ for (const where of ["alone", "in a quorum"]) {
     }
   });
 }
+
+test("a renewal does not wait for the withdrawals of all waiters that gave up", async () => {
+  const pool = new pg.Pool({ connectionString: url(), max: 1 });
+  const on = postgres(pool);
+  const waiting = async () => (await inspectLock(on, "left")).waiting;
+  const abort = new AbortController();
+  try {
+    const lock = await acquireLock(on, "left", { ttl: 600 });
+    const options = { fencing: true, waitMs: 60_000, signal: abort.signal };
+    for (let i = 0; i < 3 * MANY; i++) {
+      acquireLock(on, "left", options).catch(() => {});
+    }
+    await until("all wait", async () => await waiting() === 3 * MANY);
+    abort.abort();
+    const [, left] = await Promise.all([lock.extend(600), waiting()]);
+    assert(left > 0, `${left} were left`);
+    await until("all have left", async () => await waiting() === 0);
+  } finally {
+    await releaseAll(on);
+    await pool.end();
+  }
+});

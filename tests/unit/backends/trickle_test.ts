@@ -1,0 +1,35 @@
+/** Background statements are sent little by little, and none keeps the others back. */
+import FakeTimers from "@sinonjs/fake-timers";
+import { assertEquals } from "@std/assert";
+
+import { Trickle } from "../../../src/backends/postgres/trickle.ts";
+import { test } from "../../support/test.ts";
+
+const STATEMENTS: Record<string, () => Promise<unknown>> = {
+  "are answered": () => Promise.resolve(),
+  "fail": () => Promise.reject(new Error("refused")),
+  "have no answer": () => new Promise(() => {}),
+};
+
+for (const [outcome, statement] of Object.entries(STATEMENTS)) {
+  test(`statements that ${outcome} make room for the next`, async () => {
+    const clock = FakeTimers.install({
+      toFake: ["setTimeout", "clearTimeout"],
+    });
+    const trickle = new Trickle();
+    const all = Array.from({ length: 101 }, (_, i) => i);
+    try {
+      for (let round = 0; round < 2; round++) {
+        const sent: number[] = [];
+        for (const i of all) {
+          trickle.send(() => (sent.push(i), statement())).catch(() => {});
+        }
+        assertEquals(sent.length, 100);
+        await clock.runAllAsync();
+        assertEquals(sent, all);
+      }
+    } finally {
+      clock.uninstall();
+    }
+  });
+}
