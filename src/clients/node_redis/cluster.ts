@@ -1,6 +1,6 @@
 /** Keeps a Cluster client of node-redis working while masters change. */
 
-import { systemClock } from "../../core/common/clock.ts";
+import { systemClock, within } from "../../core/common/clock.ts";
 import { emptyWrite, isAtReplica, keyAt, mastersOf } from "../masters.ts";
 import type { Port } from "../port.ts";
 import { withRoom } from "../room.ts";
@@ -118,6 +118,34 @@ function successorsOf(client: Cluster, slotPrefix: string): LookForSuccessor {
   };
 }
 
+/**
+ * Returns a function that takes the client to the successor of the master of a key, if there is
+ * one, and resolves whether that worked. Calls within `LOOK_MS` share one question.
+ */
+function movesOf(client: Cluster): (wholeKey: string) => Promise<boolean> {
+  const moves = new WeakMap<Master, { at: number; done: Promise<void> }>();
+  return async (wholeKey) => {
+    const slot = slotOf(wholeKey);
+    const master = client.slots[slot]?.master;
+    if (master === undefined) return false;
+    const move = async () => {
+      const address = await addressOfMaster(client, slot);
+      if (address === undefined || address === master.address) return;
+      await Promise.allSettled(
+        atEachNode(client, () => askNext(client, wholeKey)),
+      );
+    };
+    const at = systemClock.now();
+    if (at - (moves.get(master)?.at ?? -Infinity) >= LOOK_MS) {
+      const done = within(systemClock, LOOK_MS, move, true).catch(() => {});
+      moves.set(master, { at, done });
+    }
+    await moves.get(master)!.done;
+    const successor = client.slots[slot]?.master;
+    return successor !== undefined && !isAway(successor);
+  };
+}
+
 /** All nodes but one redirect this, and then the client asks who has which slots. */
 function askNext(client: Cluster, wholeKey: string): Promise<unknown> {
   return client.sendCommand(undefined, false, ["PTTL", wholeKey]);
@@ -131,6 +159,7 @@ function differencesOf(
   const { slotPrefix = "" } = port;
   const isVersion4 = client.destroy === undefined;
   const scripts = isVersion4 ? routedScripts(client) : port;
+  const moveToSuccessor = movesOf(client);
   let resent = 0;
   const insist = async <T>(key: string, send: () => Promise<T>): Promise<T> => {
     if (client.masters.some(isAway)) lookForSuccessor(key);
@@ -149,6 +178,8 @@ function differencesOf(
         await client.sendCommand(whole, false, emptyWrite(whole)).catch(
           () => {},
         );
+      } else if (isOffline(error)) {
+        if (!await moveToSuccessor(slotPrefix + key)) throw error;
       } else if (isDropped(error) && client.isOpen) resent++;
       else throw error;
       return await send();
@@ -257,6 +288,11 @@ function isSlotLost(error: unknown): boolean {
  */
 function isDropped(error: unknown): boolean {
   return /Disconnects client|The client is closed/.test(String(error));
+}
+
+/** With `disableOfflineQueue`, the client sends nothing to a master that is away. */
+function isOffline(error: unknown): boolean {
+  return /The client is offline/.test(String(error));
 }
 
 /** Version 4 does not find the keys of a script, and would send it to any node. */

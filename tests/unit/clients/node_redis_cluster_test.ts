@@ -31,6 +31,43 @@ for (const [port, probes] of [[1, 0], [2, 3]]) {
   });
 }
 
+for (const hasSuccessor of [true, false]) {
+  const outcome = hasSuccessor ? "go to its successor" : "fail if it has none";
+  test(`without an offline queue, commands for a master that is away ${outcome}`, async () => {
+    const [away, other, successor] = [1, 2, 3].map((port) => (
+      { address: `127.0.0.1:${port}`, client: { isReady: port > 1 } }
+    ));
+    const slot = { master: away };
+    let questions = 0;
+    const client = {
+      masters: [away, other],
+      slots: Array(16_384).fill(slot),
+      destroy() {},
+      eval: () =>
+        slot.master === away
+          ? Promise.reject(new Error("The client is offline"))
+          : Promise.resolve("done"),
+      async sendCommand() {
+        await settle();
+        if (hasSuccessor) slot.master = successor;
+      },
+      nodeClient: () => ({
+        sendCommand() {
+          questions++;
+          const port = hasSuccessor ? 3 : 1;
+          return Promise.resolve([[0, 16_383, ["127.0.0.1", port, "id"]]]);
+        },
+      }),
+    };
+    const port = nodeRedis(client as never);
+    const results = await Promise.all(
+      ["a", "b"].map((key) => port.eval("", [key], []).catch(String)),
+    );
+    const expected = hasSuccessor ? "done" : "Error: The client is offline";
+    assertEquals([results, questions], [[expected, expected], 1]);
+  });
+}
+
 const ASKED: [sentence: string, areReady: boolean[], expected: string[]][] = [
   ["only the other masters are asked, and none that is disconnected", [
     true,
