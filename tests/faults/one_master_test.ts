@@ -135,7 +135,7 @@ for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis"]) {
 }
 
 test(
-  "clients leave a master that hangs, when its replica has taken over",
+  "clients leave a master that hangs, when its replica has taken over, and repeat the releases that it missed",
   async () => {
     await using own = await startCluster();
     await using replica = await startNode();
@@ -155,6 +155,11 @@ test(
           acquireLock(client, `${i}:${HANGING}`, { ttl: 600 })
         ),
       );
+      const missed = await Promise.all(
+        all.map(({ client }, i) =>
+          acquireLock(client, `missed:${i}:${HANGING}`, { ttl: 600 })
+        ),
+      );
       await until("all know it, and it has the locks", async () => {
         const nodes = [first, second].map((it) =>
           it.command("CLUSTER", "NODES")
@@ -163,8 +168,12 @@ test(
           /slave/.test(String(it))
         );
         return isKnown &&
-          await replica.command("DBSIZE").catch(() => 0) === locks.length;
+          await replica.command("DBSIZE").catch(() => 0) === 2 * all.length;
       });
+      await replica.command("CONFIG", "SET", "masterauth", "wrong");
+      await hanging.command("CLIENT", "KILL", "TYPE", "replica");
+      for (const lock of missed) assert(await lock.release());
+      assertEquals(await replica.command("DBSIZE"), 2 * all.length);
       hanging.freeze();
       await replica.command("CLUSTER", "FAILOVER", "TAKEOVER");
       for (const lock of locks) {
@@ -173,6 +182,12 @@ test(
           () => lock.extend().then(() => true, () => false),
         );
         assert(await lock.release());
+      }
+      for (const [i, { client }] of all.entries()) {
+        await until(
+          "its lock is free",
+          () => acquireLock(client, missed[i].key, { throwOnFail: false }),
+        );
       }
     } finally {
       hanging.thaw();

@@ -119,6 +119,7 @@ export class Attempts {
     const { mayBeResentUnseen } = this;
     const answered = (answer: T) => {
       this.#isAtPrimary = answer !== undefined;
+      this.missed.followMasters();
       // The client may have sent it twice.
       if (epoch !== epochOf(this.#port)) {
         for (const claim of claims) this.expectCopies(claim, "");

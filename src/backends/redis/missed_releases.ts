@@ -4,10 +4,11 @@
  * After a failover, the former primary answers for some more seconds, and the next one
  * misses what is released there. So does a server that restarts from an older snapshot.
  * Such a lock would stay taken until its lease ends. So the last releases are repeated when
- * the client or the subscription has connected again.
+ * the client or the subscription has connected again, or a Cluster has another master for them.
  */
 
 import type { Port } from "../../clients/port.ts";
+import { slotOf } from "../../clients/slots.ts";
 import type { Claim, Hold, Verdict } from "../../core/backend/backend.ts";
 import { systemClock } from "../../core/common/clock.ts";
 import { drewToken, hasInbox } from "../../core/common/keys.ts";
@@ -55,12 +56,20 @@ interface Released {
   readonly member: string;
 }
 
+/** A release, when it was over, and where in a Cluster. */
+interface Remembered extends Claim {
+  readonly at: number;
+  master: string | undefined;
+}
+
 /** The last releases of one client. */
 export class MissedReleases {
   readonly #port: Port;
   readonly #release: (claim: Claim, member: string) => void;
   /** A ring, as a busy map would hold on to much more. */
-  readonly #released: (Claim & { readonly at: number })[] = [];
+  readonly #released: Remembered[] = [];
+  /** For each master of those, one of its slots. That shows when it is replaced. */
+  readonly #slots = new Map<string, number>();
   /** The former owner of each lock that was resumed here, by its owner and key. */
   readonly #former = new Map<string, string>();
   /** Drawn owners that a caller has used again, each with its key. */
@@ -87,7 +96,8 @@ export class MissedReleases {
     verdict?: Verdict,
   ): void {
     const at = systemClock.now();
-    this.#released[this.#count++ % MOST] = { key, owner, ttlMs, at };
+    const master = this.#port.isCluster ? this.#noteMaster(key) : undefined;
+    this.#released[this.#count++ % MOST] = { key, owner, ttlMs, at, master };
     const isLost = verdict !== undefined && verdict !== "done";
     if (isLost) this.withdraw({ key, owner, ttlMs });
     const former = this.#former.size > 0 &&
@@ -131,9 +141,42 @@ export class MissedReleases {
     this.#chosen.add(holdName(owner, key));
   }
 
+  /** Repeats the releases at masters that the client has found replaced. It has no event for that. */
+  followMasters(): void {
+    if (this.#slots.size === 0) return;
+    const isReplaced = ([master, slot]: [string, number]) =>
+      (this.#port.masterOf!(slot) ?? master) !== master;
+    if (![...this.#slots].some(isReplaced)) return;
+    this.#slots.clear();
+    const moved: Remembered[] = [];
+    for (const release of this.#released) {
+      const former = release.master;
+      release.master = this.#noteMaster(release.key, former);
+      if (release.master !== former) moved.push(release);
+    }
+    void this.#repeatInTurns(moved);
+  }
+
+  /** In a Cluster each takes a command, and renewals must get in between. The last go first. */
+  async #repeatInTurns(releases: Remembered[]): Promise<void> {
+    const all = recentOf(releases.sort((a, b) => b.at - a.at));
+    for (let i = 0; i < all.length; i += AT_ONCE) {
+      await this.#repeat(all.slice(i, i + AT_ONCE));
+    }
+  }
+
+  /** The master of `key`; `former` while the client knows of none. */
+  #noteMaster(key: string, former?: string): string | undefined {
+    if (this.#port.masterOf === undefined) return undefined;
+    const slot = slotOf((this.#port.slotPrefix ?? "") + key);
+    const master = this.#port.masterOf(slot) ?? former;
+    if (master !== undefined) this.#slots.set(master, slot);
+    return master;
+  }
+
   /** Another server may answer from here on, which misses the last releases. */
   async repeat(): Promise<void> {
-    const all = this.#recent();
+    const all = recentOf(this.#released);
     const parts = [];
     for (let i = 0; i < all.length; i += AT_ONCE) {
       parts.push(this.#repeat(all.slice(i, i + AT_ONCE)));
@@ -157,18 +200,19 @@ export class MissedReleases {
       if (indexes.has(i) && !isChosen) this.#release(claim, member);
     }
   }
+}
 
-  #recent(): readonly Released[] {
-    const now = systemClock.now();
-    return this.#released.flatMap(({ key, owner, ttlMs, at }) => {
-      // An owner of the caller's choice has none, and may hold the lock again.
-      const lease = leaseIn(owner);
-      if (lease === undefined) return [];
-      const claim = { key, owner, ttlMs: Math.max(ttlMs, lease.leaseMs) };
-      if (now - at > Math.max(MISSED_MS, claim.ttlMs)) return [];
-      return [{ claim, member: memberFor(claim) }];
-    });
-  }
+/** Those of `releases` that may be repeated, and whose locks a server may still have. */
+function recentOf(releases: readonly Remembered[]): readonly Released[] {
+  const now = systemClock.now();
+  return releases.flatMap(({ key, owner, ttlMs, at }) => {
+    // An owner of the caller's choice has none, and may hold the lock again.
+    const lease = leaseIn(owner);
+    if (lease === undefined) return [];
+    const claim = { key, owner, ttlMs: Math.max(ttlMs, lease.leaseMs) };
+    if (now - at > Math.max(MISSED_MS, claim.ttlMs)) return [];
+    return [{ claim, member: memberFor(claim) }];
+  });
 }
 
 /** How the request of a drawn owner stood in the queue; empty if it did not. */

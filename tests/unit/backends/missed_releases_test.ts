@@ -6,6 +6,7 @@ import { MissedReleases } from "../../../src/backends/redis/missed_releases.ts";
 import { command } from "../../../src/clients/command.ts";
 import { drawOwner } from "../../../src/core/common/keys.ts";
 import { leaseDigits } from "../../../src/core/common/owner_lease.ts";
+import { settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
 test("a release is repeated for as long as its lease could last, however long the failover takes", async () => {
@@ -43,4 +44,25 @@ test("no release is repeated whose owner has asked again before it was answered"
   for (const key of ["again", "other"]) missed.add({ key, owner });
   await missed.repeat();
   assertEquals(repeated, ["other"]);
+});
+
+test("in a Cluster, the releases at a master are repeated once for each successor", async () => {
+  const repeated: string[] = [];
+  let master: string | undefined = "first";
+  const port = {
+    ...command(() => Promise.reject(new Error("CROSSSLOT Keys"))),
+    isCluster: true,
+    masterOf: (slot: number) => slot < 8_192 ? "steady" : master,
+  };
+  const missed = new MissedReleases(port, ({ key }) => repeated.push(key));
+  const lease = leaseDigits(600_000, true);
+  const owner = drawOwner(undefined, undefined, false, 0, lease);
+  for (const key of ["a", "b"]) missed.add({ key, owner });
+  const rounds = [];
+  for (master of ["first", undefined, "second", "second", "first"]) {
+    missed.followMasters();
+    await settle();
+    rounds.push(repeated.splice(0));
+  }
+  assertEquals(rounds, [[], [], ["a"], [], ["a"]]);
 });
