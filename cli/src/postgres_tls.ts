@@ -87,10 +87,13 @@ function readSettings(
   parameters: URLSearchParams,
   isSocket: boolean,
 ): Settings {
+  const lettersOf = (name: string) => name.toLowerCase().replace(/[-_.]/g, "");
   for (const name of parameters.keys()) {
-    const lower = name.toLowerCase();
-    if (name !== lower && Object.hasOwn(SETTINGS, lower)) {
-      misused(`the parameter ${name} is not supported: write ${lower}`);
+    const meant = Object.keys(SETTINGS).find((it) =>
+      lettersOf(it) === lettersOf(name)
+    );
+    if (meant !== undefined && meant !== name) {
+      misused(`the parameter ${name} is not supported: write ${meant}`);
     }
   }
   const settings: Record<string, string> = {};

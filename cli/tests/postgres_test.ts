@@ -326,6 +326,8 @@ testFew([
       ["sslmode=disabled", {}, 64, "sslmode is not supported"],
       ["channel_binding=required", {}, 64, "channel_binding is not supported"],
       ["sslMode=require", {}, 64, "write sslmode"],
+      ["ssl-mode=REQUIRED", {}, 64, "write sslmode"],
+      ["channelBinding=require", {}, 64, "write channel_binding"],
       ["ssl=off", {}, 64, "ssl is not supported"],
       ["sslcertmode=require", {}, 64, "sslcertmode"],
       ["", { PGSSLCRL: "revoked.pem" }, 64, "PGSSLCRL is not supported"],
