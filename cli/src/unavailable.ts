@@ -91,6 +91,9 @@ function missingRight(message: string): string | undefined {
       .exec(message) ?? [];
   if (commands !== undefined) return `it refuses ${plain(commands)}`;
   if (unknown !== undefined) return `it ${plain(unknown)}`;
+  if (/^NOPERM No permissions to access database/.test(message)) {
+    return "this user may not use this database";
+  }
   const [, command] = /^NOPERM .* run the '([\w|]+)'/.exec(message) ?? [];
   const what = lack ?? (command && `user may not run ${command}`);
   return what && `this ${plain(what)}`;

@@ -78,3 +78,8 @@ test("a certificate for another host is not called untrusted", () => {
   });
   assertEquals(reasonOf(error), "its certificate is for another host name");
 });
+
+test("a database that the user may not select is named as the cause", () => {
+  const error = new Error("NOPERM No permissions to access database");
+  assertEquals(reasonOf(error), "this user may not use this database (NOPERM)");
+});
