@@ -12,7 +12,8 @@ import process from "./process.ts";
  *
  * `$1` is the time from SIGTERM to SIGKILL, in tenths of a second. `$2` is the process of
  * the command, `$3` its group, if it leads one, and `$4` the mark of all its processes.
- * Where one of the tools is missing, only `$2` and `$3` are ended.
+ * Where one of the tools is missing, only `$2` and `$3` are ended. Parents are told before
+ * their children, as by `parentsFirst()`.
  */
 const GUARD = `
 trap '' HUP INT QUIT TERM USR1 USR2 TSTP
@@ -32,8 +33,9 @@ all() {
     END {
       for (p in up) {
         for (a = p; a in up && !(a in own) && n[p]++ < 99;) a = up[a]
-        if (a in own) print p
+        if (a in own) for (a = p; a in up && depth[p]++ < 99;) a = up[a]
       }
+      for (d = 1; d <= 100; d++) for (p in depth) if (depth[p] == d) print p
     }'
 }
 tell() {

@@ -13,6 +13,7 @@ import {
   type Delivery,
   isRunning,
   listProcesses,
+  parentsFirst,
   type Process,
   send,
 } from "./processes.ts";
@@ -135,7 +136,7 @@ export class Job {
       size = own.size;
       for (const one of all) if (own.has(one.parent)) own.set(one.pid, one);
     } while (own.size > size);
-    return this.#found = [...own.values()];
+    return this.#found = parentsFirst([...own.values()]);
   }
 
   get #alone(): Process {

@@ -69,6 +69,20 @@ function fromProc(variable: string | undefined): Process[] {
   );
 }
 
+/**
+ * The order for signals. A shell whose child ends first would go on to its next command.
+ * The pids don't tell, as they begin anew when they are used up.
+ */
+export function parentsFirst(all: readonly Process[]): Process[] {
+  const left = new Map(all.map((one) => [one.pid, one]));
+  const take = (pid: number): Process[] => {
+    const one = left.get(pid);
+    left.delete(pid);
+    return one === undefined ? [] : [...take(one.parent), one];
+  };
+  return all.flatMap(({ pid }) => take(pid));
+}
+
 /** Whether a process that was listed is still running. */
 export function isRunning({ pid, start }: Process): boolean {
   const status = statusOf(pid);

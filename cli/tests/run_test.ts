@@ -387,6 +387,17 @@ testFew([
     assert(existsSync(book));
   }],
 
+  ["after kill -9 no shell goes on to its next command", async () => {
+    // Many, as each would only by chance.
+    const shell =
+      "for i in $(seq 60); do (sleep 60; echo next) & done; echo up $$; wait";
+    await using cli = await holdOn(env, ["run", "steps"], shell);
+    await until("it is guarded", () => isGuarded(cli.pid));
+    cli.kill("SIGKILL");
+    await until("no guard is left", () => !isGuarded(cli.pid));
+    assertEquals(cli.stdout.match(/next/g), null);
+  }],
+
   ["kill -9 takes the command along where tools are missing", async () => {
     const bare = { ...env, PATH: scratchFile("nothing") };
     const shell = "echo up $$; exec /bin/sleep 60";
