@@ -6,6 +6,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Subscription } from "../../../src/backends/subscription.ts";
 import type { QueueRequest } from "../../../src/core/backend/server_queue.ts";
 import { pause } from "../../../src/core/common/clock.ts";
+import { hasInbox } from "../../../src/core/common/keys.ts";
 import { driverOf } from "../../../src/core/wait/queue_driver.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { withJitter } from "../../support/jitter.ts";
@@ -199,30 +200,34 @@ withJitter(
 );
 
 withJitter(
-  "no request is withdrawn if the subscription changes faster than answers come",
+  "a request that is replacing another stays if the subscription breaks again",
   async () => {
-    const { on, clock, queue, holder, served } = await longQueue({
-      fencing: true,
-    }, false);
+    const { on, clock, queue, asked } = await longQueue(
+      { fencing: true },
+      false,
+    );
     const driver = driverOf(on, queue);
-    const { enqueue, withdraw, inbox } = queue;
-    let withdrawn = 0;
-    queue.withdraw = (request) => (withdrawn++, withdraw.call(queue, request));
-    queue.enqueue = (requests) =>
-      pause(clock, 50).then(() => enqueue(requests));
-    for (const downMs of [60, 20]) {
+    const { enqueue, inbox } = queue;
+    const cut = () => {
       Object.assign(queue, { inbox: undefined });
       driver.onDisconnected("cut");
-      await clock.advance(downMs);
-      Object.assign(queue, { inbox });
-      driver.onResync();
-      await clock.advance(20);
-    }
-    await clock.advance(200);
+      return clock.advance(1);
+    };
+    await cut();
+    let withdrawn = 0;
+    queue.withdraw = () => void withdrawn++;
+    queue.enqueue = (requests) =>
+      pause(clock, 3_000).then(() => enqueue(requests));
+    Object.assign(queue, { inbox });
+    driver.onResync();
+    await clock.advance(1);
+    await cut();
     assertEquals(withdrawn, 0);
-    queue.enqueue = enqueue;
-    await holder.release();
-    await clock.advance(600);
-    assertEquals(served, inOrder);
+    // It begins to poll all the same, although each answer comes after the next question.
+    await clock.advance(7_000);
+    asked.requests.clear();
+    await clock.advance(3_000);
+    const notified = [...asked.requests.keys()].filter(hasInbox);
+    assertEquals([asked.requests.size > 0, notified.length], [true, 0]);
   },
 );
