@@ -30,6 +30,8 @@ const MOST = 3_000;
  * a script on Redis 7.0 grows with the square of its keys.
  */
 const AT_ONCE = 100;
+/** How many are sent at a time in a Cluster. The queue of a client may have a limit. */
+const IN_A_TURN = 16;
 
 /**
  * Finds the requests that the server still has: in a lock, or in the queue. For each there are
@@ -160,8 +162,8 @@ export class MissedReleases {
   /** In a Cluster each takes a command, and renewals must get in between. The last go first. */
   async #repeatInTurns(releases: Remembered[]): Promise<void> {
     const all = recentOf(releases.sort((a, b) => b.at - a.at));
-    for (let i = 0; i < all.length; i += AT_ONCE) {
-      await this.#repeat(all.slice(i, i + AT_ONCE));
+    for (let i = 0; i < all.length; i += IN_A_TURN) {
+      await this.#repeat(all.slice(i, i + IN_A_TURN));
     }
   }
 
