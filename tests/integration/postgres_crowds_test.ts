@@ -4,7 +4,6 @@ import pg from "pg";
 
 import {
   acquireLock,
-  inspectLock,
   listLocks,
   redlock,
   releaseAll,
@@ -188,22 +187,24 @@ for (const where of ["alone", "in a quorum"]) {
   });
 }
 
-test("a renewal does not wait for the withdrawals of all waiters that gave up", async () => {
+test("while a lock is held, other statements get in between the withdrawals of many waiters", async () => {
   const pool = new pg.Pool({ connectionString: url(), max: 1 });
   const on = postgres(pool);
-  const waiting = async () => (await inspectLock(on, "left")).waiting;
+  const queue = "SELECT FROM dreamer_lock.queue WHERE id = 'left'";
+  const waiting = async () => (await pool.query(queue)).rows.length;
   const abort = new AbortController();
   try {
     const lock = await acquireLock(on, "left", { ttl: 600 });
     const options = { fencing: true, waitMs: 60_000, signal: abort.signal };
-    for (let i = 0; i < 3 * MANY; i++) {
+    for (let i = 0; i < 4 * MANY; i++) {
       acquireLock(on, "left", options).catch(() => {});
     }
-    await until("all wait", async () => await waiting() === 3 * MANY);
+    await until("all wait", async () => await waiting() === 4 * MANY);
     abort.abort();
-    const [, left] = await Promise.all([lock.extend(600), waiting()]);
-    assert(left > 0, `${left} were left`);
-    await until("all have left", async () => await waiting() === 0);
+    assert(await waiting() > 0, "it has waited for all");
+    // Nothing is kept back after that, as the pool may be closed next.
+    await lock.release();
+    assertEquals(await waiting(), 0);
   } finally {
     await releaseAll(on);
     await pool.end();

@@ -9,20 +9,36 @@ const SILENT_MS = 1_000;
 
 /** The background statements of one client, which are sent in their order. */
 export class Trickle {
-  #underWay = 0;
+  readonly #holdsLocks: () => boolean;
   readonly #waiting: (() => void)[] = [];
+  #underWay = 0;
+
+  /**
+   * @param holdsLocks Whether there may be renewals. If not, nothing is kept back: the client
+   * may be about to be closed, and finishes only what it was given.
+   */
+  constructor(holdsLocks: () => boolean) {
+    this.#holdsLocks = holdsLocks;
+  }
 
   /** The result of `statement`, which is called at once if there is room. */
-  async send<T>(statement: () => Promise<T>): Promise<T> {
-    if (this.#underWay < MOST) this.#underWay++;
-    else await new Promise<void>((resolve) => this.#waiting.push(resolve));
-    const sent = statement();
-    const makeRoom = () => {
-      const next = this.#waiting.shift();
-      if (next === undefined) this.#underWay--;
-      else next();
-    };
-    within(systemClock, SILENT_MS, () => sent).then(makeRoom, makeRoom);
-    return await sent;
+  send<T>(statement: () => Promise<T>): Promise<T> {
+    return new Promise((resolve, reject) => {
+      const send = () => statement().then(resolve, reject);
+      const makeRoom = () => {
+        this.#underWay--;
+        this.#sendNext();
+      };
+      this.#waiting.push(() => {
+        this.#underWay++;
+        within(systemClock, SILENT_MS, send).then(makeRoom, makeRoom);
+      });
+      this.#sendNext();
+    });
+  }
+
+  #sendNext(): void {
+    const room = this.#holdsLocks() ? MOST - this.#underWay : Infinity;
+    for (const send of this.#waiting.splice(0, room)) send();
   }
 }

@@ -16,7 +16,7 @@ for (const [outcome, statement] of Object.entries(STATEMENTS)) {
     const clock = FakeTimers.install({
       toFake: ["setTimeout", "clearTimeout"],
     });
-    const trickle = new Trickle();
+    const trickle = new Trickle(() => true);
     const all = Array.from({ length: 101 }, (_, i) => i);
     try {
       for (let round = 0; round < 2; round++) {
