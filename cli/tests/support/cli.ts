@@ -152,6 +152,9 @@ export function launch(
       Promise.race([closed, limit]).then(() => resolve(result));
     });
   });
+  // Its last words may be read after the event of its end.
+  let isRead = false;
+  void exited.then(() => isRead = true);
   return {
     pid: child.pid!,
     get stdout() {
@@ -171,7 +174,7 @@ export function launch(
         `${look} in ${JSON.stringify(args.slice(-4))}`,
         () => {
           if (look.test(stdout) || look.test(stderr)) return true;
-          if (hasEnded) throw new Error(`Ended: ${stdout}${stderr}`);
+          if (isRead) throw new Error(`Ended: ${stdout}${stderr}`);
           return false;
         },
       );

@@ -74,7 +74,7 @@ export async function holdOn(
   const command = [...args, "--", "sh", "-c", shell];
   const cli = lockCli(command, { env, isOpen: true });
   await cli.says(/^up \d+$/m);
-  const pid = Number(/^up (\d+)$/m.exec(cli.stdout)![1]);
+  const pid = Number(/^up (\d+)$/m.exec(`${cli.stdout}\n${cli.stderr}`)![1]);
   return Object.assign(cli, {
     command: pid,
     end() {
