@@ -406,6 +406,7 @@ testFew([
           "ssl=true",
           "ssl=yes",
           "sslmode=require",
+          "ssl-mode=REQUIRED",
         ]
       ) {
         const byParameter = `redis://localhost:${port}?${parameter}`;
