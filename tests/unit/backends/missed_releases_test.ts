@@ -66,3 +66,26 @@ test("in a Cluster, the releases at a master are repeated once for each successo
   }
   assertEquals(rounds, [[], [], ["a"], [], ["a"]]);
 });
+
+test("in a Cluster, few releases are repeated until the next answer", async () => {
+  let master = "first";
+  let repeated = 0;
+  let refuse = (_: Error) => {};
+  const port = {
+    ...command(() => new Promise((_, reject) => refuse = reject)),
+    isCluster: true,
+    masterOf: () => master,
+  };
+  const missed = new MissedReleases(port, () => repeated++);
+  const lease = leaseDigits(600_000, true);
+  const owner = drawOwner(undefined, undefined, false, 0, lease);
+  for (let i = 0; i < 40; i++) missed.add({ key: `${i}`, owner });
+  master = "second";
+  missed.followMasters();
+  await settle();
+  for (const expected of [16, 32, 40]) {
+    refuse(new Error("CROSSSLOT Keys"));
+    await settle();
+    assertEquals(repeated, expected);
+  }
+});

@@ -25,6 +25,8 @@ for (const [outcome, statement] of Object.entries(STATEMENTS)) {
           trickle.send(() => (sent.push(i), statement())).catch(() => {});
         }
         assertEquals(sent.length, 100);
+        await clock.tickAsync(0);
+        assertEquals(sent.length, outcome === "have no answer" ? 100 : 101);
         await clock.runAllAsync();
         assertEquals(sent, all);
       }
