@@ -104,17 +104,13 @@ function successorsOf(client: Cluster, slotPrefix: string): LookForSuccessor {
     const master = client.slots[slot]?.master;
     if (!isInDoubt && !isAway(master) || systemClock.now() < lookAt) return;
     lookAt = systemClock.now() + LOOK_MS;
-    const askAll = () =>
-      void Promise.allSettled(
-        atEachNode(client, () => askNext(client, slotPrefix + key)),
-      );
     // Version 4 never reconnects to a node that has redirected it, unless it was given
     // `defaults.socket`. So that is not provoked for a master that only restarts. Nor
     // for one that may only be slow.
-    if (!isInDoubt && client.destroy !== undefined) return askAll();
-    addressOfMaster(client, slot).then((address) => {
-      if (address !== undefined && address !== master?.address) askAll();
-    }, () => {});
+    const ask = !isInDoubt && client.destroy !== undefined
+      ? askEach
+      : askEachIfReplaced;
+    ask(client, slotPrefix + key).catch(() => {});
   };
 }
 
@@ -128,13 +124,7 @@ function movesOf(client: Cluster): (wholeKey: string) => Promise<boolean> {
     const slot = slotOf(wholeKey);
     const master = client.slots[slot]?.master;
     if (master === undefined) return false;
-    const move = async () => {
-      const address = await addressOfMaster(client, slot);
-      if (address === undefined || address === master.address) return;
-      await Promise.allSettled(
-        atEachNode(client, () => askNext(client, wholeKey)),
-      );
-    };
+    const move = () => askEachIfReplaced(client, wholeKey);
     const at = systemClock.now();
     if (at - (moves.get(master)?.at ?? -Infinity) >= LOOK_MS) {
       const done = within(systemClock, LOOK_MS, move, true).catch(() => {});
@@ -144,6 +134,23 @@ function movesOf(client: Cluster): (wholeKey: string) => Promise<boolean> {
     const successor = client.slots[slot]?.master;
     return successor !== undefined && !isAway(successor);
   };
+}
+
+/** Has the client redirected only if the other nodes name another master for the key. */
+async function askEachIfReplaced(
+  client: Cluster,
+  wholeKey: string,
+): Promise<void> {
+  const slot = slotOf(wholeKey);
+  const known = client.slots[slot]?.master.address;
+  const address = await addressOfMaster(client, slot);
+  if (address !== undefined && address !== known) {
+    await askEach(client, wholeKey);
+  }
+}
+
+async function askEach(client: Cluster, wholeKey: string): Promise<void> {
+  await Promise.allSettled(atEachNode(client, () => askNext(client, wholeKey)));
 }
 
 /** All nodes but one redirect this, and then the client asks who has which slots. */
