@@ -11,13 +11,13 @@ let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
-async function open(name: string, database: number) {
+async function open(name: string, database: number, limit = LIMIT) {
   const { createClient } = await import(name);
   const client = createClient({
     url: server.url,
     database,
     name: "limited",
-    commandsQueueMaxLength: LIMIT,
+    commandsQueueMaxLength: limit,
     socket: { reconnectStrategy: () => 20 },
   }).on("error", () => {});
   await client.connect();
@@ -72,3 +72,23 @@ for (const name of ["redis", "redis5"]) {
     assertEquals(await server.command("EXISTS", ...keys), 0);
   });
 }
+
+test("the releases that a reconnect repeats leave room for the program's commands", async () => {
+  await using it = await open("redis", 0, 50);
+  const options = { permits: 2, ttl: 600 };
+  await using other = await acquireLock(it.client, "busy", options);
+  for (let i = 0; i < 200; i++) {
+    await withLock(it.client, "busy", () => {}, options);
+  }
+  await server.command("CONFIG", "RESETSTAT");
+  await it.whileAway(() => it.client.ping());
+  for (let scripts = 0; scripts < 200;) {
+    await new Promise(setImmediate);
+    const [stats] = await Promise.all<string>(
+      Array.from({ length: 20 }, () => it.client.info("commandstats")),
+    );
+    scripts = [...stats.matchAll(/_eval(?:sha)?:calls=(\d+)/g)]
+      .reduce((sum, [, calls]) => sum + Number(calls), 0);
+  }
+  assertEquals(await other.release(), true);
+});

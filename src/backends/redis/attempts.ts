@@ -59,6 +59,7 @@ export class Attempts {
     this.missed = missedReleasesOf(port, (claim, member) => {
       if (member === "") this.discard(claim);
       else this.withdraw(claim, member);
+      return this.#cleanUps.endOf(holdName(claim.owner, claim.key));
     });
     this.#cleanUps = new CleanUps(
       () => port.isClosed?.() ?? false,

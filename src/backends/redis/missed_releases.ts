@@ -10,7 +10,7 @@
 import type { Port } from "../../clients/port.ts";
 import { slotOf } from "../../clients/slots.ts";
 import type { Claim, Hold, Verdict } from "../../core/backend/backend.ts";
-import { systemClock } from "../../core/common/clock.ts";
+import { systemClock, within } from "../../core/common/clock.ts";
 import { drewToken, hasInbox } from "../../core/common/keys.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
 import { holdName } from "../../core/common/hold_name.ts";
@@ -30,8 +30,10 @@ const MOST = 3_000;
  * a script on Redis 7.0 grows with the square of its keys.
  */
 const AT_ONCE = 100;
-/** How many are sent at a time in a Cluster. The queue of a client may have a limit. */
-const IN_A_TURN = 16;
+/** How many may be under way. Renewals must get in between, and a client may have a limit. */
+const UNDER_WAY = 16;
+/** After how long one makes room for the next, as its master may be the only one that is away. */
+const SILENT_MS = 1_000;
 
 /**
  * Finds the requests that the server still has: in a lock, or in the queue. For each there are
@@ -52,11 +54,11 @@ return found`,
   decode: (reply) => (reply as unknown[]).map(Number),
 });
 
-/** A request that was released, and how it stood in the queue; empty if it did not. */
-interface Released {
-  readonly claim: Claim;
-  readonly member: string;
-}
+/**
+ * Releases a lock in the background, if it is still held, and takes its request `member` out of
+ * the queue. Resolves when that is done or given up.
+ */
+type Release = (claim: Claim, member: string) => Promise<void>;
 
 /** A release, when it was over, and where in a Cluster. */
 interface Remembered extends Claim {
@@ -67,7 +69,7 @@ interface Remembered extends Claim {
 /** The last releases of one client. */
 export class MissedReleases {
   readonly #port: Port;
-  readonly #release: (claim: Claim, member: string) => void;
+  readonly #release: Release;
   /** A ring, as a busy map would hold on to much more. */
   readonly #released: Remembered[] = [];
   /** For each master of those, one of its slots. That shows when it is replaced. */
@@ -76,13 +78,12 @@ export class MissedReleases {
   readonly #former = new Map<string, string>();
   /** Drawn owners that a caller has used again, each with its key. */
   readonly #chosen = new Set<string>();
+  /** Those that are to be repeated, in that order. */
+  readonly #due = new Set<Remembered>();
+  #underWay = 0;
   #count = 0;
 
-  /**
-   * @param release Releases a lock in the background, if it is still held, and takes its
-   * request out of the queue.
-   */
-  constructor(port: Port, release: (claim: Claim, member: string) => void) {
+  constructor(port: Port, release: Release) {
     this.#port = port;
     this.#release = release;
   }
@@ -110,15 +111,14 @@ export class MissedReleases {
     this.add(claim);
     const isDrawn = leaseIn(former) !== undefined &&
       !this.#chosen.has(holdName(former, key));
-    if (isDrawn && isLost) this.#release(claim, memberFor(claim));
+    if (isDrawn && isLost) void this.#release(claim, memberFor(claim));
   }
 
   /** A server that has missed the grant of a lock still has its request, and would grant it. */
   withdraw({ key, owner, ttlMs = 0 }: Hold & Partial<Claim>): void {
     const member = memberFor({ key, owner });
     if (member === "" || this.#chosen.has(holdName(owner, key))) return;
-    const longestMs = Math.max(ttlMs, leaseIn(owner)!.leaseMs);
-    this.#release({ key, owner, ttlMs: longestMs }, member);
+    void this.#release(withLongestLease({ key, owner, ttlMs }), member);
   }
 
   /** A lock has got another owner. If the next server misses that, too, it has the former one. */
@@ -138,6 +138,7 @@ export class MissedReleases {
     if (leaseIn(owner) === undefined) return;
     if (this.#chosen.size >= MOST) {
       this.#chosen.clear();
+      this.#due.clear();
       this.#released.length = this.#count = 0;
     }
     this.#chosen.add(holdName(owner, key));
@@ -156,15 +157,7 @@ export class MissedReleases {
       release.master = this.#noteMaster(release.key, former);
       if (release.master !== former) moved.push(release);
     }
-    void this.#repeatInTurns(moved);
-  }
-
-  /** In a Cluster each takes a command, and renewals must get in between. The last go first. */
-  async #repeatInTurns(releases: Remembered[]): Promise<void> {
-    const all = recentOf(releases.sort((a, b) => b.at - a.at));
-    for (let i = 0; i < all.length; i += IN_A_TURN) {
-      await this.#repeat(all.slice(i, i + IN_A_TURN));
-    }
+    this.#schedule(recentOf(moved));
   }
 
   /** The master of `key`; `former` while the client knows of none. */
@@ -179,42 +172,63 @@ export class MissedReleases {
   /** Another server may answer from here on, which misses the last releases. */
   async repeat(): Promise<void> {
     const all = recentOf(this.#released);
+    // One script can't look at the keys of several slots.
+    if (this.#port.isCluster) return this.#schedule(all);
     const parts = [];
     for (let i = 0; i < all.length; i += AT_ONCE) {
-      parts.push(this.#repeat(all.slice(i, i + AT_ONCE)));
+      const finding = this.#find(all.slice(i, i + AT_ONCE));
+      parts.push(finding.then((found) => this.#schedule(found)));
     }
     await Promise.all(parts);
   }
 
-  async #repeat(all: readonly Released[]): Promise<void> {
-    const keys = all.flatMap(({ claim: { key } }) => [
+  /** Those of `all` that the server still has; all of them if it does not tell. */
+  #find(all: readonly Remembered[]): Promise<readonly Remembered[]> {
+    const keys = all.flatMap(({ key }) => [
       key,
       derivedKey(this.#port, key, "line"),
     ]);
-    const args = all.flatMap(({ claim, member }) => [claim.owner, member]);
-    // Without an answer, as in a Cluster, each is tried.
-    const found = await run(this.#port, FIND, keys, args).catch(() =>
-      all.keys()
+    const args = all.flatMap((hold) => [hold.owner, memberFor(hold)]);
+    return run(this.#port, FIND, keys, args).then(
+      (found) => all.filter((_, i) => found.includes(i)),
+      () => all,
     );
-    const indexes = new Set(found);
-    for (const [i, { claim, member }] of all.entries()) {
-      const isChosen = this.#chosen.has(holdName(claim.owner, claim.key));
-      if (indexes.has(i) && !isChosen) this.#release(claim, member);
+  }
+
+  #schedule(releases: readonly Remembered[]): void {
+    for (const release of releases) this.#due.add(release);
+    this.#sendNext();
+  }
+
+  #sendNext(): void {
+    const makeRoom = () => {
+      this.#underWay--;
+      this.#sendNext();
+    };
+    for (const due of this.#due) {
+      if (this.#underWay === UNDER_WAY) return;
+      this.#due.delete(due);
+      if (this.#chosen.has(holdName(due.owner, due.key))) continue;
+      this.#underWay++;
+      const send = () => this.#release(withLongestLease(due), memberFor(due));
+      within(systemClock, SILENT_MS, send).then(makeRoom, makeRoom);
     }
   }
 }
 
-/** Those of `releases` that may be repeated, and whose locks a server may still have. */
-function recentOf(releases: readonly Remembered[]): readonly Released[] {
+/** Those of `releases` whose locks a server may still have, the last one first. */
+function recentOf(releases: readonly Remembered[]): readonly Remembered[] {
   const now = systemClock.now();
-  return releases.flatMap(({ key, owner, ttlMs, at }) => {
+  return releases.filter((release) =>
     // An owner of the caller's choice has none, and may hold the lock again.
-    const lease = leaseIn(owner);
-    if (lease === undefined) return [];
-    const claim = { key, owner, ttlMs: Math.max(ttlMs, lease.leaseMs) };
-    if (now - at > Math.max(MISSED_MS, claim.ttlMs)) return [];
-    return [{ claim, member: memberFor(claim) }];
-  });
+    leaseIn(release.owner) !== undefined &&
+    now - release.at <= Math.max(MISSED_MS, withLongestLease(release).ttlMs)
+  ).sort((a, b) => b.at - a.at);
+}
+
+/** The claim of a drawn owner with its first lease, if that was longer than the last. */
+function withLongestLease({ key, owner, ttlMs }: Claim): Claim {
+  return { key, owner, ttlMs: Math.max(ttlMs, leaseIn(owner)!.leaseMs) };
 }
 
 /** How the request of a drawn owner stood in the queue; empty if it did not. */
@@ -235,7 +249,7 @@ export function findMissedReleases(port: Port): MissedReleases | undefined {
 /** The last releases of the client behind `port`. The first caller says how to repeat them. */
 export function missedReleasesOf(
   port: Port,
-  release: (claim: Claim, member: string) => void,
+  release: Release,
 ): MissedReleases {
   let releases = all.get(port);
   if (releases === undefined) {

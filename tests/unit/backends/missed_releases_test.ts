@@ -9,10 +9,13 @@ import { leaseDigits } from "../../../src/core/common/owner_lease.ts";
 import { settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
+const noteIn = (keys: string[]) => ({ key }: { key: string }) =>
+  Promise.resolve(void keys.push(key));
+
 test("a release is repeated for as long as its lease could last, however long the failover takes", async () => {
   const repeated: string[] = [];
   const port = command(() => Promise.reject(new Error("CROSSSLOT Keys")));
-  const missed = new MissedReleases(port, ({ key }) => repeated.push(key));
+  const missed = new MissedReleases(port, noteIn(repeated));
   const clock = FakeTimers.install({ toFake: ["performance"] });
   try {
     for (const ttl of [30, 600]) {
@@ -26,13 +29,14 @@ test("a release is repeated for as long as its lease could last, however long th
   } finally {
     clock.uninstall();
   }
+  await settle();
   assertEquals(repeated, ["30 s, extended", "600 s", "600 s, extended"]);
 });
 
 test("no release is repeated whose owner has asked again before it was answered", async () => {
   const repeated: string[] = [];
   const port = command(() => Promise.reject(new Error("CROSSSLOT Keys")));
-  const missed = new MissedReleases(port, ({ key }) => repeated.push(key));
+  const missed = new MissedReleases(port, noteIn(repeated));
   const owner = drawOwner(
     undefined,
     undefined,
@@ -43,6 +47,7 @@ test("no release is repeated whose owner has asked again before it was answered"
   missed.forget({ key: "again", owner });
   for (const key of ["again", "other"]) missed.add({ key, owner });
   await missed.repeat();
+  await settle();
   assertEquals(repeated, ["other"]);
 });
 
@@ -54,7 +59,7 @@ test("in a Cluster, the releases at a master are repeated once for each successo
     isCluster: true,
     masterOf: (slot: number) => slot < 8_192 ? "steady" : master,
   };
-  const missed = new MissedReleases(port, ({ key }) => repeated.push(key));
+  const missed = new MissedReleases(port, noteIn(repeated));
   const lease = leaseDigits(600_000, true);
   const owner = drawOwner(undefined, undefined, false, 0, lease);
   for (const key of ["a", "b"]) missed.add({ key, owner });
@@ -67,25 +72,76 @@ test("in a Cluster, the releases at a master are repeated once for each successo
   assertEquals(rounds, [[], [], ["a"], [], ["a"]]);
 });
 
-test("in a Cluster, few releases are repeated until the next answer", async () => {
-  let master = "first";
-  let repeated = 0;
-  let refuse = (_: Error) => {};
+/** 40 releases, whose repetitions wait in `answers`. */
+function withReleases(isCluster: boolean) {
+  let master = 0;
   const port = {
-    ...command(() => new Promise((_, reject) => refuse = reject)),
-    isCluster: true,
-    masterOf: () => master,
+    ...command(() => Promise.reject(new Error("LOADING Redis is loading"))),
+    isCluster,
+    masterOf: () => `${master}`,
   };
-  const missed = new MissedReleases(port, () => repeated++);
+  const answers: (() => void)[] = [];
+  const missed = new MissedReleases(
+    port,
+    () => new Promise((answer) => answers.push(answer)),
+  );
   const lease = leaseDigits(600_000, true);
   const owner = drawOwner(undefined, undefined, false, 0, lease);
   for (let i = 0; i < 40; i++) missed.add({ key: `${i}`, owner });
-  master = "second";
-  missed.followMasters();
-  await settle();
-  for (const expected of [16, 32, 40]) {
-    refuse(new Error("CROSSSLOT Keys"));
-    await settle();
-    assertEquals(repeated, expected);
+  return {
+    missed,
+    owner,
+    answers,
+    failOver() {
+      master++;
+      missed.followMasters();
+    },
+    /** Answers all, and says how many were under way each time. */
+    async turns() {
+      const sizes = [];
+      for (await settle(); answers.length > 0; await settle()) {
+        sizes.push(answers.splice(0).map((answer) => answer()).length);
+      }
+      return sizes;
+    },
+  };
+}
+
+test("few releases are repeated at a time, whatever the occasion", async () => {
+  const [single, cut, moved] = [false, true, true].map(withReleases);
+  await single.missed.repeat();
+  await cut.missed.repeat();
+  moved.failOver();
+  for (const { turns } of [single, cut, moved]) {
+    assertEquals(await turns(), [16, 16, 8]);
+  }
+});
+
+test("further occasions add only the releases that were sent already", async () => {
+  const { missed, failOver, turns } = withReleases(true);
+  failOver();
+  for (let i = 0; i < 5; i++) await missed.repeat();
+  assertEquals(await turns(), [16, 16, 16, 8]);
+});
+
+test("a release that waits for its turn is dropped if its owner asks again", async () => {
+  // So many owners are not remembered one by one.
+  for (const count of [40, 3_001]) {
+    const { missed, owner, failOver, turns } = withReleases(true);
+    failOver();
+    for (let i = 0; i < count; i++) missed.forget({ key: `${i}`, owner });
+    assertEquals(await turns(), [16]);
+  }
+});
+
+test("releases without an answer keep the others back for a second", async () => {
+  const clock = FakeTimers.install({ toFake: ["setTimeout", "clearTimeout"] });
+  try {
+    const { answers, failOver } = withReleases(true);
+    failOver();
+    await clock.tickAsync(1_100);
+    assertEquals(answers.length, 32);
+  } finally {
+    clock.uninstall();
   }
 });
