@@ -7,6 +7,8 @@ export interface Servers {
   readonly on: Backend;
   /** Their names, for messages. */
   readonly names: readonly string[];
+  /** Why the last connection to one of them has failed, unless it has a new one. */
+  connectionError?(index: number): unknown;
   /** Waits until all commands are answered, for a moment at most. */
   settle(): Promise<void>;
 }

@@ -37,7 +37,8 @@ export async function connectToRedis(
   const { Redis } = await loadColourless(() => import("ioredis"));
   /** The clients whose first connection has neither succeeded nor failed yet. */
   const opening = new Set<Redis>();
-  const clients = places.map((place) => {
+  const connectionErrors: unknown[] = [];
+  const clients = places.map((place, index) => {
     const { name: _, keyPrefix: __, isSecure, ...where } = place;
     let wasUp = places.length > 1;
     let leaveAt = 0;
@@ -68,7 +69,11 @@ export async function connectToRedis(
       },
     });
     client.once("ready", () => wasUp = true);
+    client.on("ready", () => {
+      if (!wasRefused) connectionErrors[index] = undefined;
+    });
     client.on("error", (error) => {
+      if (!wasRefused) connectionErrors[index] = error;
       if (!isAboutDatabase(error)) return;
       // It would go on in database 0, where the lock is free.
       wasRefused = true;
@@ -98,6 +103,7 @@ export async function connectToRedis(
       ? redis(clients[0], { onEvent })
       : redlock(clients, { onEvent }),
     names: places.map(({ name }) => name),
+    connectionError: (index) => connectionErrors[index],
     async settle() {
       // A majority may be done before a farther server is connected.
       const last = clients

@@ -52,24 +52,34 @@ const REASONS: Record<string, string> = {
 
 /** The error for a server that can't be used. */
 export function unavailable(
-  { names }: Servers,
+  servers: Servers,
   error?: LockBackendError,
 ): Failure {
   const [, data] =
     /(?:; |, or )(".*" or one of .* holds other data than a lock.*)$/s
       .exec(error?.message ?? "") ?? [];
   if (data !== undefined) return new Failure(EXIT.unavailable, plain(data));
-  const why = error === undefined ? "no answer" : reasonOf(error);
+  const { names } = servers;
+  const away = names.length === 1 ? servers.connectionError?.(0) : undefined;
+  const why = reasonBehind(error, away);
   return new Failure(
     EXIT.unavailable,
-    reasonsOfEach(names, error?.cause) ??
+    reasonsOfEach(servers, error?.cause) ??
       `the server at ${names.join(", ")} can't be asked: ${why}`,
   );
 }
 
+/** A command that waits for a connection only times out. The error of that says more. */
+function reasonBehind(error: unknown, connectionError: unknown): string {
+  const reason = error === undefined ? "no answer" : reasonOf(error);
+  return reason === "no answer" && connectionError !== undefined
+    ? reasonOf(connectionError)
+    : reason;
+}
+
 /** The servers of a quorum that failed, if `cause` has their errors. */
 function reasonsOfEach(
-  names: readonly string[],
+  { names, connectionError }: Servers,
   cause: unknown,
 ): string | undefined {
   if (names.length === 1 || !(cause instanceof AggregateError)) {
@@ -78,9 +88,11 @@ function reasonsOfEach(
   // As in "servers 1 and 3 of 3 failed".
   const numbers = cause.message.match(/\d+/g)?.slice(0, -1) ?? [];
   if (numbers.length !== cause.errors.length) return undefined;
-  const reasons = numbers.map((number, i) =>
-    `${names[Number(number) - 1]}: ${reasonOf(cause.errors[i])}`
-  );
+  const reasons = numbers.map((number, i) => {
+    const index = Number(number) - 1;
+    const why = reasonBehind(cause.errors[i], connectionError?.(index));
+    return `${names[index]}: ${why}`;
+  });
   return `too few of the servers can be asked: ${reasons.join("; ")}`;
 }
 

@@ -237,6 +237,42 @@ testFew([
     },
   ],
 
+  ["a waiter says why it could not connect again", async () => {
+    const causes = [
+      ["-select", "this user may not run select (NOPERM)"],
+      ["resetpass", "it refuses this user and password (WRONGPASS)"],
+      [undefined, "connection refused (ECONNREFUSED)"],
+    ] as const;
+    await Promise.all(causes.map(async ([rule, reason]) => {
+      await using server = await startRedis();
+      await server.command(
+        "ACL",
+        "SETUSER",
+        "u",
+        "on",
+        ">pw",
+        "~*",
+        "&*",
+        "+@all",
+      );
+      await server.command("SET", "k", "taken");
+      await server.command("MOVE", "k", "2");
+      const env = { REDIS_URL: `redis://u:pw@127.0.0.1:${server.port}/2` };
+      await using waiter = lockCli(
+        ["run", "-v", "--ttl", "2", "--wait", "5", "k", "--", "true"],
+        { env },
+      );
+      await waiter.says(/waiting for "k"/);
+      if (rule === undefined) await server.stop();
+      else {
+        await server.command("ACL", "SETUSER", "u", rule);
+        await server.command("CLIENT", "KILL", "USER", "u");
+      }
+      assertEquals(await waiter.exited, 69, waiter.stderr);
+      assertStringIncludes(waiter.stderr, `can't be asked: ${reason}`);
+    }));
+  }],
+
   ["a server that is loading its data at the start is waited for", async () => {
     await using server = await startRedis();
     let isLoading = true;
