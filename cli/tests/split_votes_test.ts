@@ -43,6 +43,24 @@ for (const waitMs of [0, 1]) {
   );
 }
 
+test("once takes a lock that is reserved for a waiter for no run of another host", async () => {
+  const members = [memory(), memory(), memory()];
+  const reservation = { key: "k", owner: "next * turn", ttlMs: 60_000 };
+  for (const member of members) {
+    await member.tryAcquire(reservation);
+    const { inspect } = member;
+    member.inspect = (key) =>
+      inspect!.call(member, key).finally(() => member.release(reservation));
+  }
+  const on = redlock(members);
+  const lock = await acquireOnce(
+    on,
+    { ...JOB, waitMs: 0 },
+    () => acquireLock(on, "k"),
+  );
+  assertEquals(await lock.release(), true);
+});
+
 test("a lock that changes hands is looked at again", async () => {
   const servers = { on: await split(), names: [], settle: async () => {} };
   assertEquals((await stateOf(servers, "k")).held, false);
