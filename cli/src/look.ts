@@ -89,7 +89,7 @@ export async function show(
   const info = await stateOf(servers, key);
   if (json) print(jsonLine(info));
   else print(`${page(info).join("\n")}\n`);
-  if (!info.held) await hintAt(servers, key);
+  if (!info.held) await hintAt(servers, key, json);
   return info.held ? 0 : EXIT.notHeld;
 }
 
@@ -97,12 +97,20 @@ export async function show(
  * Names a lock that the user may mean if nobody holds `key`: the library's `lockKey()`
  * puts `lock:` before a key. Returns whether there is one.
  */
-export async function hintAt(servers: Servers, key: string): Promise<boolean> {
+async function hintAt(
+  servers: Servers,
+  key: string,
+  json: boolean,
+): Promise<boolean> {
   const other = key.startsWith("lock:") ? key.slice(5) : `lock:${key}`;
   if (other === "") return false;
   const info = await inspectLock(servers.on, other).catch(() => undefined);
   if (!info?.held || info.isForeign) return false;
-  stderr.write(`lock-cli: but "${plain(other)}" is held\n`);
+  stderr.write(
+    json
+      ? jsonLine({ event: "hint", key: other })
+      : `lock-cli: but "${plain(other)}" is held\n`,
+  );
   return true;
 }
 
@@ -114,7 +122,7 @@ export async function free(
 ): Promise<number> {
   const before = await stateOf(servers, key);
   // The data that a lock protects, not the lock.
-  if (isEndless(before) && await hintAt(servers, key)) {
+  if (isEndless(before) && await hintAt(servers, key, json)) {
     throw new Failure(EXIT.unavailable, `"${plain(key)}" ${ENDLESS}`);
   }
   if (before.held && !yes) {
@@ -137,7 +145,7 @@ export async function free(
   } else if (freed) print(`"${plain(key)}" taken from ${showHolder(before)}\n`);
   else if (before.held) print(`${showHolder(before)} has released it\n`);
   else print(`nobody holds "${plain(key)}"\n`);
-  if (!before.held) await hintAt(servers, key);
+  if (!before.held) await hintAt(servers, key, json);
   return freed ? 0 : EXIT.notHeld;
 }
 

@@ -147,7 +147,7 @@ function readRedis(url: string, source: string): RedisPlace {
 /** Clients spell it in many ways. An unknown value means yes, as that protects the password. */
 function asksForTls([name, value]: [string, string]): boolean {
   return /^(?:tls|ssl|ssl[-_.]?mode)$/i.test(name) &&
-    !/^(?:|0|false|no|none|off|disabled?|allow|prefer)$/i.test(value);
+    !/^(?:|0|false|no|none|off|disabled?|allow|prefer|preferred)$/i.test(value);
 }
 
 /** The client reads the URL again, with all parameters. */

@@ -77,6 +77,9 @@ export function withTls(
   if (sslmode === "disable") return changed.href;
   const { sslcert, sslkey, sslrootcert: roots } = settings;
   const sslrootcert = cacert ?? (roots === "system" ? undefined : roots);
+  if (sslmode === "verify-ca" && !sslrootcert) {
+    misused("sslmode=verify-ca needs sslrootcert or --cacert");
+  }
   for (const [name, file] of Object.entries({ sslcert, sslkey, sslrootcert })) {
     if (file) searchParams.set(name, file);
   }

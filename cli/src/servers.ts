@@ -28,6 +28,11 @@ export async function connectTo(
     misused(`a quorum needs different servers, and ${twice} is named twice`);
   }
   const ca = cacert === undefined ? undefined : readCertificate(cacert);
+  if (ca?.includes("CERTIFICATE-----") === false) {
+    misused(
+      `--cacert: ${redact(cacert!)} has no certificate in the format PEM`,
+    );
+  }
   if (isPostgres(place)) {
     // Imported here, as those who use Redis do not need it.
     const { connectToPostgres } = await import("./postgres.ts");

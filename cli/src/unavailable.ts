@@ -30,6 +30,8 @@ const REASONS: Record<string, string> = {
   MOVED: "it is a node of a Cluster, which this program doesn't speak with",
   CLUSTERDOWN: "its Cluster is down",
   READONLY: "it is a replica, where nothing can be locked",
+  NOREPLICAS: "it has too few replicas to take writes",
+  BUSY: "somebody's script keeps it busy",
   OOM: "it is out of memory",
   WRONGTYPE: "a key holds other data than a lock",
   MISCONF: "it can't write to its disk, and takes no writes",

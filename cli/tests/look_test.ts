@@ -268,6 +268,8 @@ testFew([
     for (const args of [["show"], ["free", "-y"]]) {
       const { code, stderr } = await look(...args, "customer:17");
       assertEquals([code, stderr], [1, hint]);
+      const json = await look(...args, "--json", "customer:17");
+      assertEquals(JSON.parse(json.stderr).key, "lock:customer:17");
     }
   }],
 

@@ -328,6 +328,7 @@ testFew([
       ["sslMode=require", {}, 64, "write sslmode"],
       ["ssl-mode=REQUIRED", {}, 64, "write sslmode"],
       ["channelBinding=require", {}, 64, "write channel_binding"],
+      ["sslmode=verify-ca&uselibpqcompat=true", {}, 64, "needs sslrootcert"],
       ["ssl=off", {}, 64, "ssl is not supported"],
       ["sslcertmode=require", {}, 64, "sslcertmode"],
       ["", { PGSSLCRL: "revoked.pem" }, 64, "PGSSLCRL is not supported"],

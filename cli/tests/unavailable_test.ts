@@ -83,3 +83,13 @@ test("a database that the user may not select is named as the cause", () => {
   const error = new Error("NOPERM No permissions to access database");
   assertEquals(reasonOf(error), "this user may not use this database (NOPERM)");
 });
+
+test("a server that takes no writes for now says why", () => {
+  assertEquals(
+    ["BUSY x", "NOREPLICAS x"].map((it) => reasonOf(new Error(it))),
+    [
+      "somebody's script keeps it busy (BUSY)",
+      "it has too few replicas to take writes (NOREPLICAS)",
+    ],
+  );
+});
