@@ -6,13 +6,13 @@
  * and Ctrl-Z would not stop it. Then the terminal sends Ctrl-C to that group, and we pass
  * it on to the processes that have left the group.
  */
-import { type ChildProcess, spawn } from "node:child_process";
 import { constants } from "node:os";
 
 import { EXIT } from "./failure.ts";
 import { Guard } from "./guard.ts";
-import { ignoredSignals, inheritedStdio } from "./inherited.ts";
+import { ignoredSignals } from "./inherited.ts";
 import { drawMark, Job, MARK } from "./job.ts";
+import { launch } from "./launch.ts";
 import process from "./process.ts";
 import {
   type Delivery,
@@ -23,12 +23,7 @@ import {
   type Process,
   windows,
 } from "./processes.ts";
-import {
-  findProgram,
-  mayLackInterpreter,
-  unstarted,
-  whyNot,
-} from "./program.ts";
+import { unstarted } from "./program.ts";
 
 /** How the command ended: its exit code, or 128 plus the number of the signal. */
 export interface Ending {
@@ -88,25 +83,6 @@ const INNER_MS = 1_000;
 const REPORT_MS = 1_000;
 
 /**
- * The program and arguments that are started for a command. A shell comes first where it
- * is needed: it restores ignored signals, which Node and Bun reset, and runs scripts
- * without a `#!`, which Bun refuses. It then becomes the command, by `exec`.
- *
- * @throws {Failure} There is no such command, or it can't be run.
- */
-function launched([program, ...args]: readonly string[]): [string, string[]] {
-  if (windows) return [program, args];
-  const path = findProgram(program);
-  const isScript = path !== undefined && mayLackInterpreter(path);
-  if (ignoredSignals.size === 0 && !isScript) return [program, args];
-  const failure = whyNot(program);
-  if (path === undefined || failure !== undefined) throw failure;
-  const names = [...ignoredSignals].map((name) => name.replace("SIG", ""));
-  const restore = names.length > 0 ? `trap '' ${names.join(" ")}; ` : "";
-  return ["/bin/sh", ["-c", `${restore}exec "$@"`, "lock-cli", path, ...args]];
-}
-
-/**
  * Starts the command, with our own streams and descriptors.
  *
  * @param graceMs The time from SIGTERM to SIGKILL for the guard. No guard if `undefined`.
@@ -120,18 +96,8 @@ export async function start(
   const [program] = words;
   const isAtTerminal = hasTerminal();
   const leadsGroup = !isAtTerminal && !windows;
-  const [file, args] = launched(words);
   const mark = drawMark();
-  let child: ChildProcess;
-  try {
-    child = spawn(file, args, {
-      stdio: inheritedStdio(),
-      env: { ...process.env, ...env, [MARK]: mark },
-      detached: leadsGroup,
-    });
-  } catch (error) {
-    throw unstarted(program, error);
-  }
+  const child = launch(words, { ...env, [MARK]: mark }, leadsGroup);
   const ended = new Promise<Ending>((resolve) =>
     child.on("exit", (code, signal) =>
       resolve({

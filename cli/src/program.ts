@@ -45,13 +45,13 @@ function isExecutable(path: string): boolean {
 }
 
 /** The first line of a file, or its beginning. */
-function firstLineOf(path: string): string {
+function firstLineOf(path: string, encoding: "latin1" | "utf-8"): string {
   const bytes = new Uint8Array(256);
   try {
     const fd = openSync(path, "r");
     try {
       const length = readSync(fd, bytes, 0, bytes.length, 0);
-      return new TextDecoder("latin1").decode(bytes.subarray(0, length))
+      return new TextDecoder(encoding).decode(bytes.subarray(0, length))
         .split("\n", 1)[0];
     } finally {
       closeSync(fd);
@@ -67,7 +67,9 @@ function firstLineOf(path: string): string {
  * neither with `#!`, nor like a program on Linux or macOS.
  */
 export function mayLackInterpreter(path: string): boolean {
-  return !/^(#!|\x7fELF|[\xca-\xcf]\xfa|\xfe\xed\xfa)/.test(firstLineOf(path));
+  return !/^(#!|\x7fELF|[\xca-\xcf]\xfa|\xfe\xed\xfa)/.test(
+    firstLineOf(path, "latin1"),
+  );
 }
 
 /** The reason why a program can't be run, if that is known without trying. */
@@ -88,7 +90,7 @@ export function whyNot(program: string): Failure | undefined {
   if (!isExecutable(path)) {
     return failure(program, "it is not executable (see chmod +x)");
   }
-  const line = firstLineOf(path);
+  const line = firstLineOf(path, "utf-8");
   const interpreter = /^#![ \t]*([^ \t]+)/.exec(line)?.[1];
   if (interpreter === undefined || isThere(interpreter)) return undefined;
   if (interpreter.endsWith("\r")) {
@@ -104,7 +106,24 @@ export function whyNot(program: string): Failure | undefined {
 
 /** The error for a program that the system refused to start. */
 export function unstarted(program: string, error: unknown): Failure {
-  return whyNot(program) ?? failure(program, reasonOf(codeOf(error)));
+  const code = codeOf(error);
+  const lacksLoader = code === "ENOENT" && hasFolder();
+  return whyNot(program) ??
+    (lacksLoader
+      ? failure(program, NO_LOADER, EXIT.notFound)
+      : failure(program, reasonOf(code)));
+}
+
+const NO_LOADER =
+  "a file that it needs is missing, such as the loader of another system";
+
+/** Whether the folder in which we run still exists. */
+function hasFolder(): boolean {
+  try {
+    return isThere(process.cwd());
+  } catch {
+    return false;
+  }
 }
 
 /** The name of a system error. In Deno, some errors have its number in their text only. */

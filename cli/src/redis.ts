@@ -9,7 +9,7 @@ import { type LockEvent, redis, redlock } from "@dreamer/utils/lock";
 import { EXIT, Failure } from "./failure.ts";
 import type { RedisPlace } from "./places.ts";
 import type { Servers } from "./connected.ts";
-import { loadColourless } from "./streams.ts";
+import { loadQuietly } from "./streams.ts";
 import { reasonOf, wordOf } from "./unavailable.ts";
 
 /** How long to wait for a connection. */
@@ -34,7 +34,7 @@ export async function connectToRedis(
   onEvent: ((event: LockEvent) => void) | undefined,
 ): Promise<Servers> {
   // Imported here, as it loads slowly, and `--help` does not need it.
-  const { Redis } = await loadColourless(() => import("ioredis"));
+  const { Redis } = await loadQuietly(() => import("ioredis"));
   /** The clients whose first connection has neither succeeded nor failed yet. */
   const opening = new Set<Redis>();
   const connectionErrors: unknown[] = [];
@@ -137,7 +137,14 @@ function tlsFor(
  * A server and a client of which only one speaks TLS wait for each other. The words of a
  * server that is full get lost if it resets the connection.
  */
-function withAdvice(reason: string, { isSecure }: RedisPlace): string {
+function withAdvice(
+  reason: string,
+  { isSecure, password }: RedisPlace,
+): string {
+  // Without HELLO, the client tells of the SELECT that follows a refused login.
+  if (password && reason.endsWith("(NOAUTH)")) {
+    return reasonOf({ code: "WRONGPASS" });
+  }
   if (isSecure && reason.startsWith("no answer")) {
     return `${reason}; without TLS it is redis://`;
   }

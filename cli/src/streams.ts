@@ -120,14 +120,19 @@ export function whyUnwritten(): string | undefined {
   return why === "EPIPE" ? undefined : why;
 }
 
-/** Loads a module that looks for colours on stderr, as the package `debug` does. */
-export async function loadColourless<T>(load: () => Promise<T>): Promise<T> {
+/**
+ * Loads a module that uses the package `debug`. That looks for colours on stderr, and prints
+ * passwords at a `DEBUG=*` that is meant for the command.
+ */
+export async function loadQuietly<T>(load: () => Promise<T>): Promise<T> {
   const { env } = process;
-  const { DEBUG_COLORS } = env;
+  const { DEBUG, DEBUG_COLORS } = env;
+  delete env.DEBUG;
   env.DEBUG_COLORS ??= "no";
   try {
     return await load();
   } finally {
+    if (DEBUG !== undefined) env.DEBUG = DEBUG;
     if (DEBUG_COLORS === undefined) delete env.DEBUG_COLORS;
   }
 }

@@ -1,7 +1,14 @@
 /** What is built: a file that npm links, and a program without a runtime. */
 import { assertEquals, assertMatch, assertStringIncludes } from "@std/assert";
 import { execFileSync } from "node:child_process";
-import { chmodSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import {
+  chmodSync,
+  mkdirSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import process from "node:process";
@@ -47,6 +54,10 @@ async function inherits(program: readonly string[], url: string) {
   const plain = scratchFile("plain");
   writeFileSync(plain, "echo plain $1\n");
   chmodSync(plain, 0o755);
+  const [shell, script] = ["schön", "script"].map(scratchFile);
+  rmSync(shell, { force: true });
+  symlinkSync("/bin/sh", shell);
+  writeFileSync(script, `#!${shell}\necho ran\n`, { mode: 0o755 });
   const calls: [line: string, code: number, stdout: string][] = [
     // Descriptors above 2: of a file, and of a pipe.
     [`${run} k -- sh -c 'echo three >&3' 3>&1`, 0, "three\n"],
@@ -58,6 +69,17 @@ async function inherits(program: readonly string[], url: string) {
       "on\n",
     ],
     [`${run} k -- ${word(plain)} script`, 0, "plain script\n"],
+    // What the shell that restores the signal must not stand in the way of.
+    [`nohup ${run} k -- ${word(script)}; exit $?`, 0, "ran\n"],
+    [
+      `f() { echo kept; }; export -f f; nohup ${run} k -- bash -c 'kill -HUP $$; f'; exit $?`,
+      0,
+      "kept\n",
+    ],
+    // The path of the runtime, after which Deno would put `run -A`.
+    [`${run} k -- echo ${word(program[0])} a.ts`, 0, `${program[0]} a.ts\n`],
+    // The client must not take it for its own, and print the login.
+    [`echo "[$(DEBUG='*' ${run} k -- printenv DEBUG 2>&1)]"`, 0, "[*]\n"],
     // As from cron.
     [
       `env -u USER -u LOGNAME ${run} k -- ${program.map(word).join(" ")} ls`,
@@ -72,7 +94,7 @@ async function inherits(program: readonly string[], url: string) {
   }
 }
 
-test("a command inherits descriptors and ignored signals", async () => {
+test("a command gets its arguments, variables, descriptors and ignored signals", async () => {
   await using server = await startRedis();
   await inherits([process.execPath, ...START], server.url);
 });

@@ -228,6 +228,9 @@ testFew([
     symlinkSync(loop, loop);
     copyFileSync("/bin/sh", busy);
     chmodSync(busy, 0o755);
+    const [outer, inner] = ["outer", "inner"].map(scratchFile);
+    writeFileSync(outer, `#!${inner}\n`, { mode: 0o755 });
+    writeFileSync(inner, "#!/no/such/loader\n", { mode: 0o755 });
     const open = openSync(busy, "r+");
     try {
       for (
@@ -235,6 +238,11 @@ testFew([
           ["/etc/passwd/x", 126, "a part of its path is not a folder"],
           [loop, 126, "too many symbolic links"],
           [busy, 126, "somebody is writing to it"],
+          [
+            outer,
+            127,
+            "a file that it needs is missing, such as the loader of another system",
+          ],
           ["x".repeat(300), 127, "there is no such command"],
         ] as const
       ) {

@@ -414,12 +414,28 @@ testFew([
       }
       const told = await refusal(at(url.replace("rediss", "redis")));
       assertStringIncludes(told, "with TLS it is rediss://");
-      const { code } = await at(url, "--cacert", "/no/such.pem");
-      assertEquals(code, 64);
+      for (const file of ["/no/such.pem", "/dev/null"]) {
+        assertEquals((await at(url, "--cacert", file)).code, 64);
+      }
+      assertEquals(await at(`${open.url}?ssl-mode=PREFERRED`), free);
     } finally {
       proxy.close();
     }
   }],
+
+  [
+    "a wrong password is not called a missing one where there is no HELLO",
+    async () => {
+      await using old = await startRedis({
+        args: ["--rename-command", "HELLO", ""],
+      });
+      await old.command("CONFIG", "SET", "requirepass", "right");
+      assertStringIncludes(
+        await refusal(at(`redis://:wrong@127.0.0.1:${old.port}/2`)),
+        "it refuses this user and password",
+      );
+    },
+  ],
 
   ["a server that wants a certificate of its clients says so", async () => {
     const { key, cert } = certificateFor("localhost");
