@@ -1,24 +1,23 @@
 /** Hands background statements to a pool little by little, so that renewals get in between. */
 
 import { systemClock, within } from "../../core/common/clock.ts";
+import type { Usage } from "../../core/hold/usage.ts";
 
 /** How many may be under way. Withdrawals for one key take about a millisecond each. */
 const MOST = 100;
+/** The same while no lock is held. New calls have to get through within their time limit. */
+const MOST_IF_IDLE = 1_000;
 /** After how long one makes room without an answer, as its connection may be dead. */
 const SILENT_MS = 1_000;
 
 /** The background statements of one client, which are sent in their order. */
 export class Trickle {
-  readonly #holdsLocks: () => boolean;
+  readonly #usage: Pick<Usage, "holdsAny" | "isClosed">;
   readonly #waiting: (() => void)[] = [];
   #underWay = 0;
 
-  /**
-   * @param holdsLocks Whether there may be renewals. If not, nothing is kept back: the client
-   * may be about to be closed, and finishes only what it was given.
-   */
-  constructor(holdsLocks: () => boolean) {
-    this.#holdsLocks = holdsLocks;
+  constructor(usage: Pick<Usage, "holdsAny" | "isClosed">) {
+    this.#usage = usage;
   }
 
   /** The result of `statement`, which is called at once if there is room. */
@@ -37,8 +36,14 @@ export class Trickle {
     });
   }
 
+  /** A client that is about to be closed finishes only what it was given by then. */
+  get #maySendAll(): boolean {
+    const isFew = this.#underWay + this.#waiting.length <= MOST_IF_IDLE;
+    return (isFew || this.#usage.isClosed) && !this.#usage.holdsAny();
+  }
+
   #sendNext(): void {
-    const room = this.#holdsLocks() ? MOST - this.#underWay : Infinity;
+    const room = this.#maySendAll ? Infinity : MOST - this.#underWay;
     for (const send of this.#waiting.splice(0, room)) send();
   }
 }

@@ -16,7 +16,7 @@ for (const [outcome, statement] of Object.entries(STATEMENTS)) {
     const clock = FakeTimers.install({
       toFake: ["setTimeout", "clearTimeout"],
     });
-    const trickle = new Trickle(() => true);
+    const trickle = new Trickle({ holdsAny: () => true, isClosed: false });
     const all = Array.from({ length: 101 }, (_, i) => i);
     try {
       for (let round = 0; round < 2; round++) {
@@ -35,3 +35,17 @@ for (const [outcome, statement] of Object.entries(STATEMENTS)) {
     }
   });
 }
+
+test("without a held lock 1,000 are sent at once, and all after releaseAll()", async () => {
+  for (const isClosed of [false, true]) {
+    const trickle = new Trickle({ holdsAny: () => false, isClosed });
+    let sent = 0;
+    const all = Array.from(
+      { length: 1_500 },
+      () => trickle.send(() => Promise.resolve(sent++)),
+    );
+    assertEquals(sent, isClosed ? 1_500 : 1_000);
+    await Promise.all(all);
+    assertEquals(sent, 1_500);
+  }
+});
