@@ -1,5 +1,5 @@
 /** Starts a process as a shell does, where each runtime has ways of its own. */
-import { type ChildProcess, spawn } from "node:child_process";
+import { type ChildProcess, spawn, spawnSync } from "node:child_process";
 
 import { ignoredSignals, inheritedStdio } from "./inherited.ts";
 import process from "./process.ts";
@@ -10,6 +10,8 @@ import {
   unstarted,
   whyNot,
 } from "./program.ts";
+
+const ENV = "/usr/bin/env";
 
 /**
  * Starts a process with our own streams, descriptors and variables, and those of `env`.
@@ -66,13 +68,14 @@ function launched([program, ...args]: readonly string[]): [string, string[]] {
   const failure = whyNot(program);
   if (path === undefined || failure !== undefined) throw failure;
   const names = [...ignoredSignals].map((name) => name.replace("SIG", ""));
+  if (hasUnusualVariables() && !isScript && !path.includes("=")) {
+    // Only some versions of `env` have that option.
+    const options = [`--ignore-signal=${names}`, "--"];
+    const { status } = spawnSync(ENV, options, { stdio: "ignore" });
+    if (status === 0) return [ENV, [...options, path, ...args]];
+  }
   const restore = names.length > 0 ? `trap '' ${names.join(" ")}; ` : "";
-  const line = ["-c", `${restore}exec "$@"`, "lock-cli", path, ...args];
-  const bash = isScript || !hasUnusualVariables()
-    ? undefined
-    : findProgram("/bin/bash");
-  // With these options it reads no files, and defines no functions.
-  return bash ? [bash, ["--norc", "-p", ...line]] : ["/bin/sh", line];
+  return ["/bin/sh", ["-c", `${restore}exec "$@"`, "lock-cli", path, ...args]];
 }
 
 /** Whether there are names that dash drops, such as `app.mode` or those of bash's functions. */

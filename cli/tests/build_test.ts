@@ -76,6 +76,11 @@ async function inherits(program: readonly string[], url: string) {
       0,
       "kept\n",
     ],
+    [
+      `f() { :; }; export -f f; set -e; export SHELLOPTS; nohup ${run} k -- bash -c '(exit 7); true'; exit $?`,
+      7,
+      "",
+    ],
     // The path of the runtime, after which Deno would put `run -A`.
     [`${run} k -- echo ${word(program[0])} a.ts`, 0, `${program[0]} a.ts\n`],
     // The client must not take it for its own, and print the login.
