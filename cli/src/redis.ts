@@ -141,9 +141,8 @@ function withAdvice(
   reason: string,
   { isSecure, password }: RedisPlace,
 ): string {
-  // Without HELLO, the client tells of the SELECT that follows a refused login.
   if (password && reason.endsWith("(NOAUTH)")) {
-    return reasonOf({ code: "WRONGPASS" });
+    return "the password is wrong, or the command HELLO is switched off (NOAUTH)";
   }
   if (isSecure && reason.startsWith("no answer")) {
     return `${reason}; without TLS it is redis://`;

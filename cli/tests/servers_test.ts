@@ -432,7 +432,7 @@ testFew([
       await old.command("CONFIG", "SET", "requirepass", "right");
       assertStringIncludes(
         await refusal(at(`redis://:wrong@127.0.0.1:${old.port}/2`)),
-        "it refuses this user and password",
+        "the password is wrong",
       );
     },
   ],
