@@ -1,7 +1,12 @@
 /** node-redis reconnects while its limited queue is full: it sends the queue, and rejects it. */
 import { assertEquals } from "@std/assert";
 
-import { acquireLock, fencedSet, withLock } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  fencedSet,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
 
@@ -91,4 +96,20 @@ test("the releases that a reconnect repeats leave room for the program's command
       .reduce((sum, [, calls]) => sum + Number(calls), 0);
   }
   assertEquals(await other.release(), true);
+});
+
+test("releaseAll() waits for the repeated releases that wait for their turn", async () => {
+  await using it = await open("redis", 0, 50);
+  const keys = Array.from({ length: 200 }, (_, i) => `missed:${i}`);
+  for (const key of keys) {
+    const owner = await withLock(it.client, key, () => it.client.get(key), {
+      ttl: 600,
+    });
+    // As on a server that has missed the release.
+    await it.client.set(key, owner);
+  }
+  await it.whileAway(() => it.client.ping());
+  while (await it.client.exists(keys) === keys.length);
+  await releaseAll(it.client);
+  assertEquals(await it.client.exists(keys), 0);
 });

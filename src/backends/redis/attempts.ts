@@ -241,7 +241,9 @@ export class Attempts {
 
   /** As that of a backend. */
   discarded(limitMs?: number): Promise<void> {
-    return this.#cleanUps.done(limitMs);
+    if (limitMs !== undefined) return this.#cleanUps.done(limitMs);
+    // The process may be about to end.
+    return this.missed.done().then(() => this.#cleanUps.done());
   }
 }
 

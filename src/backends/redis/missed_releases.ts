@@ -10,11 +10,12 @@
 import type { Port } from "../../clients/port.ts";
 import { slotOf } from "../../clients/slots.ts";
 import type { Claim, Hold, Verdict } from "../../core/backend/backend.ts";
-import { systemClock, within } from "../../core/common/clock.ts";
+import { systemClock } from "../../core/common/clock.ts";
 import { drewToken, hasInbox } from "../../core/common/keys.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
 import { holdName } from "../../core/common/hold_name.ts";
 import { derivedKey } from "./keys.ts";
+import { Paced } from "./paced.ts";
 import { memberOf, SEVERAL } from "./queue_scripts.ts";
 import { define, run } from "./script.ts";
 
@@ -30,10 +31,6 @@ const MOST = 3_000;
  * a script on Redis 7.0 grows with the square of its keys.
  */
 const AT_ONCE = 100;
-/** How many may be under way. Renewals must get in between, and a client may have a limit. */
-const UNDER_WAY = 16;
-/** After how long one makes room for the next, as its master may be the only one that is away. */
-const SILENT_MS = 1_000;
 
 /**
  * Finds the requests that the server still has: in a lock, or in the queue. For each there are
@@ -78,9 +75,8 @@ export class MissedReleases {
   readonly #former = new Map<string, string>();
   /** Drawn owners that a caller has used again, each with its key. */
   readonly #chosen = new Set<string>();
-  /** Those that are to be repeated, in that order. */
-  readonly #due = new Set<Remembered>();
-  #underWay = 0;
+  /** Those that are to be repeated, by master: one that is away must not hold up the others. */
+  readonly #due = new Map<string | undefined, Paced<Remembered>>();
   #count = 0;
 
   constructor(port: Port, release: Release) {
@@ -138,7 +134,7 @@ export class MissedReleases {
     if (leaseIn(owner) === undefined) return;
     if (this.#chosen.size >= MOST) {
       this.#chosen.clear();
-      this.#due.clear();
+      for (const due of this.#due.values()) due.clear();
       this.#released.length = this.#count = 0;
     }
     this.#chosen.add(holdName(owner, key));
@@ -182,6 +178,11 @@ export class MissedReleases {
     await Promise.all(parts);
   }
 
+  /** Resolves when all repetitions that are due have been sent. */
+  async done(): Promise<void> {
+    for (const due of this.#due.values()) await due.done();
+  }
+
   /** Those of `all` that the server still has; all of them if it does not tell. */
   #find(all: readonly Remembered[]): Promise<readonly Remembered[]> {
     const keys = all.flatMap(({ key }) => [
@@ -196,23 +197,17 @@ export class MissedReleases {
   }
 
   #schedule(releases: readonly Remembered[]): void {
-    for (const release of releases) this.#due.add(release);
-    this.#sendNext();
+    for (const release of releases) {
+      const due = this.#due.get(release.master) ??
+        new Paced((release) => this.#send(release));
+      this.#due.set(release.master, due);
+      due.add(release);
+    }
   }
 
-  #sendNext(): void {
-    const makeRoom = () => {
-      this.#underWay--;
-      this.#sendNext();
-    };
-    for (const due of this.#due) {
-      if (this.#underWay === UNDER_WAY) return;
-      this.#due.delete(due);
-      if (this.#chosen.has(holdName(due.owner, due.key))) continue;
-      this.#underWay++;
-      const send = () => this.#release(withLongestLease(due), memberFor(due));
-      within(systemClock, SILENT_MS, send).then(makeRoom, makeRoom);
-    }
+  async #send(claim: Claim): Promise<void> {
+    if (this.#chosen.has(holdName(claim.owner, claim.key))) return;
+    await this.#release(withLongestLease(claim), memberFor(claim));
   }
 }
 

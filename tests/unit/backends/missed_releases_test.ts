@@ -145,3 +145,13 @@ test("releases without an answer keep the others back for a second", async () =>
     clock.uninstall();
   }
 });
+
+test("a master that is away holds up no releases at another", async () => {
+  const { missed, answers, failOver, turns } = withReleases(true);
+  await missed.repeat();
+  const unanswered = answers.splice(0);
+  failOver();
+  assertEquals(await turns(), [16, 16, 8]);
+  answers.push(...unanswered);
+  await turns();
+});
