@@ -98,12 +98,14 @@ type LookForSuccessor = (key: string, isInDoubt?: boolean) => void;
 
 /** By itself, the client stays with a master that hangs; before version 6 also if it has crashed. */
 function successorsOf(client: Cluster, slotPrefix: string): LookForSuccessor {
-  let lookAt = -Infinity;
+  /** By address, or one that has no successor would take every turn. */
+  const looksAt = new Map<string | undefined, number>();
   return (key, isInDoubt = false) => {
     const slot = slotOf(slotPrefix + key);
     const master = client.slots[slot]?.master;
+    const lookAt = looksAt.get(master?.address) ?? -Infinity;
     if (!isInDoubt && !isAway(master) || systemClock.now() < lookAt) return;
-    lookAt = systemClock.now() + LOOK_MS;
+    looksAt.set(master?.address, systemClock.now() + LOOK_MS);
     // Version 4 never reconnects to a node that has redirected it, unless it was given
     // `defaults.socket`. So that is not provoked for a master that only restarts. Nor
     // for one that may only be slow.
