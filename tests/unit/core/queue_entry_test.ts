@@ -1,10 +1,11 @@
 /** When a request in the server's queue is repeated. */
-import { assert } from "@std/assert";
+import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { driverOf } from "../../../src/core/wait/queue_driver.ts";
 import {
+  goesAlong,
   leaseOf,
   pauseMs,
   type QueueEntry,
@@ -56,4 +57,11 @@ test("nor does one that had no answer for a whole lease", async () => {
   });
   await clock.advance(20_000);
   assert(await waiting === null);
+});
+
+test("a question without an answer is not repeated just because others ask", () => {
+  const entry = { isNotifiable: true, answered: {}, nextAskAt: 100 };
+  assertEquals(goesAlong(entry as never, 0), true);
+  const asking = Promise.resolve();
+  assertEquals(goesAlong({ ...entry, asking } as never, 0), false);
 });
