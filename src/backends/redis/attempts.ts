@@ -18,7 +18,7 @@ import { permitsOf } from "../../core/common/keys.ts";
 import { holdName } from "../../core/common/hold_name.ts";
 import { CleanUps } from "../clean_up.ts";
 import { failure, mayBeDone } from "./failure.ts";
-import { keysAtRest, keysOf } from "./keys.ts";
+import { keysAtRest, keysOf, masterOrSlotOf } from "./keys.ts";
 import { type LateCopies, lateCopiesOf } from "./late_copies.ts";
 import { type MissedReleases, missedReleasesOf } from "./missed_releases.ts";
 import { type HoldNotes, notesOf } from "./notes.ts";
@@ -28,6 +28,9 @@ import type { Rights } from "./rights.ts";
 import { run, runInFull } from "./script.ts";
 import { epochOf } from "./sending.ts";
 import { findShortenings } from "./shortenings.ts";
+
+/** So many slots in a row mostly have the same master. */
+const SLOTS_TOGETHER = 1_024;
 
 /** The attempts through one client. */
 export class Attempts {
@@ -169,10 +172,13 @@ export class Attempts {
 
   /** A request may have been sent twice. `member` is how it stands in a queue, if it does. */
   expectCopies(hold: Hold, member: string): void {
-    this.#lateCopies.expect(
-      holdName(hold.owner, hold.key),
-      () => takeOut(this.#port, hold, member),
-    );
+    const name = holdName(hold.owner, hold.key);
+    this.#lateCopies.expect(name, async () => {
+      // While the server is away, its clean-up is enough.
+      if (!this.#cleanUps.isPutOff(name)) {
+        await takeOut(this.#port, hold, member);
+      }
+    });
   }
 
   /** A hold or a request is over. What a late copy acquires from here on is released. */
@@ -230,13 +236,17 @@ export class Attempts {
   ): void {
     // After its QUIT, a client would only report that the connection has ended.
     const isClosed = () => this.#port.isClosed?.() ?? false;
+    const at = masterOrSlotOf(this.#port, key);
+    const master = typeof at === "number"
+      ? Math.floor(at / SLOTS_TOGETHER)
+      : at;
     this.#cleanUps.add(holdName(owner, key), forMs, async () => {
       if (!isClosed()) await release();
       if (asking === undefined) return;
       // An answer after that leads to another clean-up.
       await within(systemClock, HOLD_UP_MS, () => asking).catch(() => {});
       if (!isClosed()) await release();
-    });
+    }, master);
   }
 
   /** As that of a backend. */

@@ -12,7 +12,7 @@
 import type { Port } from "../../clients/port.ts";
 import { inText } from "../../clients/text.ts";
 import { systemClock } from "../../core/common/clock.ts";
-import { derivedKey } from "./keys.ts";
+import { derivedKey, masterOrSlotOf } from "./keys.ts";
 import { prepare, type Source } from "./script.ts";
 
 /** For how long an accepted write counts: the server counts its replicas each second. */
@@ -62,7 +62,8 @@ export function heedMinReplicas(port: Port, mayBeSet: boolean): void {
   if (heeding.has(port)) return;
   heeding.add(port);
   const { eval: evalInFull, evalSha } = port;
-  let acceptedAt = -Infinity;
+  /** In a Cluster, each master has its own replicas. */
+  const acceptedAt = new Map<unknown, number>();
   const writeAhead = async (key: string) => {
     const now = systemClock.now();
     try {
@@ -73,7 +74,7 @@ export function heedMinReplicas(port: Port, mayBeSet: boolean): void {
       if (!/\b(OOM|NOPERM)\b/.test(String(error))) return;
       await evalInFull(REQUIRE_A_REPLICA, [key], []);
     }
-    acceptedAt = now;
+    acceptedAt.set(masterOrSlotOf(port, key), now);
   };
   const run = async (
     script: Source,
@@ -91,7 +92,8 @@ export function heedMinReplicas(port: Port, mayBeSet: boolean): void {
       if (inText(reply) !== NOT_RUN) return reply;
       mayBeSet = true;
     }
-    if (systemClock.now() - acceptedAt >= COUNTED_MS) await writeAhead(keys[0]);
+    const at = acceptedAt.get(masterOrSlotOf(port, keys[0])) ?? -Infinity;
+    if (systemClock.now() - at >= COUNTED_MS) await writeAhead(keys[0]);
     return await send(script);
   };
   port.eval = (lua, keys, args) => run({ lua, sha: undefined }, keys, args);

@@ -9,9 +9,8 @@ const MOVING_MS = 500;
  */
 export class Backlog {
   #sent = 0;
-  /** The greatest number that was answered. */
-  #answered = 0;
-  #answeredAt = -Infinity;
+  /** The greatest number that was answered, and the last time; in a Cluster, for each master. */
+  readonly #answered = new Map<unknown, { nth: number; at: number }>();
 
   /** The number of a command that is sent now. */
   add(): number {
@@ -19,13 +18,18 @@ export class Backlog {
   }
 
   /** The command with that number is answered `now`. */
-  answer(nth: number, now: number): void {
-    this.#answered = Math.max(this.#answered, nth);
-    this.#answeredAt = now;
+  answer(nth: number, now: number, master?: unknown): void {
+    const last = this.#answered.get(master);
+    if (last === undefined) {
+      return void this.#answered.set(master, { nth, at: now });
+    }
+    last.nth = Math.max(last.nth, nth);
+    last.at = now;
   }
 
   /** Whether commands before it are being answered, and none behind it was. */
-  has(nth: number, now: number): boolean {
-    return nth > this.#answered && now - this.#answeredAt < MOVING_MS;
+  has(nth: number, now: number, master?: unknown): boolean {
+    const last = this.#answered.get(master);
+    return last !== undefined && nth > last.nth && now - last.at < MOVING_MS;
   }
 }
