@@ -98,18 +98,24 @@ test("the releases that a reconnect repeats leave room for the program's command
   assertEquals(await other.release(), true);
 });
 
-test("releaseAll() waits for the repeated releases that wait for their turn", async () => {
-  await using it = await open("redis", 0, 50);
-  const keys = Array.from({ length: 200 }, (_, i) => `missed:${i}`);
-  for (const key of keys) {
-    const owner = await withLock(it.client, key, () => it.client.get(key), {
-      ttl: 600,
+for (const state of ["sought", "due"]) {
+  test(`releaseAll() waits for repeated releases that are ${state}`, async () => {
+    await using it = await open("redis", 0, 50);
+    const keys = Array.from({ length: 200 }, (_, i) => `${state}:${i}`);
+    for (const key of keys) {
+      const owner = await withLock(it.client, key, () => it.client.get(key), {
+        ttl: 600,
+      });
+      // As on a server that has missed the release.
+      await it.client.set(key, owner);
+    }
+    const ready = new Promise((resolve) => it.client.once("ready", resolve));
+    const left = ready.then(async () => {
+      while (state === "due" && await it.client.exists(keys) === keys.length);
+      await releaseAll(it.client);
+      return await it.client.exists(keys);
     });
-    // As on a server that has missed the release.
-    await it.client.set(key, owner);
-  }
-  await it.whileAway(() => it.client.ping());
-  while (await it.client.exists(keys) === keys.length);
-  await releaseAll(it.client);
-  assertEquals(await it.client.exists(keys), 0);
-});
+    await it.whileAway(() => it.client.ping());
+    assertEquals(await left, 0);
+  });
+}

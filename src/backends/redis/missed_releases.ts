@@ -77,6 +77,8 @@ export class MissedReleases {
   readonly #chosen = new Set<string>();
   /** Those that are to be repeated, by master: one that is away must not hold up the others. */
   readonly #due = new Map<string | undefined, Paced<Remembered>>();
+  /** The last search for those that the server still has. */
+  #finding: Promise<unknown> | undefined;
   #count = 0;
 
   constructor(port: Port, release: Release) {
@@ -175,11 +177,12 @@ export class MissedReleases {
       const finding = this.#find(all.slice(i, i + AT_ONCE));
       parts.push(finding.then((found) => this.#schedule(found)));
     }
-    await Promise.all(parts);
+    await (this.#finding = Promise.all(parts));
   }
 
   /** Resolves when all repetitions that are due have been sent. */
   async done(): Promise<void> {
+    await this.#finding;
     for (const due of this.#due.values()) await due.done();
   }
 
