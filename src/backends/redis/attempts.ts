@@ -18,8 +18,9 @@ import { permitsOf } from "../../core/common/keys.ts";
 import { holdName } from "../../core/common/hold_name.ts";
 import { CleanUps } from "../clean_up.ts";
 import { failure, mayBeDone } from "./failure.ts";
-import { keysAtRest, keysOf, masterOrSlotOf } from "./keys.ts";
+import { keysAtRest, keysOf } from "./keys.ts";
 import { type LateCopies, lateCopiesOf } from "./late_copies.ts";
+import { destinationOf } from "./masters.ts";
 import { type MissedReleases, missedReleasesOf } from "./missed_releases.ts";
 import { type HoldNotes, notesOf } from "./notes.ts";
 import { QUEUE_MS, RELEASE_TO_NEXT } from "./queue_scripts.ts";
@@ -28,9 +29,6 @@ import type { Rights } from "./rights.ts";
 import { run, runInFull } from "./script.ts";
 import { epochOf } from "./sending.ts";
 import { findShortenings } from "./shortenings.ts";
-
-/** So many slots in a row mostly have the same master. */
-const SLOTS_TOGETHER = 1_024;
 
 /** The attempts through one client. */
 export class Attempts {
@@ -236,17 +234,13 @@ export class Attempts {
   ): void {
     // After its QUIT, a client would only report that the connection has ended.
     const isClosed = () => this.#port.isClosed?.() ?? false;
-    const at = masterOrSlotOf(this.#port, key);
-    const master = typeof at === "number"
-      ? Math.floor(at / SLOTS_TOGETHER)
-      : at;
     this.#cleanUps.add(holdName(owner, key), forMs, async () => {
       if (!isClosed()) await release();
       if (asking === undefined) return;
       // An answer after that leads to another clean-up.
       await within(systemClock, HOLD_UP_MS, () => asking).catch(() => {});
       if (!isClosed()) await release();
-    }, master);
+    }, destinationOf(this.#port, key));
   }
 
   /** As that of a backend. */

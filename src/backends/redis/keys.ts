@@ -79,16 +79,3 @@ export function isDerived(key: string): boolean {
   return /\{[^}]+\}.*:(line|holders|watch|fence|seen|check|result)$/s
     .test(key);
 }
-
-/**
- * Tells the masters of a Cluster apart: the address of the one that has `key`, or the slot if the
- * client does not show that. `undefined` outside of a Cluster.
- */
-export function masterOrSlotOf(
-  port: Port,
-  key: string,
-): string | number | undefined {
-  if (!port.isCluster) return undefined;
-  const slot = slotOf((port.slotPrefix ?? "") + key);
-  return port.masterOf?.(slot) ?? slot;
-}

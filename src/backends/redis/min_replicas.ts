@@ -12,7 +12,8 @@
 import type { Port } from "../../clients/port.ts";
 import { inText } from "../../clients/text.ts";
 import { systemClock } from "../../core/common/clock.ts";
-import { derivedKey, masterOrSlotOf } from "./keys.ts";
+import { derivedKey } from "./keys.ts";
+import { masterOrSlotOf } from "./masters.ts";
 import { prepare, type Source } from "./script.ts";
 
 /** For how long an accepted write counts: the server counts its replicas each second. */

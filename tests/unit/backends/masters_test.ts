@@ -6,6 +6,7 @@ import { Attempts } from "../../../src/backends/redis/attempts.ts";
 import { heedMinReplicas } from "../../../src/backends/redis/min_replicas.ts";
 import { Rights } from "../../../src/backends/redis/rights.ts";
 import type { Port } from "../../../src/clients/port.ts";
+import { slotOf, tagFor } from "../../../src/clients/slots.ts";
 import { Backlog } from "../../../src/core/common/backlog.ts";
 import { test } from "../../support/test.ts";
 
@@ -23,11 +24,11 @@ function withOneAway(masters: Partial<Port>) {
   const failed: string[] = [];
   const done: string[] = [];
   const port: Port = {
-    ...masters,
     isCluster: true,
+    ...masters,
     setIfAbsent: () => Promise.reject(new Error("not asked for")),
     eval(_, [key]) {
-      const isAway = away.has(key[1]);
+      const isAway = away.has(key.slice(1, key.indexOf("}")));
       (isAway ? failed : done).push(key);
       return isAway ? Promise.reject(new Error("away")) : Promise.resolve(1);
     },
@@ -98,6 +99,37 @@ for (const [how, masters] of Object.entries(MASTERS)) {
     );
   });
 }
+
+for (const [side, step] of [["below", -1], ["above", 1]] as const) {
+  test(`a hidden master that is away holds up no clean-up in the slot ${side}`, async () => {
+    using it = withOneAway(MASTERS.hides);
+    const tag = tagFor(slotOf("a") + step);
+    it.away.add(tag);
+    it.discard(`{${tag}}`);
+    await it.clock.tickAsync(1_000);
+    it.away.delete(tag);
+    await it.clock.tickAsync(600);
+    assertEquals(it.done, [`{${tag}}`]);
+  });
+}
+
+test("at a single server, any success ends the wait behind clean-ups that keep failing", async () => {
+  using it = withOneAway({ isCluster: false });
+  it.away.add("b");
+  it.discard("{b}");
+  await it.clock.tickAsync(1_000);
+  it.away.delete("b");
+  it.discard("{c}");
+  await it.clock.tickAsync(0);
+  assertEquals(it.done, ["{c}", "{b}"]);
+});
+
+test("a command waits behind those for another block of slots", () => {
+  const backlog = new Backlog();
+  const [first, second] = [backlog.add(), backlog.add()];
+  backlog.answer(first, 0, 1);
+  assertEquals(backlog.has(second, 0, 2), true);
+});
 
 test("a command is not overtaken by those for another master", () => {
   const backlog = new Backlog();

@@ -189,6 +189,23 @@ for (const isJoined of [false, true]) {
   });
 }
 
+test("nor if another master answers, which the client does not show", async () => {
+  const { clock, on, turn } = busyClient();
+  const { tryAcquire } = on;
+  let discarded = 0;
+  on.discard = () => void discarded++;
+  on.likelyMasterOf = (key) => key[0];
+  on.tryAcquire = async (claim) => {
+    if (claim.key !== "other") await turn();
+    return await tryAcquire.call(on, claim);
+  };
+  const keys = [...Array.from({ length: 30 }, (_, i) => `k${i}`), "other"];
+  const all = keys.map((key) => withLock(on, key, ignore, PATIENT));
+  await clock.advance(4_000);
+  assertEquals(discarded, 0);
+  await Promise.all(all);
+});
+
 /**
  * A call waits for the lock "taken", which expires after 2 s. Then come 40 calls for free keys,
  * which ask in the queue, too. The client loses the first question for the key `lost`.
