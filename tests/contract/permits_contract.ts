@@ -308,6 +308,23 @@ export function permitsContract(
     }
   });
 
+  holds("a `&` in its label makes no reader of a writer", async (it) => {
+    const { attempt, here, there, key } = it;
+    const reader = await granted(attempt(here, READER));
+    const read = async () => {
+      await forceRelease(there.on, key);
+      writer = await granted(attempt(there, { ...WRITER, label: "R&D" }));
+    };
+    let writer: DistributedLock | undefined;
+    const errors = [
+      await withLock(here.on, key, read, { ...READER, ttl: TTL })
+        .catch((error) => error),
+      await reader.extend().catch((error) => error),
+    ];
+    assertEquals(errors.map(({ reason }) => reason), ["taken", "taken"]);
+    await writer?.release();
+  });
+
   holds("withLock() never runs more than `permits` functions", async (it) => {
     const { served, here, there, key } = it;
     let running = 0;

@@ -6,11 +6,39 @@ import {
   type CommandFunction,
   LockBackendError,
 } from "@dreamer/utils/lock";
+import {
+  ENQUEUE,
+  RELEASE_TO_NEXT,
+} from "../../src/backends/redis/queue_scripts.ts";
+import { drawOwner } from "../../src/core/common/keys.ts";
 import { clients } from "../support/clients.ts";
 import { keysLeft } from "../support/keys_left.ts";
 import { redisMissing, startRedis } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
+
+/** The lock "k" has a holder, and so many dead waiters that polled. Their notes end soon. */
+async function withDead(count: number, holder = drawOwner()) {
+  const server = await startRedis();
+  const { command } = server;
+  await command("SET", "k", holder, "PX", 60_000);
+  const dead = Array.from({ length: count }, () => [1, requestOf()]).flat();
+  await command("ZADD", "{k}:line", ...dead);
+  await command("ZADD", "{k}:asked", ...dead);
+  await command("PEXPIRE", "{k}:asked", 9_000);
+  const keys = ["k", "{k}:line", "{k}:fence", "{k}:holders"];
+  return Object.assign(server, {
+    holder,
+    run: ({ lua }: { lua: string }, ...args: string[]) =>
+      command("EVAL", lua, keys.length, ...keys, ...args),
+    async areNotesKept() {
+      const notesMs = Number(await command("PTTL", "{k}:asked"));
+      return notesMs > Number(await command("PTTL", "{k}:line"));
+    },
+  });
+}
+
+const requestOf = (inbox?: string) => `60000 0 ${drawOwner(undefined, inbox)}`;
 
 const name = "waiters that have not polled for a while are passed over";
 const missing = redisMissing();
@@ -41,6 +69,33 @@ if (missing === undefined) {
     assert(first.isAcquired() && second.isAcquired());
     await second.release();
     await first.release();
+  });
+
+  test("nor does one that polled, from the first attempt on", async () => {
+    await using server = await withDead(1, `${drawOwner()}&`);
+    await using client = await clients[0].open(server.url);
+    const reader = await acquireLock(client.client, "k", { shared: true });
+    assertEquals(await reader.release(), true);
+  });
+
+  test("a short wait keeps the notes of the dead for as long as their queue", async () => {
+    await using server = await withDead(1);
+    const request = requestOf("abc");
+    await server.run(ENQUEUE, request, "", "");
+    await server.run(RELEASE_TO_NEXT, drawOwner(), "", "", request);
+    assert(await server.areNotesKept());
+  });
+
+  test("so does a question that can't drop all of them", async () => {
+    await using server = await withDead(101);
+    await server.run(ENQUEUE, requestOf("abc"), "2", "");
+    assert(await server.areNotesKept());
+  });
+
+  test("a request that comes with a release is noted, too", async () => {
+    await using server = await withDead(1);
+    await server.run(RELEASE_TO_NEXT, server.holder, "", requestOf(), "");
+    assertEquals(await server.command("ZCOUNT", "{k}:asked", 2, "+inf"), 1);
   });
 
   test(name, async () => {

@@ -4,8 +4,8 @@ import { CHANNEL } from "../subscription.ts";
 
 /** After how long without a question a waiter that polls counts as dead. */
 const SILENT_MS = 5_000;
-/** For how long it is remembered when they asked. */
-const NOTES_MS = 10_000;
+/** For how long it is remembered when they asked: longer than the queue, which others keep. */
+const NOTES_MS = 15_000;
 /** How many are taken out by one command: a script holds everybody else up. */
 const MOST_AT_ONCE = 100;
 
@@ -21,6 +21,7 @@ end
  * Nobody can see whether a waiter that polls is alive. So `remember` notes when it asked last,
  * and `dropSilent` takes those out of the queue that have not asked for a while. Who is alive
  * all the same comes back with its ticket. `forget` is for a request that is over.
+ * `keepNotes` is for whoever keeps the queue alive, as a request without a note is never dropped.
  *
  * The notes are in a key that is named here, as most scripts need none. A server that refuses
  * that grants the lock to dead waiters, too, for a short lease each.
@@ -28,16 +29,19 @@ end
 export const FORGET: string = `local function notesOf(queue)
   return string.sub(queue, 1, -5) .. "asked"
 end
+local function keepNotes(queue)
+  redis.pcall("PEXPIRE", notesOf(queue), ${NOTES_MS})
+end
 local function forget(queue, member)
   if string.find(member, "^%d+ %d+ %x+@%x") then return end
   redis.pcall("ZREM", notesOf(queue), member)
 end
 `;
-/** All three functions, which need `nowMs`. */
+/** All four functions, which need `nowMs`. */
 export const POLLING: string = `${FORGET}local function remember(queue, member)
   if string.find(member, "^%d+ %d+ %x+@%x") then return end
   redis.pcall("ZADD", notesOf(queue), nowMs, member)
-  redis.pcall("PEXPIRE", notesOf(queue), ${NOTES_MS})
+  keepNotes(queue)
 end
 local function dropSilent(queue)
   local silent = redis.pcall("ZRANGEBYSCORE", notesOf(queue), "-inf",
@@ -46,5 +50,6 @@ local function dropSilent(queue)
     redis.call("ZREM", queue, member)
     forget(queue, member)
   end
+  if #silent == ${MOST_AT_ONCE} then keepNotes(queue) end
 end
 `;
