@@ -21,6 +21,7 @@ import {
   isStopped,
   ownGroup,
   type Process,
+  send,
   windows,
 } from "./processes.ts";
 import { unstarted } from "./program.ts";
@@ -36,6 +37,11 @@ export interface Command {
   readonly exited: Promise<Ending>;
   /** Passes a signal to all processes of the command. */
   tell(signal: NodeJS.Signals): Delivery;
+  /**
+   * A signal to the whole job may be reported after the end of the command that it caused.
+   * Waits a moment for that, if it matters: if the command has left processes behind.
+   */
+  waitForSignal(): Promise<void>;
   /**
    * Resolves when all processes of the command have ended.
    *
@@ -75,6 +81,8 @@ export function codeOf(signal: string): number {
 
 const LOOK_MS = 20;
 const LOOK_MOST_MS = 500;
+/** How much later than its effect a signal may be reported. */
+const SIGNAL_MS = 100;
 /** How long to wait for killed processes to end. */
 const KILLED_MS = 1_000;
 /** How long to wait until an inner `lock-cli` has stopped itself. */
@@ -149,6 +157,11 @@ export async function start(
   return {
     exited: ended,
     tell,
+    waitForSignal() {
+      // Every run comes here, and a list of all processes takes time.
+      const look = () => leadsGroup ? send(-pid, 0) : job.look();
+      return waitUntil(() => look() === "gone", SIGNAL_MS);
+    },
     async finish(onWait) {
       isFinishing = true;
       // Twice, as a process that is just being replaced by exec() can't be found.

@@ -13,16 +13,19 @@ import process from "./process.ts";
  * `$1` is the time from SIGTERM to SIGKILL, in tenths of a second. `$2` is the process of
  * the command, `$3` its group, if it leads one, and `$4` the mark of all its processes.
  * Where one of the tools is missing, only `$2` and `$3` are ended. Parents are told before
- * their children, as by `parentsFirst()`.
+ * their children, as by `parentsFirst()`. SIGKILL is repeated, as one may start another before
+ * it ends. Names are read as bytes, as Linux may cut them within a character.
  */
 const GUARD = `
 trap '' HUP INT QUIT TERM USR1 USR2 TSTP
+export LC_ALL=C
 marked() {
   grep -l "$4" /proc/[0-9]*/environ 2>/dev/null | sed 's/[^0-9]//g; s/$/ marked/'
 }
 processes() {
   if [ -e /proc/self/stat ]; then
-    cat /proc/[0-9]*/stat 2>/dev/null | sed -n 's/ (.*) [^ZX] / /p'
+    cat /proc/[0-9]*/stat 2>/dev/null | sed -n 's/ (.*) / /p' |
+      awk '$2 !~ /[ZX]/ || $19 > 1 {print $1, $3, $4, $5}'
   else ps -A -o pid= -o ppid= -o pgid=; fi
 }
 all() {
@@ -51,7 +54,7 @@ tell CONT
 i=0
 while [ "$i" -lt "$1" ] && tell 0; do sleep 0.1; i=$((i + 1)); done
 them="$them $(all "$@")"
-tell KILL
+for _ in 1 2 3 4 5; do tell KILL || break; them=$(all "$@"); done
 `;
 
 /** Watches over the command with the process `pid`. */

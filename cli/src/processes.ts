@@ -90,8 +90,9 @@ export function isRunning({ pid, start }: Process): boolean {
   return status[START_TIME] === start && !hasEnded(status);
 }
 
-function hasEnded([state]: readonly string[]): boolean {
-  return /[ZX]/.test(state);
+/** By its `statusOf()`. The state is that of the first thread, which others may outlive. */
+export function hasEnded(status: readonly string[]): boolean {
+  return /[ZX]/.test(status[0]) && Number(status[THREADS]) <= 1;
 }
 
 /** Reads the list of ps(1), for systems without `/proc`. */
@@ -130,7 +131,8 @@ function ps(args: readonly string[]): string {
   return spawnSync("ps", args, { encoding: "utf8" }).stdout ?? "";
 }
 
-/** The index of the time at which a process was started in `statusOf()`. */
+/** Where `statusOf()` has the number of threads of a process, and the time of its start. */
+const THREADS = 17;
 const START_TIME = 19;
 
 /**

@@ -127,6 +127,7 @@ async function runUnder(
   });
   suspension.begin(command);
   const { code, signal } = await command.exited;
+  if (!wasToEnd && signal === undefined) await command.waitForSignal();
   // What a command leaves in the background is on purpose, unless a signal ended it.
   if (wasToEnd || signal !== undefined) {
     isFinishing = true;
