@@ -21,7 +21,6 @@ import {
   isStopped,
   ownGroup,
   type Process,
-  send,
   windows,
 } from "./processes.ts";
 import { unstarted } from "./program.ts";
@@ -157,11 +156,7 @@ export async function start(
   return {
     exited: ended,
     tell,
-    waitForSignal() {
-      // Every run comes here, and a list of all processes takes time.
-      const look = () => leadsGroup ? send(-pid, 0) : job.look();
-      return waitUntil(() => look() === "gone", SIGNAL_MS);
-    },
+    waitForSignal: () => waitUntil(() => job.look() === "gone", SIGNAL_MS),
     async finish(onWait) {
       isFinishing = true;
       // Twice, as a process that is just being replaced by exec() can't be found.
@@ -187,7 +182,7 @@ export async function start(
       }
       if (hasEnded && !wasFinishing) return;
       // Also those in a session of their own, which SIGTSTP does not stop.
-      job.tell("SIGSTOP");
+      job.freeze();
       process.kill(process.pid, "SIGSTOP");
     },
     resume: () => void job.tell("SIGCONT"),

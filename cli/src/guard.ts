@@ -14,12 +14,15 @@ import process from "./process.ts";
  * the command, `$3` its group, if it leads one, and `$4` the mark of all its processes.
  * Where one of the tools is missing, only `$2` and `$3` are ended. Parents are told before
  * their children, as by `parentsFirst()`. SIGKILL is repeated, as one may start another before
- * it ends. Names are read as bytes, as Linux may cut them within a character.
+ * it ends. Names are read as bytes, as Linux may cut them within a character. With `TMOUT`, bash
+ * would stop reading before our end.
  */
 const GUARD = `
 trap '' HUP INT QUIT TERM USR1 USR2 TSTP
 export LC_ALL=C
+unset TMOUT them
 marked() {
+  for one in $them; do echo "$one marked"; done
   grep -l "$4" /proc/[0-9]*/environ 2>/dev/null | sed 's/[^0-9]//g; s/$/ marked/'
 }
 processes() {
@@ -53,7 +56,7 @@ tell TERM
 tell CONT
 i=0
 while [ "$i" -lt "$1" ] && tell 0; do sleep 0.1; i=$((i + 1)); done
-them="$them $(all "$@")"
+them="$them $(all "$@") \${3:+-$3}"
 for _ in 1 2 3 4 5; do tell KILL || break; them=$(all "$@"); done
 `;
 
@@ -73,7 +76,8 @@ export class Guard {
     this.#shell = spawn(
       "/bin/sh",
       [
-        ...["-c", GUARD, `guard of lock-cli ${process.pid}`, `${tenths}`],
+        // Without our name, or `pkill -9 -f` would kill it together with us.
+        ...["-c", GUARD, `guard of ${process.pid}`, `${tenths}`],
         ...[`${pid}`, leadsGroup ? `${pid}` : "", `${MARK}=${mark}`],
       ],
       // In a session of its own, so that signals to this program do not end it.

@@ -33,6 +33,9 @@ export function drawMark(): string {
 /** Signals that another `lock-cli` among the processes passes on to its own command. */
 const PASSED_ON = /^SIG(INT|QUIT|TERM|HUP|USR1|USR2|TSTP)$/;
 
+/** How often to look for further processes to stop. */
+const MOST_ROUNDS = 10;
+
 /** All processes of a command. */
 export class Job {
   readonly #root: number;
@@ -62,8 +65,9 @@ export class Job {
     signal: NodeJS.Signals,
     isTold: (one: Process) => boolean = () => false,
   ): Delivery {
-    // Listing all processes takes time, in which the lease may end.
-    if (signal === "SIGKILL") this.tellFound(signal);
+    // Listing all processes takes time, in which the lease may end. Killed now, they would not
+    // lead to their children any more.
+    if (signal === "SIGKILL") this.tellFound("SIGSTOP");
     const all = this.find();
     const isPassedOn = (one: Process) =>
       PASSED_ON.test(signal) && this.#hasInner(one, all);
@@ -71,6 +75,18 @@ export class Job {
       signal,
       all.filter((one) => !isTold(one) && !isPassedOn(one)),
     );
+  }
+
+  /** Stops all processes, also those that they start meanwhile. */
+  freeze(): void {
+    const told = new Set<number>();
+    // Those of other users go on, and may start new ones for ever.
+    for (let round = 0; round < MOST_ROUNDS; round++) {
+      const fresh = this.find().filter(({ pid }) => !told.has(pid));
+      if (fresh.length === 0) return;
+      this.#send("SIGSTOP", fresh);
+      for (const { pid } of fresh) told.add(pid);
+    }
   }
 
   /** Whether a process belongs to another `lock-cli` that is still among `all`. */

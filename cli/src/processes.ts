@@ -47,7 +47,7 @@ export function send(pid: number, signal: NodeJS.Signals | 0): Delivery {
 /**
  * All processes that have not ended. None if there is no way to list them.
  *
- * @param variable What to look up in their environments.
+ * @param variable What to look up in the environments of those that are no older than we are.
  */
 export function listProcesses(variable?: string): Process[] {
   if (windows) return [];
@@ -57,14 +57,17 @@ export function listProcesses(variable?: string): Process[] {
 }
 
 function fromProc(variable: string | undefined): Process[] {
+  const since = Number(statusOf("self")?.[START_TIME] ?? 0);
   return readdirSync("/proc").filter((name) => /^\d+$/.test(name)).flatMap(
     (name) => {
       const pid = Number(name);
       const status = statusOf(pid);
       if (status === undefined || hasEnded(status)) return [];
       const [parent, group, session] = status.slice(1, 4).map(Number);
-      const mark = variable === undefined ? undefined : valueIn(pid, variable);
-      return [{ pid, parent, group, session, start: status[START_TIME], mark }];
+      const start = status[START_TIME];
+      const mayHaveIt = variable !== undefined && Number(start) >= since;
+      const mark = mayHaveIt ? valueIn(pid, variable) : undefined;
+      return [{ pid, parent, group, session, start, mark }];
     },
   );
 }

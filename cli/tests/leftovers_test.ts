@@ -1,64 +1,120 @@
 /** Processes of a command that are easy to miss, and would go on without the lock. */
 import { assertEquals } from "@std/assert";
+import { execFileSync } from "node:child_process";
 import { symlinkSync } from "node:fs";
 import process from "node:process";
 
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { hasEnded, isStopped, listProcesses } from "../src/processes.ts";
-import { isAlive, isGuarded, scratchFile, testFew } from "./support/cli.ts";
+import {
+  isAlive,
+  isGuarded,
+  launch,
+  scratchFile,
+  testFew,
+} from "./support/cli.ts";
 import { holdOn, onServer } from "./support/on_server.ts";
 
 const { env, redis } = onServer();
 
+/** Keeps starting processes for a while. */
+const MORE = "for i in $(seq 300); do sleep 99 & sleep 0.002; done";
+
+const groupOf = (leader: number) =>
+  listProcesses().filter(({ group }) => group === leader).map(({ pid }) => pid);
+
 /** Kills the program while it runs `shell`, and waits until its guard has ended all of that. */
 async function killAbove(key: string, shell: string): Promise<void> {
+  // Its reader ends with the last process that has it, even if no list shows that.
+  const pipe = scratchFile(key);
+  execFileSync("mkfifo", [pipe]);
+  await using reader = launch("cat", [pipe]);
   const args = ["run", "--grace", "100ms", key];
-  await using cli = await holdOn({ ...env, LC_ALL: "C.UTF-8" }, args, shell);
+  await using cli = await holdOn(
+    { ...env, LC_ALL: "C.UTF-8" },
+    args,
+    `exec 3>${pipe}; ${shell}`,
+  );
   await until("it is guarded", () => isGuarded(cli.pid));
   cli.kill("SIGKILL");
-  await until("its guard has ended", () => !isGuarded(cli.pid));
-  await until(
-    "no process is left",
-    () => listProcesses().every(({ group }) => group !== cli.command),
-  );
+  await until("no process is left", () => !isAlive(reader.pid));
 }
 
-testFew([
-  [
-    "a signal counts that comes together with the end of the command",
-    async () => {
-      const worker = `trap "" TERM; exec 3<&0; cat <&3 & trap "exit 1" TERM`;
-      const shell = `${worker}; echo up $$; wait`;
-      await using cli = await holdOn(env, ["run", "both"], shell);
-      cli.kill("SIGSTOP");
-      await until("it is stopped", () => isStopped(cli.pid));
-      process.kill(cli.command, "SIGTERM");
-      await until("the command has ended", () => !isAlive(cli.command));
-      cli.kill("SIGTERM");
-      cli.kill("SIGCONT");
-      await cli.says(/"both" is held until all processes/);
-      assertEquals(await redis("EXISTS", "both"), 1);
-      process.kill(-cli.command, "SIGKILL");
-      assertEquals(await cli.exited, 1);
-    },
-  ],
+if (process.platform !== "linux") {
+  test.unavailable("processes that are easy to miss", "this is not Linux");
+} else {testFew([
+    [
+      "a signal counts that comes together with the end of the command",
+      async () => {
+        const stubborn = `trap "" TERM; echo ready; read x`;
+        const worker =
+          `exec 3<&0; timeout 99 sh -c '${stubborn}' <&3 & trap "exit 1" TERM`;
+        const shell = `${worker}; echo up $$; wait`;
+        await using cli = await holdOn(env, ["run", "both"], shell);
+        await cli.says(/ready/);
+        cli.kill("SIGSTOP");
+        await until("it is stopped", () => isStopped(cli.pid));
+        process.kill(cli.command, "SIGTERM");
+        await until("the command has ended", () => !isAlive(cli.command));
+        cli.kill("SIGTERM");
+        cli.kill("SIGCONT");
+        await cli.says(/"both" is held until all processes/);
+        assertEquals(await redis("EXISTS", "both"), 1);
+        cli.write("\n");
+        assertEquals(await cli.exited, 1);
+      },
+    ],
 
-  ["the guard ends a program whose name is cut within a character", () => {
-    const shell = scratchFile("резервная-копия");
-    symlinkSync("/bin/sh", shell);
-    const job = "sleep 99 & echo up $$; wait; sleep 99; sleep 99";
-    return killAbove("name", `exec ${shell} -c '${job}'`);
-  }],
+    ["the guard ends a program whose name is cut within a character", () => {
+      const shell = scratchFile("резервная-копия");
+      symlinkSync("/bin/sh", shell);
+      const job = "sleep 99 & echo up $$; wait; sleep 99; sleep 99";
+      return killAbove("name", `exec ${shell} -c '${job}'`);
+    }],
 
-  ["the guard ends what is started while it looks", () => {
-    const more = "for i in $(seq 300); do sleep 99 & sleep 0.002; done";
-    return killAbove(
-      "more",
-      `trap '${more}' TERM; sleep 99 & echo up $$; wait`,
-    );
-  }],
-]);
+    ["the guard ends what is started while it looks", () => {
+      return killAbove(
+        "more",
+        `trap '${MORE}' TERM; sleep 99 & echo up $$; wait`,
+      );
+    }],
+
+    ["the guard ends processes that are too brief to be listed", () => {
+      const relay = "f() { [ $1 = 0 ] && exec sleep 99; f $(($1 - 1)) & }";
+      const shell = `${relay}; trap "f 900" TERM; sleep 99 & echo up $$; wait`;
+      return killAbove("relay", shell);
+    }],
+
+    [
+      "what is started while the command is stopped is stopped, too",
+      async () => {
+        const more = `echo up $$; ${MORE}; wait`;
+        await using cli = await holdOn(
+          env,
+          ["run", "z"],
+          `setsid sh -c '${more}' & wait`,
+        );
+        cli.kill("SIGTSTP");
+        await until("it is stopped", () => isStopped(cli.pid));
+        await until("so are all", () => groupOf(cli.command).every(isStopped));
+        cli.kill("SIGCONT");
+        process.kill(-cli.command, "SIGKILL");
+        await cli.exited;
+      },
+    ],
+
+    ["a late child without the variable is found by its parent", async () => {
+      const worker =
+        `trap "env -i setsid sleep 99 & echo late \\$!" TERM; echo up $$; while :; do sleep 0.1; done`;
+      const args = ["run", "--ttl", "10s", "--grace", "2s", "late"];
+      await using cli = await holdOn(env, args, worker);
+      await redis("DEL", "late");
+      await cli.says(/^late \d+$/m);
+      assertEquals(await cli.exited, 76);
+      assertEquals(isAlive(Number(/late (\d+)/.exec(cli.stdout)![1])), false);
+    }],
+  ]);}
 
 test("a process runs for as long as any of its threads", () => {
   const statusWith = (threads: number) =>

@@ -252,5 +252,5 @@ export function isAlive(pid: number): boolean {
 /** Whether there is a guard, which ends the command if the program is killed. */
 export function isGuarded(cli: number): boolean {
   const list = execFileSync("ps", ["-A", "-ww", "-o", "args="]);
-  return `${list}`.includes(`guard of lock-cli ${cli} `);
+  return `${list}`.includes(`guard of ${cli} `);
 }
