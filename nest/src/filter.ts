@@ -14,18 +14,22 @@ export interface LockNotAcquiredFilterOptions {
 }
 
 const ERRORS = { 423: "Locked", 409: "Conflict" };
+const JSON_TYPE = "application/json; charset=utf-8";
 
 /** The status of gRPC for calls that failed because of other ones. */
 const GRPC_ABORTED = 10;
 
 interface NodeResponse {
   headersSent: boolean;
-  end(): unknown;
+  getHeader?(name: string): unknown;
+  writeHead(status: number, headers: Record<string, string>): unknown;
+  end(body?: string): unknown;
 }
 
 /** The common members of the responses of Express and Fastify. */
 interface Response extends NodeResponse {
-  status(code: number): this;
+  /** A middleware of Fastify has that of Node alone, without these three. */
+  status?(code: number): this;
   header(name: string, value: string): this;
   send(body: object): unknown;
   /** The response of Node, if this one wraps it, as in Fastify. */
@@ -148,12 +152,23 @@ export class LockNotAcquiredFilter {
       ofNode.end();
       return;
     }
-    const seconds = Math.ceil(retryAfterMs / 1_000);
-    response.status(this.#status).header("Retry-After", String(seconds)).send({
-      statusCode: this.#status,
-      message,
-      error: ERRORS[this.#status],
-    });
+    const statusCode = this.#status;
+    const body = { statusCode, message, error: ERRORS[statusCode] };
+    const after = String(Math.ceil(retryAfterMs / 1_000));
+    if (response.status === undefined) {
+      ofNode.writeHead(statusCode, {
+        "Retry-After": after,
+        "Content-Type": JSON_TYPE,
+      });
+      ofNode.end(JSON.stringify(body));
+      return;
+    }
+    const answer = response.status(statusCode).header("Retry-After", after);
+    // Fastify sends no object under another type, which the route may have set.
+    if (response.getHeader?.("Content-Type") !== undefined) {
+      answer.header("Content-Type", JSON_TYPE);
+    }
+    answer.send(body);
   }
 }
 Catch(LockNotAcquiredError)(LockNotAcquiredFilter);

@@ -46,9 +46,22 @@ export function tickOf(method: object): AbortSignal | undefined {
  * Whether `method`, which has to ask at once, is called because it is due, and not by other
  * code. `@nestjs/schedule` does not say so, but its file is in the stack then. In a bundle
  * that renames it, the answer is `false`.
+ *
+ * @param isWrapped Whether another decorator calls it. That can't be told from another job.
  */
-export function isDue(method: object): boolean {
-  return tickOf(method) !== undefined ||
-    metadata.hasMetadata("SCHEDULER_TYPE", method) &&
-      (new Error().stack?.includes("schedule.explorer") ?? false);
+export function isDue(method: object, isWrapped: boolean): boolean {
+  if (tickOf(method) !== undefined) return true;
+  if (!metadata.hasMetadata("SCHEDULER_TYPE", method)) return false;
+  // After the message and this function comes the method; twice in some versions of Bun.
+  const [own, ...files] = String(new Error().stack).split("\n").slice(2).map(
+    fileOf,
+  );
+  const callers = files.filter((file) => file !== own);
+  return callers.slice(0, isWrapped ? undefined : 1)
+    .some((file) => file.includes("schedule.explorer"));
+}
+
+/** The name of the file in a line of a stack. */
+function fileOf(line: string): string {
+  return line.replace(/^.*[\\/]/, "").replace(/[:)].*/, "");
 }

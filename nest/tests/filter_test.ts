@@ -1,7 +1,8 @@
 /** What a request is answered whose lock is taken. */
 import { assert, assertEquals, assertThrows } from "@std/assert";
-import { Controller, Get, Module, UseFilters } from "@nestjs/common";
+import { Controller, Get, Module, Res, UseFilters } from "@nestjs/common";
 import { APP_FILTER } from "@nestjs/core";
+import type { ServerResponse } from "node:http";
 import { lastValueFrom, type Observable } from "rxjs";
 
 import { acquireLock } from "@dreamer/utils/lock";
@@ -29,7 +30,8 @@ test("LockNotAcquiredFilter answers 423 or 409, and when to try again", async ()
   const here = memory();
   await acquireLock(here, "taken", { ttl: 30 });
   class Reports {
-    async named(): Promise<void> {
+    async named(response: ServerResponse): Promise<void> {
+      response.setHeader("Content-Type", "text/csv");
       await acquireLock(here, "taken", { errorMessage: "Being written" });
     }
     async plain(): Promise<void> {
@@ -50,6 +52,7 @@ test("LockNotAcquiredFilter answers 423 or 409, and when to try again", async ()
     }
   }
   decorate(Reports, "named", Get("/named"));
+  Res({ passthrough: true })(Reports.prototype, "named", 0);
   decorate(Reports, "plain", Get("/plain"));
   const filter = new LockNotAcquiredFilter({ status: 409 });
   decorate(Reports, "secret", Get("/secret"), UseFilters(filter));
@@ -65,6 +68,7 @@ test("LockNotAcquiredFilter answers 423 or 409, and when to try again", async ()
     const named = await fetch(`${url}/named`);
     assertEquals(named.status, 423);
     assertEquals(named.headers.get("Retry-After"), "1");
+    assert(named.headers.get("Content-Type")?.startsWith("application/json"));
     assertEquals(await named.json(), {
       statusCode: 423,
       message: "Being written",
@@ -87,11 +91,11 @@ test("LockNotAcquiredFilter answers 423 or 409, and when to try again", async ()
   }
 });
 
-/** How NestJS tells a filter about a call that is no HTTP request. */
+/** How NestJS tells a filter about a call. */
 function hostOf(type: string, context: unknown, client?: unknown) {
   return {
     getType: () => type,
-    switchToHttp: () => ({ getResponse: () => undefined }),
+    switchToHttp: () => ({ getResponse: () => context }),
     switchToRpc: () => ({ getContext: () => context }),
     switchToWs: () => ({
       getClient: () => client,
@@ -108,6 +112,17 @@ const ANSWER = {
   code: "LOCKED",
   retryAfterMs: 400,
 };
+
+test("LockNotAcquiredFilter answers by Node's response, as in a middleware of Fastify", () => {
+  const sent: unknown[] = [];
+  const response = {
+    writeHead: (status: number, headers: Record<string, string>) =>
+      sent.push(status, headers["Retry-After"]),
+    end: (body: string) => sent.push(JSON.parse(body).message),
+  };
+  new LockNotAcquiredFilter().catch(TAKEN, hostOf("http", response));
+  assertEquals(sent, [423, "1", MESSAGE]);
+});
 
 test("LockNotAcquiredFilter throws an error with a code for GraphQL", () => {
   const filter = new LockNotAcquiredFilter({ status: 409 });

@@ -40,6 +40,7 @@ import {
   redisMutexLockAdapter,
   WithLock,
 } from "../mod.ts";
+import { copyIdentity } from "../src/metadata.ts";
 import { decorate } from "./decorate.ts";
 
 let server: RedisServer;
@@ -426,6 +427,35 @@ test("WithLock() skips a due method whose lock is taken, and refuses other calle
     await running;
     assertEquals(runs, 1);
   });
+  assertEquals(errors, []);
+});
+
+test("WithLock() tells another job that the lock is taken, but not a decorator", async () => {
+  class Calling {
+    async flush(): Promise<void> {}
+    async traced(): Promise<void> {}
+    async nightly(): Promise<void> {
+      await assertRejects(() => this.flush(), LockNotAcquiredError);
+    }
+    async hold(fn: () => Promise<void>): Promise<void> {
+      await fn();
+    }
+  }
+  const traced: MethodDecorator = (_, __, descriptor: PropertyDescriptor) => {
+    const { value } = descriptor;
+    descriptor.value = async function () {
+      await value.call(this);
+    };
+    copyIdentity(value, descriptor.value);
+  };
+  decorate(Calling, "flush", later("flush"), WithLock("redis", "x"));
+  decorate(Calling, "traced", traced, later("traced"), WithLock("redis", "x"));
+  decorate(Calling, "nightly", later("nightly"));
+  decorate(Calling, "hold", WithLock("redis", "x"));
+  const errors = await onTwo(Calling, ([one], due) =>
+    one.hold(async () => {
+      for (const job of ["flush", "traced", "nightly"]) await due(job, 1);
+    }));
   assertEquals(errors, []);
 });
 
