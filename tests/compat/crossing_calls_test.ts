@@ -1,0 +1,63 @@
+/** The APIs of other libraries, when something comes between a call and its answer. */
+import { assertEquals, assertRejects } from "@std/assert";
+
+import { releaseAll } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { LockedError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
+import { Lock } from "@dreamer/utils/lock/upstash";
+import { FakeClock, settle } from "../support/fake_clock.ts";
+import { test } from "../support/test.ts";
+
+/** A `Lock` with 20 s of retries, whose first attempt gets no answer. */
+function withLostAttempt() {
+  const clock = new FakeClock();
+  const redis = memory({ clock });
+  const { tryAcquire } = redis;
+  redis.tryAcquire = () => {
+    redis.tryAcquire = tryAcquire;
+    return new Promise(() => {});
+  };
+  const retry = { attempts: 21, delay: 1_000 };
+  const outcomes: unknown[] = [];
+  void new Lock({ id: "k", redis, retry }).acquire()
+    .catch((error) => error.name).then((outcome) => outcomes.push(outcome));
+  return { clock, redis, outcomes };
+}
+
+test("Lock.acquire() repeats a first attempt that is lost", async () => {
+  const { clock, outcomes } = withLostAttempt();
+  await clock.advance(3_000);
+  assertEquals(outcomes, [true]);
+});
+
+test("releaseAll() cancels such a call", async () => {
+  const { redis, outcomes } = withLostAttempt();
+  await settle();
+  const releasing = releaseAll(redis);
+  await settle();
+  assertEquals(outcomes, ["LockBackendError"]);
+  assertEquals((await releasing).cancelled, 1);
+});
+
+test("Lock.extend() says false if the lock is released meanwhile", async () => {
+  const redis = memory({ clock: new FakeClock() });
+  const lock = new Lock({ id: "k", redis });
+  await lock.acquire();
+  const { prolong } = redis;
+  let releasing: Promise<boolean> | undefined;
+  redis.prolong = async (...args) => {
+    const answer = await prolong!.apply(redis, args);
+    releasing = lock.release();
+    return answer;
+  };
+  assertEquals([await lock.extend(1_000), await releasing], [false, true]);
+});
+
+test("RedisMutex.once() tells all its callers which lock the function found taken", async () => {
+  const mutex = new RedisMutex({ client: memory({ clock: new FakeClock() }) });
+  const inner = () => mutex.lock("inner", { retryOptions: { retries: 0 } });
+  await inner();
+  const call = () =>
+    assertRejects(() => mutex.once("outer", inner), LockedError, "inner");
+  await Promise.all([call(), call()]);
+});
