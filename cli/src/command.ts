@@ -21,6 +21,7 @@ import {
   isStopped,
   ownGroup,
   type Process,
+  watchForNew,
   windows,
 } from "./processes.ts";
 import { unstarted } from "./program.ts";
@@ -104,6 +105,7 @@ export async function start(
   const isAtTerminal = hasTerminal();
   const leadsGroup = !isAtTerminal && !windows;
   const mark = drawMark();
+  const mayHaveNew = watchForNew();
   const child = launch(words, { ...env, [MARK]: mark }, leadsGroup);
   const ended = new Promise<Ending>((resolve) =>
     child.on("exit", (code, signal) =>
@@ -156,7 +158,11 @@ export async function start(
   return {
     exited: ended,
     tell,
-    waitForSignal: () => waitUntil(() => job.look() === "gone", SIGNAL_MS),
+    async waitForSignal() {
+      // A search would make a short run slower by a quarter.
+      if (!mayHaveNew(guard?.pid)) return;
+      await waitUntil(() => job.look() === "gone", SIGNAL_MS);
+    },
     async finish(onWait) {
       isFinishing = true;
       // Twice, as a process that is just being replaced by exec() can't be found.

@@ -88,6 +88,11 @@ export class Guard {
     this.#shell.stdin?.on("error", () => {});
   }
 
+  /** Its own process. */
+  get pid(): number | undefined {
+    return this.#shell.pid;
+  }
+
   /** Has to be called when the command has ended, but not all its processes. */
   forgetCommand(): void {
     this.#shell.stdin?.write("\n");

@@ -58,18 +58,26 @@ export function listProcesses(variable?: string): Process[] {
 
 function fromProc(variable: string | undefined): Process[] {
   const since = Number(statusOf("self")?.[START_TIME] ?? 0);
-  return readdirSync("/proc").filter((name) => /^\d+$/.test(name)).flatMap(
-    (name) => {
-      const pid = Number(name);
-      const status = statusOf(pid);
-      if (status === undefined || hasEnded(status)) return [];
-      const [parent, group, session] = status.slice(1, 4).map(Number);
-      const start = status[START_TIME];
-      const mayHaveIt = variable !== undefined && Number(start) >= since;
-      const mark = mayHaveIt ? valueIn(pid, variable) : undefined;
-      return [{ pid, parent, group, session, start, mark }];
-    },
-  );
+  return pidsInProc().flatMap((pid) => {
+    const status = statusOf(pid);
+    if (status === undefined || hasEnded(status)) return [];
+    const [parent, group, session] = status.slice(1, 4).map(Number);
+    const start = status[START_TIME];
+    const mayHaveIt = variable !== undefined && Number(start) >= since;
+    const mark = mayHaveIt ? valueIn(pid, variable) : undefined;
+    return [{ pid, parent, group, session, start, mark }];
+  });
+}
+
+function pidsInProc(): number[] {
+  return readdirSync("/proc").filter((name) => /^\d+$/.test(name)).map(Number);
+}
+
+/** A quick test for later: whether a process that begins after this call may run, besides `known`. */
+export function watchForNew(): (known: number | undefined) => boolean {
+  if (!hasProc) return () => true;
+  const old = new Set(pidsInProc());
+  return (known) => pidsInProc().some((pid) => !old.has(pid) && pid !== known);
 }
 
 /**
