@@ -1,7 +1,7 @@
 /** The APIs of other libraries, when something comes between a call and its answer. */
 import { assertEquals, assertRejects } from "@std/assert";
 
-import { releaseAll } from "@dreamer/utils/lock";
+import { redlock, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { LockedError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Lock } from "@dreamer/utils/lock/upstash";
@@ -37,6 +37,19 @@ test("releaseAll() cancels such a call", async () => {
   await settle();
   assertEquals(outcomes, ["LockBackendError"]);
   assertEquals((await releasing).cancelled, 1);
+});
+
+test("on a quorum, a free lock does not wait for the first server", async () => {
+  const clock = new FakeClock();
+  const servers = [1, 2, 3].map(() => memory({ clock }));
+  servers[0].tryAcquire = () => new Promise(() => {});
+  const retry = { attempts: 100 };
+  let isHeld = false;
+  void new Lock({ id: "k", redis: redlock(servers), retry }).acquire().then((
+    result,
+  ) => isHeld = result);
+  await clock.advance(10);
+  assertEquals(isHeld, true);
 });
 
 test("Lock.extend() says false if the lock is released meanwhile", async () => {
