@@ -159,7 +159,7 @@ export async function start(
     exited: ended,
     tell,
     async waitForSignal() {
-      // A search would make a short run slower by a quarter.
+      // Among hundreds of processes, a search would add a third to a short run.
       if (!mayHaveNew(guard?.pid)) return;
       await waitUntil(() => job.look() === "gone", SIGNAL_MS);
     },

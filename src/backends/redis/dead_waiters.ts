@@ -21,7 +21,7 @@ end
  * Nobody can see whether a waiter that polls is alive. So `remember` notes when it asked last,
  * and `dropSilent` takes those out of the queue that have not asked for a while. Who is alive
  * all the same comes back with its ticket. `forget` is for a request that is over.
- * `keepNotes` is for whoever keeps the queue alive, as a request without a note is never dropped.
+ * `keepNotes` makes the notes outlive the queue, as a request without one is never dropped.
  *
  * The notes are in a key that is named here, as most scripts need none. A server that refuses
  * that grants the lock to dead waiters, too, for a short lease each.
