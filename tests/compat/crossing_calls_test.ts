@@ -1,9 +1,10 @@
 /** The APIs of other libraries, when something comes between a call and its answer. */
-import { assertEquals, assertRejects } from "@std/assert";
+import { assertEquals, assertRejects, assertStringIncludes } from "@std/assert";
 
-import { redlock, releaseAll } from "@dreamer/utils/lock";
+import { type LockTarget, redlock, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { LockedError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
+import { Redlock } from "@dreamer/utils/lock/redlock";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { FakeClock, settle } from "../support/fake_clock.ts";
 import { test } from "../support/test.ts";
@@ -51,6 +52,36 @@ test("on a quorum, a free lock does not wait for the first server", async () => 
   await clock.advance(10);
   assertEquals(isHeld, true);
 });
+
+const RETRYING: Record<string, (on: LockTarget) => Promise<unknown>> = {
+  "Lock with its default retries": (redis) =>
+    new Lock({ id: "k", redis }).acquire(),
+  "Redlock with several keys": (on) =>
+    new Redlock([on], { maxRetryAttempts: Infinity }).acquire(["a", "b"], 1e4),
+};
+
+for (const [name, acquire] of Object.entries(RETRYING)) {
+  for (const where of ["one server", "a quorum"]) {
+    test(`releaseAll() cancels the first attempt of ${name} on ${where}`, async () => {
+      const clock = new FakeClock();
+      const never = () => new Promise(() => {});
+      const silent = () =>
+        Object.assign(memory({ clock }), {
+          tryAcquire: never,
+          tryAcquireAll: never,
+        });
+      const on = where === "a quorum"
+        ? redlock([silent(), silent(), silent()])
+        : silent();
+      let message = "";
+      acquire(on).catch((error) => message = error.message);
+      await settle();
+      void releaseAll(on);
+      await clock.advance(150);
+      assertStringIncludes(message, "releaseAll() was called");
+    });
+  }
+}
 
 test("Lock.extend() says false if the lock is released meanwhile", async () => {
   const redis = memory({ clock: new FakeClock() });
