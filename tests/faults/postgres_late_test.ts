@@ -3,6 +3,7 @@ import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import { acquireLock, type Hold, once } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
+import { Lock } from "@dreamer/utils/lock/upstash";
 import { PostgresBackend } from "../../src/backends/postgres.ts";
 import { nextSeq } from "../../src/backends/postgres/database.ts";
 import type { FunctionName } from "../../src/backends/postgres/schema.ts";
@@ -62,6 +63,19 @@ test("a request for several keys that arrives again changes no lease and no toke
   await backend.extend([{ ...claims[0], ttlMs: 3_600_000 }]);
   assertEquals(await backend.tryAcquireAll(claims, true), grants);
   assert((await backend.inquire(claims[0])).leftMs > 3_000_000);
+});
+
+test("Lock.extend() by less than 0 that arrives after a later one shortens nothing", async () => {
+  const { backend, deliver } = losing("prolong");
+  const lock = new Lock({ id: "prolong", redis: backend, lease: 3_600_000 });
+  await lock.acquire();
+  await assertRejects(() => lock.extend(-3_000_000));
+  assertEquals(await lock.extend(1_000), true);
+  await deliver();
+  assert((await backend.inspect("prolong")).leftMs > 3_000_000);
+  assertEquals(await lock.extend(-3_000_000), true);
+  assert((await backend.inspect("prolong")).leftMs < 700_000);
+  await lock.release();
 });
 
 test("a lock does not get an owner that has given up resuming it", async () => {

@@ -180,7 +180,9 @@ for (const [version, open] of [[3, connect3], [4, connect]] as const) {
     await using admin = await pgKind.open(
       standby.url.replace("lock@", "postgres@"),
     );
-    const url = `${standby.url}?target_session_attrs=primary`;
+    // Version 3 takes a standby for "read-write".
+    const wanted = version === 3 ? "primary" : "read-write";
+    const url = `${standby.url}?target_session_attrs=${wanted}`;
     const sql = open(url, { onnotice() {}, backoff: () => 0.02 } as never);
     try {
       const on = postgres(sql as never);

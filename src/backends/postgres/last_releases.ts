@@ -13,7 +13,7 @@ import { systemClock, within } from "../../core/common/clock.ts";
 import { isTransient } from "../../core/common/errors.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
 import type { Database } from "./database.ts";
-import { failure, isTooStrict } from "./failure.ts";
+import { isTooStrict } from "./failure.ts";
 
 /** How long to wait for more releases, or for a grant that makes the statement needless. */
 const MOMENT_MS = 50;
@@ -128,7 +128,7 @@ export class LastReleases {
       undone = (await this.#database.flush(all)).filter(isUsedOnce);
     } catch (cause) {
       if (POOL_IS_FULL.test(String(cause))) return;
-      const error = failure("release", all[0].key, cause, false);
+      const error = this.#database.failure("release", all[0].key, cause);
       const { reply } = error;
       // These also occur without a crash, so only what is harmless is repeated.
       const mayHaveCrashed = reply === INTERNAL_ERROR || isTooStrict(cause) ||

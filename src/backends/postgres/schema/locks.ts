@@ -210,17 +210,22 @@ BEGIN
   RETURN dreamer_lock.numbered(answers);
 END $$;
 
--- Adds ms, which may be negative, to what is left of the lease.
+-- Adds ms, which may be negative, to what is left of the lease. It shortens nothing if it
+-- arrives after a later extension.
 CREATE OR REPLACE FUNCTION dreamer_lock.prolong(a text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE q jsonb := a::jsonb; o text := q->>'owner';
   r dreamer_lock.locks := dreamer_lock.open(q->>'key', false);
   t float8 := dreamer_lock.ms(); h jsonb := dreamer_lock.live(r.holders, t);
   v text := dreamer_lock.verdict(h, o);
-  left_ms float8 := greatest(0, coalesce((h->o->>1)::float8 - t, 0) + (q->>'ms')::float8);
+  seq float8 := (q->>'seq')::float8; last_seq float8 := (h->o->>3)::float8;
+  ms float8 := (q->>'ms')::float8;
+  left_ms float8 := greatest(0, coalesce((h->o->>1)::float8 - t, 0) +
+    CASE WHEN seq < last_seq THEN greatest(0, ms) ELSE ms END);
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   IF v = 'done' AND left_ms > 0 THEN
-    r.holders := jsonb_set(r.holders, ARRAY[o, '1'], to_jsonb(t + left_ms));
+    r.holders := r.holders || jsonb_build_object(o,
+      jsonb_build_array(h->o->0, t + left_ms, h->o->2, greatest(seq, last_seq)));
     PERFORM dreamer_lock.save(r);
   END IF;
   RETURN jsonb_build_object('verdict', v, 'leftMs', left_ms);
