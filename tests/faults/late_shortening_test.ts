@@ -127,3 +127,26 @@ test("a shortening is overtaken while it finds out that TIME is refused", async 
   }
   await assertLong();
 });
+
+// MIGRATE carries what is left of a lease, so its end is later by the time that the move took.
+for (const when of ["before", "between two copies of"]) {
+  test(`a lease grows by as much as was asked if its key moves ${when} the write`, async () => {
+    let hasMoved = false;
+    const backend = direct(server, {
+      async eval(lua, keys, args) {
+        const send = () =>
+          server.command("EVAL", lua, keys.length, ...keys, ...args);
+        if (hasMoved || !/^\d{13}$/.test(args[1])) return await send();
+        hasMoved = true;
+        if (when !== "before") await send();
+        await server.command("PEXPIRE", when, await leftMs() + 50);
+        return await send();
+      },
+    });
+    const leftMs = async () => Number(await server.command("PTTL", when));
+    const claim = claimOf(when);
+    await backend.tryAcquire(claim);
+    await backend.prolong(claim, 1_000_000);
+    assertEquals([hasMoved, Math.round(await leftMs() / 1_000_000)], [true, 1]);
+  });
+}
