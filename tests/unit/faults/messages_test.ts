@@ -4,7 +4,7 @@ import { assert, assertEquals, assertNotMatch } from "@std/assert";
 import { LockBackendError, once } from "@dreamer/utils/lock";
 import { RedisBackend } from "../../../src/backends/redis.ts";
 import { toNotification } from "../../../src/backends/postgres/queue.ts";
-import { toMessage } from "../../../src/backends/redis/queue_scripts.ts";
+import { toMessage } from "../../../src/backends/redis/queue_replies.ts";
 import type { Port } from "../../../src/clients/port.ts";
 import { everything } from "../../../src/connect.ts";
 import {
