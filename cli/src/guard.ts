@@ -17,7 +17,7 @@ import process from "./process.ts";
  * it ends. Names are read as bytes, as Linux may cut them within a character. With `TMOUT`, bash
  * would stop reading before our end.
  */
-const GUARD = `
+export const GUARD: string = `
 trap '' HUP INT QUIT TERM USR1 USR2 TSTP
 export LC_ALL=C
 unset TMOUT them

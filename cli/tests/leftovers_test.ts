@@ -6,6 +6,7 @@ import process from "node:process";
 
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
+import { GUARD } from "../src/guard.ts";
 import { hasEnded, isStopped, listProcesses } from "../src/processes.ts";
 import {
   isAlive,
@@ -80,6 +81,12 @@ if (process.platform !== "linux") {
       );
     }],
 
+    ["the guard ends a late child of a process without the variable", () => {
+      const worker =
+        `trap "sleep 99 &" TERM; echo up $$; while :; do sleep 1; done`;
+      return killAbove("bare", `env -i setsid sh -c '${worker}' & wait`);
+    }],
+
     ["the guard ends processes that are too brief to be listed", () => {
       const relay = "f() { [ $1 = 0 ] && exec sleep 99; f $(($1 - 1)) & }";
       const shell = `${relay}; trap "f 900" TERM; sleep 99 & echo up $$; wait`;
@@ -115,6 +122,24 @@ if (process.platform !== "linux") {
       assertEquals(isAlive(Number(/late (\d+)/.exec(cli.stdout)![1])), false);
     }],
   ]);}
+
+test("under bash, the guard does not take TMOUT for the end of its input", async () => {
+  await using command = launch("sleep", ["0.5"]);
+  const args = [
+    "-c",
+    GUARD,
+    "guard",
+    "0",
+    `${command.pid}`,
+    "",
+    `LOCK_JOB=${crypto.randomUUID()}`,
+  ];
+  await using _guard = launch("bash", args, {
+    env: { TMOUT: "0.01" },
+    isOpen: true,
+  });
+  assertEquals(await command.exited, 0);
+});
 
 test("a process runs for as long as any of its threads", () => {
   const statusWith = (threads: number) =>
