@@ -11,13 +11,14 @@ import {
 import { lossOf, makeSure, release } from "./hold.ts";
 import { setLease } from "./lease.ts";
 import { after } from "./timers.ts";
+import { barredAtLogin } from "./unavailable.ts";
 
 /** The replies of a server that may soon take writes again: of Redis, and of PostgreSQL. */
 const NOT_READY = [
   ...["READONLY", "REDIRECT", "LOADING", "MASTERDOWN", "NOREPLICAS"],
   ...["BUSY", "MISCONF"],
   ...["25006", "40001", "40P01", "53100", "53200", "53300", "55000", "55P03"],
-  ...["57014", "57P01", "57P02", "57P03", "08P01"],
+  ...["57014", "57P01", "57P02", "57P03", "08P01", "3D000"],
 ];
 /** What Redis says beyond its `maxclients`, with the reply `ERR`. */
 const NO_ROOM = /max number of clients/;
@@ -156,7 +157,7 @@ function mayPass(error: unknown): boolean {
   if (!(error instanceof LockBackendError)) return false;
   const { reply, cause } = error;
   return reply === undefined || NOT_READY.includes(reply) ||
-    NO_ROOM.test(String(cause)) ||
+    NO_ROOM.test(String(cause)) || barredAtLogin(cause) !== undefined ||
     // That of a quorum has the error of each server.
     cause instanceof AggregateError && cause.errors.some(mayPass);
 }

@@ -113,6 +113,19 @@ function missingRight(message: string): string | undefined {
   return what && `this ${plain(what)}`;
 }
 
+/** What PostgreSQL has forbidden at a login. Otherwise the same code is about the schema. */
+export function barredAtLogin(error: unknown): string | undefined {
+  // By places in the server's source: its message may be in any language.
+  const { code, file, routine } = Object(error) as Record<string, unknown>;
+  if (code !== "42501") return undefined;
+  if (file === "guc.c") {
+    return "this user may not set a role or parameter of the connection's options";
+  }
+  return routine === "CheckMyDatabase"
+    ? "this user may not connect to the database"
+    : undefined;
+}
+
 /** The reason in our own words, as the client's message may contain a password. */
 export function reasonOf(error: unknown): string {
   const { code, key, cause, message: whole = "" } = error as {
@@ -145,7 +158,8 @@ export function reasonOf(error: unknown): string {
       // In Deno, the name of the error is only in its text.
       : /\b(E[A-Z]{4,})\b/.exec(message)?.[1]);
   if (word !== undefined) {
-    const reason = missingRight(whole) ?? REASONS[word];
+    const reason = missingRight(whole) ?? barredAtLogin(cause ?? error) ??
+      REASONS[word];
     if (reason !== undefined) return `${reason} (${word})`;
     return word === "ERR" ? reasonOfErr(String(cause)) : word;
   }

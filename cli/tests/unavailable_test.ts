@@ -4,6 +4,7 @@ import { assertEquals } from "@std/assert";
 import { inspectLock, LockBackendError, redlock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
+import { whenReady } from "../src/keep.ts";
 import { reasonOf, unavailable } from "../src/unavailable.ts";
 
 test("the reason is not taken from the name of a key", () => {
@@ -92,4 +93,30 @@ test("a server that takes no writes for now says why", () => {
       "it has too few replicas to take writes (NOREPLICAS)",
     ],
   );
+});
+
+const refusal = (code: string, routine: string) =>
+  new LockBackendError(
+    "k",
+    "failed",
+    Object.assign(new Error(), { code, routine }),
+    code,
+  );
+
+test("a right that is missing at a later login is not that to the schema", () => {
+  assertEquals(
+    reasonOf(refusal("42501", "CheckMyDatabase")),
+    "this user may not connect to the database (42501)",
+  );
+});
+
+test("a database that is being swapped is asked again", async () => {
+  const errors = [
+    refusal("3D000", "InitPostgres"),
+    refusal("42501", "CheckMyDatabase"),
+    refusal("42501", "aclcheck_error"),
+  ];
+  let count = 0;
+  await whenReady(() => Promise.reject(errors[count++]));
+  assertEquals(count, 3);
 });
