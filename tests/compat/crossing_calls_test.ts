@@ -105,3 +105,16 @@ test("RedisMutex.once() tells all its callers which lock the function found take
     assertRejects(() => mutex.once("outer", inner), LockedError, "inner");
   await Promise.all([call(), call()]);
 });
+
+test("Lock.extend() beyond the end of a lease leaves the next hold of that object alone", async () => {
+  for (let steps = 0; steps < 8; steps++) {
+    const redis = memory({ clock: new FakeClock() });
+    const lock = new Lock({ id: "k", redis, retry: { attempts: 100 } });
+    const [first, second] = [lock.acquire(), lock.acquire()];
+    await first;
+    const extending = lock.extend(-20_000);
+    for (let i = 0; i < steps; i++) await undefined;
+    await Promise.all([lock.release(), extending, second]);
+    assertEquals(await lock.getStatus(), "ACQUIRED", `after ${steps} steps`);
+  }
+});
