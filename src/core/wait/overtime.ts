@@ -52,12 +52,15 @@ export class Overtime {
   allow({ key, waiters }: CallerQueue, now: number): void {
     const missed = this.#missed.get(key);
     if (!missed?.isRepeated || missed.until <= now) return;
-    const meanMs = ROUND_TRIPS * Math.max(1, this.roundTripMs);
+    const wantedMs = ROUND_TRIPS * Math.max(1, this.roundTripMs);
     for (const waiter of waiters) {
       if (waiter.deadline > now || waiter.hasOvertime) continue;
-      const drawnMs = -Math.log(1 - this.#random()) * meanMs;
       // The time limit of the call has to leave room for that.
-      waiter.deadline += Math.min(drawnMs, waiter.waitMs, waiter.answerMs / 4);
+      const mostMs = Math.min(waiter.waitMs, waiter.answerMs / 4);
+      // Few may reach it, as those have the same time again.
+      const meanMs = Math.min(wantedMs, mostMs / 4);
+      const drawnMs = -Math.log(1 - this.#random()) * meanMs;
+      waiter.deadline += Math.min(drawnMs, mostMs);
       waiter.hasOvertime = true;
     }
   }

@@ -9,6 +9,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../src/core/common/clock.ts";
+import { Overtime } from "../../../src/core/wait/overtime.ts";
 import { driverOf } from "../../../src/core/wait/queue_driver.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { randomOf } from "../../support/queue_world.ts";
@@ -91,4 +92,20 @@ test("afterwards, waiters give up on time again", async () => {
     calls.filter(({ ms }) => Math.round(ms) !== WAIT_MS),
     [],
   );
+});
+
+test(`few waiters get the same overtime, even if there is little room for it (seed ${SEED})`, () => {
+  const overtime = new Overtime(randomOf(SEED));
+  overtime.roundTripMs = 100;
+  for (const owner of ["a", "b"]) {
+    overtime.noteGrant("k", { owner, state: "over" } as never, 0);
+  }
+  const waiters = Array.from(
+    { length: 1_000 },
+    () => ({ deadline: 0, waitMs: 200, answerMs: 4_000 }),
+  );
+  overtime.allow({ key: "k", waiters } as never, 0);
+  const deadlines = waiters.map(({ deadline }) => deadline);
+  assertEquals(Math.max(...deadlines), 200);
+  assert(new Set(deadlines).size > 950);
 });
