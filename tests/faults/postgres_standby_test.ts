@@ -173,15 +173,20 @@ test("postgres.js is refused before 3.4.8, which answers before the commit", () 
   );
 });
 
-for (const [version, open] of [[3, connect3], [4, connect]] as const) {
-  test(`postgres.js ${version} that wants a primary waits for the promotion`, async () => {
+/** Version 3 takes a standby for "read-write". */
+const TARGETS = [
+  [3, connect3, "primary"],
+  [4, connect, "primary"],
+  [4, connect, "read-write"],
+] as const;
+
+for (const [version, open, wanted] of TARGETS) {
+  test(`postgres.js ${version} that wants "${wanted}" waits for the promotion`, async () => {
     await using primary = await startPostgres();
     await using standby = await startPostgres({ standbyOf: primary });
     await using admin = await pgKind.open(
       standby.url.replace("lock@", "postgres@"),
     );
-    // Version 3 takes a standby for "read-write".
-    const wanted = version === 3 ? "primary" : "read-write";
     const url = `${standby.url}?target_session_attrs=${wanted}`;
     const sql = open(url, { onnotice() {}, backoff: () => 0.02 } as never);
     try {

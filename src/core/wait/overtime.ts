@@ -48,7 +48,7 @@ export class Overtime {
     this.#missed.set(key, { owner, until: now + REMEMBERED_MS, isRepeated });
   }
 
-  /** Moves the deadlines in `queue` that are reached `now`, each once, if its key is such a one. */
+  /** Postpones each deadline that is reached `now` once, if grants of `key` keep coming too late. */
   allow({ key, waiters }: CallerQueue, now: number): void {
     const missed = this.#missed.get(key);
     if (!missed?.isRepeated || missed.until <= now) return;
@@ -57,7 +57,7 @@ export class Overtime {
       if (waiter.deadline > now || waiter.hasOvertime) continue;
       // The time limit of the call has to leave room for that.
       const mostMs = Math.min(waiter.waitMs, waiter.answerMs / 4);
-      // Few may reach it, as those have the same time again.
+      // Well below that limit, as all who reach it get the same time.
       const meanMs = Math.min(wantedMs, mostMs / 4);
       const drawnMs = -Math.log(1 - this.#random()) * meanMs;
       waiter.deadline += Math.min(drawnMs, mostMs);
