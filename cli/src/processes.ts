@@ -142,9 +142,12 @@ function ps(args: readonly string[]): string {
   return spawnSync("ps", args, { encoding: "utf8" }).stdout ?? "";
 }
 
-/** Where `statusOf()` has the number of threads of a process, and the time of its start. */
+/** Where `statusOf()` has the flags of a process, the number of its threads, and the time of its start. */
+const FLAGS = 6;
 const THREADS = 17;
 const START_TIME = 19;
+/** The flag `PF_FORKNOEXEC`. */
+const BEFORE_EXEC = 0x40;
 
 /**
  * The state, parent, group, session, terminal, foreground group and more of a process, on
@@ -175,12 +178,28 @@ export function programOf(pid: number): string | undefined {
 
 /** Whether the process is stopped, for example by Ctrl-Z. */
 export function isStopped(pid: number): boolean {
-  const [state] = statusOf(pid) ??
-    ps(["-o", "stat=", "-p", `${pid}`]).trim();
-  // During vfork(), a shell is not stopped itself, but waits for a stopped child.
-  return /T/i.test(state ?? "") ||
-    state === "D" && listProcesses()
-        .some(({ parent, pid: child }) => parent === pid && isStopped(child));
+  const read = (pid: number) =>
+    statusOf(pid) ?? [ps(["-o", "stat=", "-p", `${pid}`]).trim().charAt(0)];
+  const readChildren = () =>
+    listProcesses().filter(({ parent }) => parent === pid)
+      .map((child) => read(child.pid));
+  return countsAsStopped(read(pid), readChildren);
+}
+
+/**
+ * By its `statusOf()`, and that of its children. During vfork(), a shell is not stopped itself,
+ * but waits for a stopped child in the state D. Any process has that state for moments, such as
+ * a `lock-cli` that has stopped its command and is yet to stop itself. But its child has run exec().
+ */
+export function countsAsStopped(
+  [state]: readonly string[],
+  readChildren: () => readonly string[][],
+): boolean {
+  if (state !== "D") return /T/i.test(state);
+  return readChildren().some((child) =>
+    /T/i.test(child[0]) &&
+    (Number(child[FLAGS] ?? BEFORE_EXEC) & BEFORE_EXEC) !== 0
+  );
 }
 
 /** The process group of this program. */

@@ -7,7 +7,12 @@ import process from "node:process";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { GUARD } from "../src/guard.ts";
-import { hasEnded, isStopped, listProcesses } from "../src/processes.ts";
+import {
+  countsAsStopped,
+  hasEnded,
+  isStopped,
+  listProcesses,
+} from "../src/processes.ts";
 import {
   isAlive,
   isGuarded,
@@ -145,4 +150,13 @@ test("a process runs for as long as any of its threads", () => {
   const statusWith = (threads: number) =>
     `Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 ${threads} 0 4711`.split(" ");
   assertEquals([1, 2].map(statusWith).map(hasEnded), [true, false]);
+});
+
+test("a process that waits in the kernel counts as stopped only during vfork()", () => {
+  const withChild = (state: string, flags: number) =>
+    countsAsStopped(["D"], () => [`${state} 1 7 7 0 -1 ${flags}`.split(" ")]);
+  const [beforeExec, afterExec] = [0x400040, 0x400000];
+  assertEquals(withChild("T", beforeExec), true);
+  assertEquals(withChild("R", beforeExec), false);
+  assertEquals(withChild("T", afterExec), false);
 });
