@@ -4,8 +4,8 @@ import { type AddressInfo, createServer } from "node:net";
 
 import { Closing } from "../../tests/support/closing.ts";
 import { startProxy } from "../../tests/support/proxy.ts";
+import { freePort } from "../../tests/support/ports.ts";
 import {
-  freePort,
   type RedisServer,
   startRedis,
 } from "../../tests/support/redis_server.ts";

@@ -13,7 +13,7 @@ import {
   startPostgres,
 } from "../../tests/support/postgres_server.ts";
 import { startProxy } from "../../tests/support/proxy.ts";
-import { freePort } from "../../tests/support/redis_server.ts";
+import { freePort } from "../../tests/support/ports.ts";
 import { after, before } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { certificateFor } from "./support/certificate.ts";

@@ -13,8 +13,8 @@ import {
 } from "node:net";
 import { createServer } from "node:tls";
 
+import { freePort } from "../../tests/support/ports.ts";
 import {
-  freePort,
   type RedisServer,
   startRedis,
 } from "../../tests/support/redis_server.ts";
@@ -430,9 +430,10 @@ testFew([
         args: ["--rename-command", "HELLO", ""],
       });
       await old.command("CONFIG", "SET", "requirepass", "right");
-      assertStringIncludes(
+      // The client reports the reply to SELECT if it reads that together with the one to AUTH.
+      assertMatch(
         await refusal(at(`redis://:wrong@127.0.0.1:${old.port}/2`)),
-        "the password is wrong",
+        /: (the password is wrong|it refuses this user and password)/,
       );
     },
   ],

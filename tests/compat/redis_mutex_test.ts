@@ -42,11 +42,8 @@ import { FakeClock } from "../support/fake_clock.ts";
 import { spawnScript } from "../support/process.ts";
 import { startProxy } from "../support/proxy.ts";
 import { startCluster } from "../support/redis_cluster.ts";
-import {
-  freePort,
-  type RedisServer,
-  startRedis,
-} from "../support/redis_server.ts";
+import { freePort } from "../support/ports.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import {
   after,
   before,

@@ -6,7 +6,7 @@ import type {
   PostgresKind,
 } from "../support/postgres_clients.ts";
 import { startProxy } from "../support/proxy.ts";
-import { freePort } from "../support/redis_server.ts";
+import { freePort } from "../support/ports.ts";
 import { stall } from "../support/stall.ts";
 import { until } from "../support/until.ts";
 import type { World as EventWorld } from "./event_contract.ts";

@@ -9,7 +9,8 @@ import {
   releaseAll,
   withLock,
 } from "@dreamer/utils/lock";
-import { freePort, startRedis } from "../support/redis_server.ts";
+import { freePort } from "../support/ports.ts";
+import { startRedis } from "../support/redis_server.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 

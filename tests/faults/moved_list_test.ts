@@ -13,7 +13,8 @@ import {
 import { lockPage } from "@dreamer/utils/lock/page";
 import { Closing } from "../support/closing.ts";
 import { startProxy } from "../support/proxy.ts";
-import { freePort, startRedis } from "../support/redis_server.ts";
+import { freePort } from "../support/ports.ts";
+import { startRedis } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 

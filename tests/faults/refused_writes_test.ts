@@ -8,11 +8,8 @@ import { mkdirSync } from "node:fs";
 import { once } from "@dreamer/utils/lock";
 import { LockBackendError } from "../../src/core/common/errors.ts";
 import { claimOf, direct } from "../support/direct.ts";
-import {
-  freePort,
-  type RedisServer,
-  startRedis,
-} from "../support/redis_server.ts";
+import { freePort } from "../support/ports.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 

@@ -29,11 +29,8 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { sameAsTheLast } from "../support/clients.ts";
-import {
-  freePort,
-  type RedisServer,
-  startRedis,
-} from "../support/redis_server.ts";
+import { freePort } from "../support/ports.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
 
 let server: RedisServer;

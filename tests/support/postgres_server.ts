@@ -25,7 +25,7 @@ import process from "node:process";
 import { promisify } from "node:util";
 
 import { postgresFolder } from "../../tools/postgres_folder.mjs";
-import { freePort } from "./redis_server.ts";
+import { freePort } from "./ports.ts";
 
 /** A running server, with a database and a user `lock` that has no special rights. */
 export interface PostgresServer extends AsyncDisposable {

@@ -13,11 +13,11 @@ import {
   rmSync,
   writeFileSync,
 } from "node:fs";
-import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
 import process from "node:process";
 
+import { freePort } from "./ports.ts";
 import { Onlooker } from "./resp.ts";
 
 /** How to start a server. */
@@ -161,31 +161,6 @@ export async function startRedis(
     [Symbol.asyncDispose]: () => server.stop(),
   };
   return server;
-}
-
-/**
- * A port of 127.0.0.1 that was free a moment ago. Below those that a system
- * gives out by itself: there, while a server is away, a connection of somebody
- * else's may take its port.
- */
-export async function freePort(): Promise<number> {
-  for (;;) {
-    const port = 15_000 + Math.floor(Math.random() * 17_000);
-    if (await isFree(port)) return port;
-  }
-}
-
-function isFree(port: number): Promise<boolean> {
-  return new Promise((resolve, reject) => {
-    const server = createServer();
-    server.on("error", (error: NodeJS.ErrnoException) => {
-      if (error.code === "EADDRINUSE") resolve(false);
-      else reject(error);
-    });
-    server.listen(port, "127.0.0.1", () => {
-      server.close(() => resolve(true));
-    });
-  });
 }
 
 /** Debian's redis-check-rdb is the server by another name: it goes by argv0. */

@@ -9,6 +9,7 @@ import { Buffer } from "node:buffer";
 import { createConnection, type Socket } from "node:net";
 
 import { FakeClock } from "../support/fake_clock.ts";
+import { freePort } from "../support/ports.ts";
 import { spawnScript } from "../support/process.ts";
 import { startProxy } from "../support/proxy.ts";
 import { redisMissing, startRedis } from "../support/redis_server.ts";
@@ -404,3 +405,8 @@ function connected(port: number): Promise<Socket> {
     socket.on("connect", () => resolve(socket));
   });
 }
+
+test("freePort() gives no port twice, although nothing listens there", async () => {
+  const ports = await Promise.all(Array.from({ length: 600 }, freePort));
+  assertEquals(new Set(ports).size, ports.length);
+});
