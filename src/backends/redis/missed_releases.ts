@@ -17,6 +17,7 @@ import { holdName } from "../../core/common/hold_name.ts";
 import { derivedKey } from "./keys.ts";
 import { Paced } from "./paced.ts";
 import { memberOf, SEVERAL } from "./queue_scripts.ts";
+import { onReconnect } from "./reconnects.ts";
 import { define, run } from "./script.ts";
 
 /**
@@ -253,7 +254,7 @@ export function missedReleasesOf(
   if (releases === undefined) {
     const made = releases = new MissedReleases(port, release);
     all.set(port, made);
-    port.onReady?.(() => void made.repeat());
+    onReconnect(port, () => void made.repeat());
   }
   return releases;
 }

@@ -1,6 +1,7 @@
 /** Tells whether a client may have sent a command twice, as it does after a reconnect. */
 
 import type { Port } from "../../clients/port.ts";
+import { connectionsOf } from "./reconnects.ts";
 
 /** A command that was given to a client without a connection. */
 class Unsent {
@@ -10,20 +11,6 @@ class Unsent {
   constructor(connection: number) {
     this.connection = connection;
   }
-}
-
-/** How many connections each client has made since it was first seen without one. */
-const counters = new WeakMap<Port, { count: number }>();
-
-/** How many connections `port` has made since the first call. It must have `onReady`. */
-export function connectionsOf(port: Port): number {
-  let counter = counters.get(port);
-  if (counter === undefined) {
-    const made = counter = { count: 0 };
-    counters.set(port, made);
-    port.onReady!(() => made.count++);
-  }
-  return counter.count;
 }
 
 /** A value that changes when the client may have sent its commands again. */

@@ -281,3 +281,41 @@ test("withLock() hides neither value nor loss behind a release that fails", asyn
   assertStrictEquals(caught, bad);
   assertEquals(discarded, ["k1", "k2"], "freed in the background");
 });
+
+/** The same with a client that reconnects when it is told to. */
+function openReconnecting() {
+  const world = open();
+  const listeners = new Set<() => void>();
+  world.on.onReconnect = (listener) => {
+    listeners.add(listener);
+    return () => listeners.delete(listener);
+  };
+  const reconnect = () => listeners.forEach((listener) => listener());
+  return { ...world, listeners, reconnect };
+}
+
+test("a reconnect renews those locks together that have autoExtend", async () => {
+  const { clock, on, renewals, listeners, reconnect } = openReconnecting();
+  const locks = [
+    await acquireLock(on, "a", TERMS),
+    await acquireLock(on, "b", TERMS),
+    await acquireLock(on, "c", { ...TERMS, autoExtend: false }),
+  ];
+  for (const { signal } of locks) assertFalse(signal.aborted);
+  reconnect();
+  await clock.advance(TTL_MS / 2);
+  assertEquals(renewals, [[1, 2], [1 + TTL_MS / 3, 2]]);
+  for (const lock of locks) await lock.release();
+  assertEquals([listeners.size, clock.pending], [0, 0]);
+});
+
+test("many reconnects cause one renewal a second, and one after the last", async () => {
+  const { clock, on, renewals, reconnect } = openReconnecting();
+  await using _lock = await acquireLock(on, "k", TERMS);
+  for (let i = 0; i < 30; i++) {
+    reconnect();
+    await clock.advance(50);
+  }
+  await clock.advance(2_000);
+  assertEquals(renewals.map(([at]) => at), [1, 1_001, 2_001]);
+});
