@@ -3,7 +3,12 @@ import { assertEquals } from "@std/assert";
 
 import { acquireLock, type LockTarget } from "@dreamer/utils/lock";
 import { documentedUser } from "../support/documented_user.ts";
-import { meet, slotRange, startNode } from "../support/redis_cluster.ts";
+import {
+  meet,
+  slotRange,
+  startCluster,
+  startNode,
+} from "../support/redis_cluster.ts";
 import type { RedisServer } from "../support/redis_server.ts";
 import { after, before, isFull, test } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -13,10 +18,7 @@ let replica: RedisServer;
 
 before(async () => {
   [master, replica] = await Promise.all([startNode(), startNode()]);
-  for (const node of [master, replica]) {
-    for (const words of documentedUser()) await node.command(...words);
-    await node.command("ACL", "SETUSER", "locks", "+readonly");
-  }
+  for (const node of [master, replica]) await addUser(node);
   await master.command("CLUSTER", "ADDSLOTS", ...slotRange());
   await meet(replica, master);
   const id = String(await master.command("CLUSTER", "MYID"));
@@ -27,6 +29,11 @@ before(async () => {
   await settled();
 });
 after(() => Promise.all([master.stop(), replica.stop()]));
+
+async function addUser(node: RedisServer): Promise<void> {
+  for (const words of documentedUser()) await node.command(...words);
+  await node.command("ACL", "SETUSER", "locks", "+readonly");
+}
 
 /** Resolves once both nodes tell of both, the master first. */
 function settled(): Promise<void> {
@@ -60,10 +67,10 @@ async function failOver(): Promise<void> {
 
 const credentials = { username: "locks", password: "password" };
 
-async function openNodeRedis(name: string) {
+async function openNodeRedis(name: string, url = master.url) {
   const { createCluster } = await import(name);
   const client = createCluster({
-    rootNodes: [{ url: master.url }],
+    rootNodes: [{ url }],
     defaults: credentials,
     useReplicas: true,
   });
@@ -119,3 +126,49 @@ for (const timeoutMs of isFull ? [500, 30_000] : []) {
     }
   });
 }
+
+test("redis: an idle client gets a lock after the former master was stopped", async () => {
+  // With other masters, which can redirect it.
+  await using cluster = await startCluster();
+  await using next = await startNode();
+  const [former, ...others] = cluster.masters;
+  for (const node of [...cluster.masters, next]) {
+    await addUser(node);
+  }
+  for (const node of cluster.masters) await meet(next, node);
+  const id = String(await former.command("CLUSTER", "MYID"));
+  await until(
+    "it is a replica",
+    () => next.command("CLUSTER", "REPLICATE", id).catch(() => false),
+  );
+  const { client, close } = await openNodeRedis("redis", former.url);
+  const { slots: [{ master: known }] } = client as never;
+  try {
+    await until(
+      "it has replicated",
+      async () => /link_status:up/.test(`${await next.command("INFO")}`),
+    );
+    for (const node of cluster.masters) {
+      await until(
+        "it knows the replica",
+        async () => /slave/.test(`${await node.command("CLUSTER", "NODES")}`),
+      );
+    }
+    await next.command("CLUSTER", "FAILOVER", "TAKEOVER");
+    const inOrder = new RegExp(`,${next.port},.*,${former.port},`);
+    for (const node of [next, ...others]) {
+      await until("it knows that they have swapped", async () => {
+        await next.command("SET", "{b}", "").catch(() => {});
+        const slots = String(await node.command("CLUSTER", "SLOTS"));
+        const state = String(await node.command("CLUSTER", "INFO"));
+        return inOrder.test(slots) && state.includes("cluster_state:ok");
+      });
+    }
+    await former.kill();
+    await until("the client has noticed", () => !known.client.isReady);
+    const lock = await acquireLock(client, "lock:{b}");
+    assertEquals(await lock.release(), true);
+  } finally {
+    await close();
+  }
+});

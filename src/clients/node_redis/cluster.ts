@@ -28,6 +28,7 @@ export interface Cluster {
   readonly slots: readonly ({ readonly master: Master } | undefined)[];
   /** Since version 5. */
   destroy?(): void;
+  readonly _options?: { readonly useReplicas?: boolean | undefined };
   nodeClient(node: unknown): Node | Promise<Node>;
   /** Without a first key, each call takes the next node. */
   sendCommand(
@@ -171,7 +172,14 @@ function differencesOf(
   const moveToSuccessor = movesOf(client);
   let resent = 0;
   const insist = async <T>(key: string, send: () => Promise<T>): Promise<T> => {
-    if (client.masters.some(isAway)) lookForSuccessor(key);
+    if (client.masters.some(isAway)) {
+      lookForSuccessor(key);
+      // With `useReplicas` it keeps a former master, and the commands that wait for that.
+      const { master } = client.slots[slotOf(slotPrefix + key)] ?? {};
+      if (usesReplicas(client) && isAway(master)) {
+        await moveToSuccessor(slotPrefix + key);
+      }
+    }
     try {
       return await send();
     } catch (error) {
@@ -276,6 +284,10 @@ function currentMasters(
 function atEachNode<T>(client: Cluster, send: () => T): T[] {
   const { masters, replicas = [] } = client;
   return Array.from({ length: masters.length + replicas.length }, send);
+}
+
+function usesReplicas({ _options, replicas = [] }: Cluster): boolean {
+  return _options?.useReplicas ?? replicas.length > 0;
 }
 
 function isAway(master: Master | undefined): boolean {
