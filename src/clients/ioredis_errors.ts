@@ -6,6 +6,7 @@
 /** The members of a client that are used. A wrapper may lack them. */
 export interface Failing {
   readonly status?: string | undefined;
+  readonly isCluster?: boolean | undefined;
   on?(event: string, listener: (error: unknown) => void): unknown;
   /** Emits an event, or prints an error without a listener. A Cluster has none. */
   silentEmit?(event: string, ...args: unknown[]): unknown;
@@ -13,6 +14,8 @@ export interface Failing {
 
 /** Only this word of a reply is kept, as the error has the password in it. */
 const REFUSED_LOGIN = /\b(?:WRONGPASS|NOAUTH)(?= )/;
+const LOGIN = "its login is refused";
+const NOT_READY = "the server is silent, or still loads its data";
 
 /** Where each request makes a port of its own, a client is still wrapped only once. */
 const watched = new WeakMap<Failing, () => string | undefined>();
@@ -29,7 +32,7 @@ function watch(client: Failing): () => string | undefined {
     if (client.status === "ready") return;
     const { code, message } = Object(error) as Record<string, unknown>;
     const [word] = REFUSED_LOGIN.exec(String(message)) ?? [];
-    if (word !== undefined) reason = `its login is refused: ${word}`;
+    if (word !== undefined) reason = `${LOGIN}: ${word}`;
     else if (typeof code === "string") reason = code;
   };
   client.on?.("ready", () => reason = undefined);
@@ -46,5 +49,9 @@ function watch(client: Failing): () => string | undefined {
       // A wrapper may be read-only. Then errors only lack the reason.
     }
   }
-  return () => reason;
+  return () => {
+    // It has a socket then, so the error of an earlier one is out of date.
+    const isAccepted = client.status === "connect" && !client.isCluster;
+    return isAccepted && !reason?.startsWith(LOGIN) ? NOT_READY : reason;
+  };
 }

@@ -32,6 +32,7 @@ import { sameAsTheLast } from "../support/clients.ts";
 import { freePort } from "../support/ports.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
+import { until } from "../support/until.ts";
 
 let server: RedisServer;
 let client: Redis;
@@ -393,3 +394,25 @@ test("node-redis 3: locks are found under a prefix that is a Buffer", async () =
     prefixed.end(true);
   }
 });
+
+test(
+  "a refused connection is not blamed once another was accepted",
+  async () => {
+    await using own = await startRedis();
+    await own.kill();
+    const ioredis = new Redis(own.url, { retryStrategy: () => null });
+    ioredis.on("error", () => {});
+    const on = redis(ioredis);
+    await until("it is refused", () => ioredis.status === "end");
+    await own.restart();
+    own.freeze();
+    ioredis.connect().catch(() => {});
+    await until("it is accepted", () => ioredis.status === "connect");
+    await assertRejects(
+      () => acquireLock(on, "k", { ttl: 0.3 }),
+      LockBackendError,
+      "not connected (the server is silent, or still loads its data)",
+    ).finally(() => ioredis.disconnect());
+  },
+  { allowTimers: "what a client may still send is released for a while" },
+);

@@ -304,3 +304,20 @@ test("withLock() asks again for its first key if the clock is set while it asks 
   await clock.advance(1_000);
   assertEquals([isSet, await running], [true, true]);
 });
+
+for (const ttl of [2, 30]) {
+  test(`a server that falls silent during a wait was not so for all of it (ttl ${ttl})`, async () => {
+    const { clock, on } = start();
+    Object.assign(on, { isLocal: false });
+    await acquireLock(on, "k", { ttl: 600 });
+    const waiting = assertRejects(
+      () => acquireLock(on, "k", { ttl, waitMs: 60_000 }),
+      LockBackendError,
+      "no answer from the server by the end of the wait",
+    );
+    await clock.advance(40_000);
+    on.queue!.enqueue = () => new Promise(() => {});
+    await clock.advance(30_000);
+    await waiting;
+  });
+}
