@@ -302,6 +302,22 @@ export async function makeSure(lock: DistributedLock): Promise<void> {
 /** How long to wait for the release of a lost lock, as the server may be down. */
 export const LAST_MS = 250;
 
+/** After `release()`: reports it if the server has not confirmed that by now. */
+export async function reportUnreleased(
+  lock: DistributedLock,
+  reporter: Reporter,
+): Promise<void> {
+  // It asks the server only if the first one has failed.
+  const released = lock.release().then(() => true, () => false);
+  if (await within(LAST_MS, released)) return;
+  const { keys } = lock;
+  reporter.say(
+    `${quoted(keys)} may stay taken until it expires: ` +
+      "the server has not confirmed its release",
+    { event: "release-failed", keys },
+  );
+}
+
 /** Reports a lock that was lost before it was used. Returns the exit code. */
 export async function lostEarly(
   lock: DistributedLock,

@@ -11,6 +11,7 @@ import {
   type Obtained,
   quoted,
   release,
+  reportUnreleased,
   type Wanted,
 } from "./hold.ts";
 import { keep, storeAndRelease, whenReady } from "./keep.ts";
@@ -176,6 +177,7 @@ async function runUnder(
     : await release(lock);
   // A release that has failed is repeated in the background.
   if (!isToBeKept && on.servers === undefined) await releaseAll(on);
+  if (!isToBeKept && loss === undefined) await reportUnreleased(lock, reporter);
   if (loss !== undefined && !isTold) {
     const { reason } = loss;
     reporter.say(

@@ -333,6 +333,15 @@ testFew([
     assertStringIncludes(stderr, "it is a replica");
   }],
 
+  ["run says if its release has failed, and keeps the exit code", async () => {
+    await using server = await startRedis();
+    const args = ["run", "--ttl", "5m", "k"];
+    await using cli = await holdOn({ REDIS_URL: server.url }, args);
+    await server.kill();
+    assertEquals(await cli.end(), 0);
+    assertStringIncludes(cli.stderr, "may stay taken until it expires");
+  }],
+
   ["acquire says if the server may have granted its lock", async () => {
     await using server = await startRedis();
     await using wire = await startProxy(server.port);
