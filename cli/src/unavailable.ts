@@ -52,6 +52,31 @@ const REASONS: Record<string, string> = {
   "57P03": "it is starting or stopping",
 };
 
+/** PgBouncer has one SQLSTATE for all that it refuses, so its message has to tell. */
+const POOLER = "08P01";
+const OF_POOLERS: readonly (readonly [RegExp, string])[] = [
+  [/^no such database/, REASONS["3D000"]],
+  [/^no such user|^\S+ authentication failed/, REASONS["28P01"]],
+  [/^no more connections|^client connections exceeded/, REASONS["53300"]],
+  [/^database (".*" is disabled|does not allow)/, REASONS["55000"]],
+  [
+    /^unsupported startup/,
+    "it is a pooler that refuses a parameter of the URL",
+  ],
+  [/^SSL required|^login rejected/, REASONS["28000"]],
+  [
+    /^server (login has been failing|conn crashed)|^pgbouncer cannot connect|^query_wait_timeout/,
+    "it is a pooler that has no free connection to its server",
+  ],
+];
+
+function reasonOfPooler(error: unknown): string | undefined {
+  const { code, message } = Object(error) as Record<string, unknown>;
+  if (code !== POOLER) return undefined;
+  const [, reason] = OF_POOLERS.find(([said]) => said.test(`${message}`)) ?? [];
+  return reason ?? "it, or its pooler, has ended the connection";
+}
+
 /** The error for a server that can't be used. */
 export function unavailable(
   servers: Servers,
@@ -134,6 +159,8 @@ export function reasonOf(error: unknown): string {
     message?: string;
     cause?: unknown;
   };
+  const byPooler = reasonOfPooler(cause ?? error);
+  if (byPooler !== undefined) return `${byPooler} (${POOLER})`;
   // The name of a key may have any of the words below.
   const message = whole.replaceAll(`"${key}"`, "the key");
   const reply = wordOf(error) ?? (error as Partial<LockBackendError>).reply;

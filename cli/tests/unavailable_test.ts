@@ -120,3 +120,23 @@ test("a database that is being swapped is asked again", async () => {
   await whenReady(() => Promise.reject(errors[count++]));
   assertEquals(count, 3);
 });
+
+test("what a pooler refuses has a reason, without the names in its message", () => {
+  const reasons = {
+    "no such database: secret": "it has no such database",
+    "SASL authentication failed": "it refuses this user and password",
+    "no more connections allowed": "it has no connection left",
+    "server login has been failing, try again later":
+      "it is a pooler that has no free connection to its server",
+    "unsupported startup parameter: options":
+      "it is a pooler that refuses a parameter of the URL",
+    "something else": "it, or its pooler, has ended the connection",
+  };
+  for (const [message, reason] of Object.entries(reasons)) {
+    const cause = Object.assign(new Error(message), { code: "08P01" });
+    for (const reply of [undefined, "08P01"]) {
+      const error = new LockBackendError("k", "failed", cause, reply);
+      assertEquals(reasonOf(error), `${reason} (08P01)`);
+    }
+  }
+});
