@@ -144,6 +144,7 @@ test("redis: an idle client gets a lock after the former master was stopped", as
   const { client, close } = await openNodeRedis("redis", former.url);
   const { slots: [{ master: known }] } = client as never;
   try {
+    await (await acquireLock(client, "lock:{b}:earlier")).release();
     await until(
       "it has replicated",
       async () => /link_status:up/.test(`${await next.command("INFO")}`),
@@ -166,8 +167,12 @@ test("redis: an idle client gets a lock after the former master was stopped", as
     }
     await former.kill();
     await until("the client has noticed", () => !known.client.isReady);
-    const lock = await acquireLock(client, "lock:{b}");
-    assertEquals(await lock.release(), true);
+    const first = acquireLock(client, "lock:{b}");
+    await until("it has moved", () => client.slots[0].master !== known);
+    // A later call does not overtake it.
+    const second = acquireLock(client, "lock:{b}", { throwOnFail: false });
+    const [lock, refusal] = await Promise.all([first, second]);
+    assertEquals([await lock.release(), refusal], [true, null]);
   } finally {
     await close();
   }

@@ -170,16 +170,24 @@ function differencesOf(
   const isVersion4 = client.destroy === undefined;
   const scripts = isVersion4 ? routedScripts(client) : port;
   const moveToSuccessor = movesOf(client);
+  /** By slot: the move that all its commands wait for, so that they keep their order. */
+  const heldBack = new Map<number, Promise<unknown>>();
+  const holdBack = (wholeKey: string) => {
+    const slot = slotOf(wholeKey);
+    if (heldBack.has(slot) || !isAway(client.slots[slot]?.master)) return;
+    const move = moveToSuccessor(wholeKey);
+    heldBack.set(slot, move);
+    void move.then(() => heldBack.delete(slot));
+  };
   let resent = 0;
   const insist = async <T>(key: string, send: () => Promise<T>): Promise<T> => {
     if (client.masters.some(isAway)) {
       lookForSuccessor(key);
-      // With `useReplicas` it keeps a former master, and the commands that wait for that.
-      const { master } = client.slots[slotOf(slotPrefix + key)] ?? {};
-      if (usesReplicas(client) && isAway(master)) {
-        await moveToSuccessor(slotPrefix + key);
-      }
+      // It keeps a former master then, and the commands that wait for that.
+      if (usesReplicas(client)) holdBack(slotPrefix + key);
     }
+    const move = heldBack.size > 0 && heldBack.get(slotOf(slotPrefix + key));
+    if (move) await move;
     try {
       return await send();
     } catch (error) {
