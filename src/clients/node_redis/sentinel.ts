@@ -84,8 +84,17 @@ function watchOf(client: Sentinel): Watch {
   };
   const findPrimary = () =>
     looking ??= look().finally(() => looking = undefined);
-  client.on("topology-change", onBreak);
-  client.on("topology-change", onReady);
+  const followPrimary = () => {
+    const isUnknown = !primary?.isOpen && looking === undefined;
+    // If it fails, the next command looks again.
+    if (isUnknown && client.isOpen) findPrimary().catch(() => {});
+  };
+  client.on("topology-change", () => {
+    onBreak();
+    onReady();
+    // A process that only renews its locks never asks for `breaks()`.
+    if (primary !== undefined) followPrimary();
+  });
   return {
     findPrimary,
     onReady: (fn) => void listeners.push(fn),
@@ -93,9 +102,7 @@ function watchOf(client: Sentinel): Watch {
       primary === undefined || Boolean(primary.options?.commandsQueueMaxLength),
     breaks() {
       isNew &&= !client.isReady;
-      const isUnknown = !primary?.isOpen && looking === undefined;
-      // If it fails, the next command looks again.
-      if (isUnknown && client.isOpen) findPrimary().catch(() => {});
+      followPrimary();
       return count;
     },
   };
