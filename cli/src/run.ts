@@ -80,7 +80,8 @@ async function runUnder(
     );
   } catch (error) {
     suspension.end();
-    await release(lock);
+    const loss = await release(lock);
+    if (loss === undefined) await reportUnreleased(lock, reporter);
     if (error instanceof Interruption) return codeOf(error.signal);
     throw error;
   }
