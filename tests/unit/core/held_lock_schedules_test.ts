@@ -1,11 +1,12 @@
 /** The guarantees of a held lock under random schedules. */
 import { assert } from "@std/assert";
 
-import { test } from "../../support/test.ts";
+import { isFull, test } from "../../support/test.ts";
 import { runSchedule } from "./held_lock_schedules.ts";
 
 const FIRST_SEED = 20_260_000;
-const SCHEDULES = 20_000;
+/** A mistake may show in only one of 10,000. */
+const SCHEDULES = isFull ? 300_000 : 20_000;
 
 test("no schedule overstates a lease, extends after its end, or hides a loss", () => {
   let lost = 0;

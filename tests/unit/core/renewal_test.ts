@@ -319,3 +319,16 @@ test("many reconnects cause one renewal a second, and one after the last", async
   await clock.advance(2_000);
   assertEquals(renewals.map(([at]) => at), [1, 1_001, 2_001]);
 });
+
+test("a reconnect restores a long lease that the server has missed", async () => {
+  const { clock, on, reconnect } = openReconnecting();
+  await using lock = await acquireLock(on, "k", TERMS);
+  await lock.extend(120);
+  await on.extend([{ key: "k", owner: lock.owner, ttlMs: TTL_MS }]);
+  await clock.advance(1_000);
+  reconnect();
+  await clock.advance(3 * TTL_MS);
+  assert(lock.isAcquired());
+  const { verdict, leftMs } = await on.inquire(lock);
+  assertEquals([verdict, leftMs], ["done", 120_000 - clock.now()]);
+});
