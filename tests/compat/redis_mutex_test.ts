@@ -1297,3 +1297,26 @@ test("a refusal says if this process holds the lock", async () => {
   }
   await mutex.close();
 });
+
+test("its own connection is opened again if a failoverDetector has ended it", async () => {
+  const made: Redis[] = [];
+  class Noted extends Redis {
+    constructor(options: RedisOptions) {
+      super(options);
+      made.push(this);
+    }
+  }
+  const { host, port } = server;
+  const client = { host, port, failoverDetector: true };
+  const mutex = new RedisMutex({ client, Redis: Noted, lockPrefix: "p" });
+  const ended = () => new Promise((go) => made[0].once("end", go));
+  try {
+    await mutex.withLock(newName(), () => {});
+    made[0].disconnect();
+    await ended();
+    assertEquals(await mutex.withLock(newName(), () => "ran"), "ran");
+  } finally {
+    await mutex.close();
+  }
+  await until("it stays closed", () => made[0].status === "end");
+});
