@@ -5,7 +5,7 @@
  * test, any object with these members will do.
  */
 export interface HeldLock {
-  /** Aborts when the lock is lost, before others can have it. */
+  /** Aborts when the lock is lost. If its lease runs out, that is before others can have it. */
   readonly signal: AbortSignal;
   /**
    * The fencing token, with the option `fencing` of {@linkcode WithLock}: greater than that
