@@ -40,8 +40,11 @@ for (const { name, open } of sentinelClients) {
     await group.promoted();
     await group.primary.kill();
     await until("the first is lost", () => first.signal.aborted);
-    // Sentinel's further news may cause another renewal, a second later.
-    await until("it is not renewed", () => later.remainingMs < 591_000);
+    // Sentinel's further news may cause another renewal, a second later. Each leaves 594 s.
+    await until(
+      "it was not renewed for 3 s",
+      () => later.remainingMs < 591_000,
+    );
     assert(later.isAcquired());
     await group.replica.command("DEL", "later");
     await group.replica.command("CLIENT", "KILL", "TYPE", "normal");
