@@ -332,3 +332,25 @@ test("a reconnect restores a long lease that the server has missed", async () =>
   const { verdict, leftMs } = await on.inquire(lock);
   assertEquals([verdict, leftMs], ["done", 120_000 - clock.now()]);
 });
+
+for (const maxHoldMs of [Infinity, 100_000]) {
+  test(`so does the regular renewal, with a maxHoldMs of ${maxHoldMs}`, async () => {
+    const { clock, on } = open();
+    await using lock = await acquireLock(on, "k", { ...TERMS, maxHoldMs });
+    await lock.extend(120);
+    await on.extend([{ key: "k", owner: lock.owner, ttlMs: TTL_MS }]);
+    await clock.advance(3 * TTL_MS);
+    const { verdict, leftMs } = await on.inquire(lock);
+    assertEquals([verdict, leftMs], ["done", 120_000 - clock.now()]);
+  });
+}
+
+test("the loss of a long lease is noticed within a third of ttl", async () => {
+  const { clock, on } = open();
+  const lock = await acquireLock(on, "k", TERMS);
+  await lock.extend(3_600);
+  await clock.advance(10 * TTL_MS);
+  await on.release(lock);
+  await clock.advance(TTL_MS / 3);
+  assertEquals(whyLost(lock).reason, "deleted");
+});
