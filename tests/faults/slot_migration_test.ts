@@ -10,6 +10,7 @@ import { Cluster } from "ioredis";
 import {
   acquireLock,
   DistributedLock,
+  fencedSet,
   forceRelease,
   forgetResult,
   inspectLock,
@@ -295,6 +296,22 @@ story(
     await pass(REFUSED_MS);
     await move.finish();
     assertEquals(await both, [false, true]);
+  },
+);
+
+story(
+  "a value is written and a result forgotten after a short move",
+  async ({ key, on }) => {
+    await once(on[0], key, () => 1, { keep: 600 });
+    const move = await cluster.move(key);
+    const both = Promise.all([
+      fencedSet(on[1], `{${key}}:value`, "new", 1),
+      forgetResult(on[1], key),
+    ]);
+    both.catch(() => {});
+    await pass(REFUSED_MS);
+    await move.finish();
+    assertEquals(await both, [true, true]);
   },
 );
 
