@@ -69,6 +69,29 @@ test("what a pooler says itself is told", () => {
   assertEquals([message, reply], [`Cannot acquire "k": ${why}`, undefined]);
 });
 
+test("prepared statements that a pooler has mixed up are named as the cause", () => {
+  for (const errno of ["42P05", "26000"]) {
+    const cause = { code: "ERR_POSTGRES_SERVER_ERROR", errno };
+    assertMatch(
+      failure("acquire", "k", cause, false).message,
+      /prepare: false/,
+    );
+  }
+});
+
+test("a server that ends a connection is not called silent", () => {
+  for (
+    const cause of [{ code: "57P01" }, {
+      code: "ERR_POSTGRES_SERVER_ERROR",
+      errno: "57P02",
+    }]
+  ) {
+    const { message, reply } = failure("acquire", "k", cause, false);
+    assertMatch(message, /: the server has hung up, as at .* \(57P0[12]\)$/);
+    assertEquals(reply, undefined);
+  }
+});
+
 test("a server without TLS is not called silent", async () => {
   const refuse = () =>
     Promise.reject(new Error("The server does not support SSL connections"));

@@ -187,3 +187,16 @@ test("a lock that is acquired again is not held before its replicas have it", as
   await clock.advance(2_000);
   assertEquals(await both, Array(2).fill("LockReplicationError"));
 });
+
+test("replicas are not blamed for a question that the server refuses", async () => {
+  const { clock, on, call } = start();
+  const text = 'Cannot replicate "k": the server answered ASK';
+  on.confirm = () =>
+    Promise.reject(new LockBackendError("k", text, undefined, "ASK"));
+  const message = call("k");
+  await clock.advance(2_000);
+  assertEquals(
+    await message,
+    'Cannot acquire "k": 0 of 1 replicas confirmed it in 1000 ms: the server answered ASK',
+  );
+});

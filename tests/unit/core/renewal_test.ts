@@ -16,6 +16,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { failure } from "../../../src/backends/postgres/failure.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -111,6 +112,18 @@ test("a lock is lost, as unreachable, before a dead server's own expiry", async 
   assertInstanceOf(loss.cause, LockBackendError);
   assert(renewals.length >= 5 && renewals.length <= 10, `${renewals.length}`);
   assertEquals(clock.pending, 0, "it goes on trying");
+});
+
+test("the loss of a lock says what the code in the server's answer means", async () => {
+  const { clock, on } = open();
+  const lock = await acquireLock(on, 'a": b', TERMS);
+  on.extend = ([{ key }]) =>
+    Promise.reject(failure("extend", key, { code: "53100" }, false));
+  await clock.advance(TTL_MS);
+  assertEquals(
+    whyLost(lock).message,
+    `Lost the lock "a": b": the server was asked about it, and answered 53100: the server's disk is full`,
+  );
 });
 
 test("a lock that the server refuses to renew is lost for what it answered", async () => {
