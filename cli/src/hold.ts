@@ -24,7 +24,7 @@ import {
 import type { Place } from "./places.ts";
 import type { Servers } from "./connected.ts";
 import { connectTo } from "./servers.ts";
-import { unavailable } from "./unavailable.ts";
+import { reasonOf, unavailable } from "./unavailable.ts";
 import { userName } from "./user_name.ts";
 import { Interruption, type Signals } from "./signals.ts";
 import { plain, showDuration } from "./text.ts";
@@ -59,6 +59,8 @@ export interface Obtained {
   readonly lock: DistributedLock;
   readonly servers: Servers;
   readonly waitedMs: number;
+  /** Why the server has refused the last extension, if it has. */
+  whyRefused(): string | undefined;
 }
 
 /** How long to wait for a release. */
@@ -80,11 +82,12 @@ export async function obtain(
 ): Promise<Obtained | number> {
   warnOfPrefix(wanted, reporter);
   const waiting = new Waiting(wanted, reporter);
-  const connecting = connectTo(
-    wanted.places,
-    wanted.cacert,
-    (event) => waiting.hear(event),
-  );
+  let failure: unknown;
+  const connecting = connectTo(wanted.places, wanted.cacert, (event) => {
+    if (event.type === "extended") failure = undefined;
+    if (event.type === "extend-failed") failure = event.error;
+    waiting.hear(event);
+  });
   const servers = await Promise.race([connecting, signals.next()]);
   if (typeof servers === "string") {
     connecting.catch(() => {});
@@ -122,7 +125,11 @@ export async function obtain(
       (waitedMs < SHORT_MS ? "" : ` after ${showDuration(waitedMs)}`),
     { event: "acquired", keys, waitedMs, ...tokensOf(lock) },
   );
-  return { lock, servers, waitedMs };
+  const whyRefused = () =>
+    failure instanceof LockBackendError && failure.reply !== undefined
+      ? reasonOf(failure)
+      : undefined;
+  return { lock, servers, waitedMs, whyRefused };
 }
 
 /** A program that gives the same URL to ioredis locks another key under the same name. */

@@ -4,7 +4,7 @@
  */
 import { Buffer } from "node:buffer";
 
-import type { Verdict } from "@dreamer/utils/lock";
+import type { Hold, Verdict } from "@dreamer/utils/lock";
 
 import { codeOf } from "./command.ts";
 import { EXIT, Failure, misused } from "./failure.ts";
@@ -20,7 +20,7 @@ import {
 import { setLease } from "./lease.ts";
 import { ask } from "./look.ts";
 import { Reporter, type Verbosity } from "./report.ts";
-import { reachAll, type Servers } from "./connected.ts";
+import { finishRelease, reachAll, type Servers } from "./connected.ts";
 import { Signals } from "./signals.ts";
 import { print, stderr } from "./streams.ts";
 import { jsonLine } from "./text.ts";
@@ -54,6 +54,8 @@ export async function acquire(
   const { lock, servers } = obtained;
   if (signals.first !== undefined) {
     await giveBack(lock);
+    await finishRelease(servers.on);
+    await reachAll(servers);
     return codeOf(signals.first);
   }
   await lossOf(makeSure(lock));
@@ -69,7 +71,7 @@ export async function acquire(
       : `${token}\n`,
   );
   // Without the token, nobody could release it.
-  if (error) await ask(servers, () => servers.on.release({ key, owner }));
+  if (error) await releaseOf(servers, { key, owner });
   await reachAll(servers);
   if (!error) return 0;
   throw new Failure(
@@ -106,9 +108,15 @@ export async function release(
   { json }: Pick<Verbosity, "json">,
 ): Promise<number> {
   const owner = ownerOf(token);
-  const verdict = await ask(servers, () => servers.on.release({ key, owner }));
+  const verdict = await releaseOf(servers, { key, owner });
   await reachAll(servers);
   return conclude(verdict, key, json, { released: true });
+}
+
+async function releaseOf(servers: Servers, hold: Hold): Promise<Verdict> {
+  const verdict = await ask(servers, () => servers.on.release(hold));
+  await finishRelease(servers.on);
+  return verdict;
 }
 
 function conclude(

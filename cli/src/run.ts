@@ -1,8 +1,8 @@
 /** The commands `run` and `once`. */
-import { type DistributedLock, releaseAll } from "@dreamer/utils/lock";
+import type { DistributedLock } from "@dreamer/utils/lock";
 
 import { codeOf, type Command, start } from "./command.ts";
-import { reachAll } from "./connected.ts";
+import { finishRelease, reachAll } from "./connected.ts";
 import { EXIT } from "./failure.ts";
 import {
   LAST_MS,
@@ -49,14 +49,16 @@ export async function run(errand: Errand): Promise<number> {
   const obtained = await obtain(errand, signals, reporter);
   if (typeof obtained === "number") return obtained;
   const { servers } = obtained;
-  const code = await runUnder(obtained, errand, signals, reporter);
-  await reachAll(servers);
-  return code;
+  try {
+    return await runUnder(obtained, errand, signals, reporter);
+  } finally {
+    await reachAll(servers);
+  }
 }
 
 /** Runs the command while the lock is held. Returns the exit code. */
 async function runUnder(
-  { lock, servers: { on }, waitedMs }: Obtained,
+  { lock, servers: { on }, waitedMs, whyRefused }: Obtained,
   errand: Errand,
   signals: Signals,
   reporter: Reporter,
@@ -81,6 +83,7 @@ async function runUnder(
   } catch (error) {
     suspension.end();
     const loss = await release(lock);
+    await finishRelease(on);
     if (loss === undefined) await reportUnreleased(lock, reporter);
     if (error instanceof Interruption) return codeOf(error.signal);
     throw error;
@@ -99,24 +102,25 @@ async function runUnder(
   });
   let stopped: Promise<void> | undefined;
   let isTold = false;
+  const sayLost = (text: string, reason: string) => {
+    isTold = true;
+    const cause = reason === "unreachable" ? whyRefused() : undefined;
+    reporter.say(
+      `${quoted(keys)} ${text}${
+        cause ? `; the server has refused to extend it: ${cause}` : ""
+      }`,
+      { event: "lost", keys, reason, cause },
+    );
+  };
   const spareMs = Math.min(SPARE_MS, errand.ttlMs / 10);
   const neededMs = onLost === "stop" ? graceMs + spareMs : 0;
   const endWatch = watchLease(lock, neededMs, (reason) => {
     const leftMs = lock.remainingMs;
-    const happening = { event: "lost", keys, reason };
-    isTold = true;
     if (onLost === "ignore") {
-      return reporter.say(
-        `${quoted(keys)} was lost (${reason}); the command goes on`,
-        happening,
-      );
+      return sayLost(`was lost (${reason}); the command goes on`, reason);
     }
-    reporter.say(
-      leftMs > 0
-        ? `${quoted(keys)} could not be renewed: stopping the command`
-        : `${quoted(keys)} was lost (${reason}): stopping the command`,
-      happening,
-    );
+    const what = leftMs > 0 ? "could not be renewed" : `was lost (${reason})`;
+    sayLost(`${what}: stopping the command`, reason);
     // If the lease has not ended yet, the command has to end before it does.
     const givenMs = leftMs > 0
       ? Math.min(Math.max(0, leftMs - spareMs), graceMs)
@@ -176,16 +180,15 @@ async function runUnder(
     : isDone
     ? await storeAndRelease(lock, store)
     : await release(lock);
-  // A release that has failed is repeated in the background.
-  if (!isToBeKept && on.servers === undefined) await releaseAll(on);
+  if (!isToBeKept) await finishRelease(on);
   if (!isToBeKept && loss === undefined) await reportUnreleased(lock, reporter);
   if (loss !== undefined && !isTold) {
     const { reason } = loss;
-    reporter.say(
+    sayLost(
       reason === "unreachable" && isToBeKept
-        ? `${quoted(keys)} may not have been kept: the server can't be asked`
-        : `${quoted(keys)} was lost (${reason}) before the command had ended`,
-      { event: "lost", keys, reason },
+        ? "may not have been kept: the server can't be asked"
+        : `was lost (${reason}) before the command had ended`,
+      reason,
     );
   }
   tellEnd();

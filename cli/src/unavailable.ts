@@ -49,6 +49,8 @@ const REASONS: Record<string, string> = {
   "42704": "it does not know a parameter or another name",
   "53300": "it has no connection left",
   "55000": "its database takes no connections for now",
+  "57P01": "it is stopping, or somebody has ended the session",
+  "57P02": "it has crashed",
   "57P03": "it is starting or stopping",
 };
 
@@ -65,7 +67,11 @@ const OF_POOLERS: readonly (readonly [RegExp, string])[] = [
   ],
   [/^SSL required|^login rejected/, REASONS["28000"]],
   [
-    /^server (login has been failing|conn crashed)|^pgbouncer cannot connect|^query_wait_timeout/,
+    /^server (login has been failing|conn crashed)|^pgbouncer cannot connect/,
+    "it is a pooler that can't reach its server, or is refused by it",
+  ],
+  [
+    /^query_wait_timeout/,
     "it is a pooler that has no free connection to its server",
   ],
 ];
@@ -196,6 +202,9 @@ export function reasonOf(error: unknown): string {
   }
   if (/invalid username-password|invalid password/i.test(message)) {
     return "it refuses this user and password";
+  }
+  if (code === "LOCK_BACKEND" && /terminated unexpectedly/.test(`${cause}`)) {
+    return REASONS.ECONNRESET;
   }
   if (/timed? ?out|no answer/i.test(message)) return "no answer";
   if (/db index|invalid db|^ERR .*\bselect\b/i.test(message)) {

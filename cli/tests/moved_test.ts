@@ -1,8 +1,10 @@
 /** The server moves, or is not ready, while the program needs it. */
 import { assert, assertEquals, assertStringIncludes } from "@std/assert";
+import { rmSync, writeFileSync } from "node:fs";
 import { type AddressInfo, createServer } from "node:net";
 
 import { Closing } from "../../tests/support/closing.ts";
+import { areInLine } from "../../tests/support/line.ts";
 import { startProxy } from "../../tests/support/proxy.ts";
 import { freePort } from "../../tests/support/ports.ts";
 import {
@@ -10,7 +12,7 @@ import {
   startRedis,
 } from "../../tests/support/redis_server.ts";
 import { until } from "../../tests/support/until.ts";
-import { lockCli, ran, testFew } from "./support/cli.ts";
+import { lockCli, ran, scratchFile, testFew } from "./support/cli.ts";
 import { type Holder, holdOn } from "./support/on_server.ts";
 
 /** A primary and its replica behind one address. */
@@ -340,6 +342,36 @@ testFew([
     await server.kill();
     assertEquals(await cli.end(), 0);
     assertStringIncludes(cli.stderr, "may stay taken until it expires");
+  }],
+
+  ["run says the same if its command can't start", async () => {
+    await using server = await startRedis();
+    await using wire = await startProxy(server.port);
+    const program = scratchFile("removed");
+    writeFileSync(program, "#!/bin/sh\n", { mode: 0o755 });
+    await using holder = await holdOn({ REDIS_URL: server.url }, ["run", "k"]);
+    const env = { REDIS_URL: wire.url };
+    await using cli = lockCli(["run", "k", "--", program], { env });
+    await until(
+      "it waits",
+      async () =>
+        areInLine(await server.command("ZRANGE", "{k}:line", 0, -1), 1),
+    );
+    rmSync(program);
+    // Only a release has the owner as an argument of its own.
+    wire.hangUpOn((words) => words.some((it) => /^[0-9a-f]{32}@/.test(it)));
+    await holder.end();
+    assertEquals(await cli.exited, 127, cli.stderr);
+    assertStringIncludes(cli.stderr, "may stay taken until it expires");
+  }],
+
+  ["run says why the server refuses to renew its lock", async () => {
+    await using server = await startRedis();
+    const args = ["run", "--ttl", "10", "k"];
+    await using cli = await holdOn({ REDIS_URL: server.url }, args);
+    await server.command("CONFIG", "SET", "min-replicas-to-write", 1);
+    assertEquals(await cli.exited, 76, cli.stderr);
+    assertStringIncludes(cli.stderr, "it has too few replicas to take writes");
   }],
 
   ["acquire says if the server may have granted its lock", async () => {

@@ -84,6 +84,18 @@ testFew([
     assertEquals(await other.end(), 0);
   }],
 
+  ["a crash right after the exit undoes no release", async () => {
+    const settings = { wal_writer_delay: "10s" };
+    await using own = await startPostgres({ settings });
+    const say = (...args: string[]) =>
+      ran(args, { env: { LOCK_SERVER: own.url } });
+    const { stdout: token } = await say("acquire", "a", "--ttl", "1h");
+    assertEquals((await say("release", "a", token.trim())).code, 0);
+    await own.restart();
+    const { stdout } = await say("show", "--json", "a");
+    assertEquals(JSON.parse(stdout).held, false);
+  }],
+
   [
     "a lock whose grant or release is cut off is not left to nobody",
     async () => {

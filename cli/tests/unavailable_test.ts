@@ -127,6 +127,8 @@ test("what a pooler refuses has a reason, without the names in its message", () 
     "SASL authentication failed": "it refuses this user and password",
     "no more connections allowed": "it has no connection left",
     "server login has been failing, try again later":
+      "it is a pooler that can't reach its server, or is refused by it",
+    "query_wait_timeout":
       "it is a pooler that has no free connection to its server",
     "unsupported startup parameter: options":
       "it is a pooler that refuses a parameter of the URL",
@@ -139,4 +141,13 @@ test("what a pooler refuses has a reason, without the names in its message", () 
       assertEquals(reasonOf(error), `${reason} (08P01)`);
     }
   }
+});
+
+test("a connection to PostgreSQL that was closed is not called silent", () => {
+  const text = 'Cannot acquire "k": no answer from the server';
+  const cause = new Error("Connection terminated unexpectedly");
+  assertEquals(
+    reasonOf(new LockBackendError("k", text, cause)),
+    "the connection was closed",
+  );
 });
