@@ -16,6 +16,8 @@ const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
     /\b(READONLY|LOADING|MASTERDOWN) /.test(e.message) && 2,
   // While Redis is silent, a command that never ends would keep SIGTERM waiting.
   commandTimeout: 5_000,
+  // Replaces a connection whose host has died, or nobody would lead.
+  socketTimeout: 5_000,
 });
 redis.on("error", (error) => console.error(error.message));
 const shutdown = new AbortController();

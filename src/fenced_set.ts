@@ -27,7 +27,7 @@ export interface FencedSetOptions {
  * it for data on the same server as the lock.
  *
  * The greatest token is kept as `{key}:seen`, for as long as the value. All writers of
- * the key have to use this function.
+ * the key have to use this function, and the server must not evict keys.
  *
  * @param on Where to write; see {@linkcode acquireLock}.
  * @param key The key to write to, not that of the lock.
