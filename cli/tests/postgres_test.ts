@@ -90,10 +90,14 @@ testFew([
     const say = (...args: string[]) =>
       ran(args, { env: { LOCK_SERVER: own.url } });
     const { stdout: token } = await say("acquire", "a", "--ttl", "1h");
+    const isBack = async (key: string) => {
+      await own.restart();
+      return JSON.parse((await say("show", "--json", key)).stdout).held;
+    };
     assertEquals((await say("release", "a", token.trim())).code, 0);
-    await own.restart();
-    const { stdout } = await say("show", "--json", "a");
-    assertEquals(JSON.parse(stdout).held, false);
+    assertEquals(await isBack("a"), false);
+    assertEquals((await say("run", "b", "--", "/no/such/program")).code, 127);
+    assertEquals(await isBack("b"), false, "after a command that can't start");
   }],
 
   [
