@@ -367,3 +367,15 @@ test("the loss of a long lease is noticed within a third of ttl", async () => {
   await clock.advance(TTL_MS / 3);
   assertEquals(whyLost(lock).reason, "deleted");
 });
+
+test("a silent server gets few renewals of a long lease, and some near its end", async () => {
+  const { clock, on, renewals, server } = open();
+  await using lock = await acquireLock(on, "k", TERMS);
+  await lock.extend(600);
+  server.fails = Array(1_000).fill("hangs");
+  await clock.advance(600_000 - TTL_MS);
+  assert(renewals.length < 25, `${renewals.length} renewals`);
+  server.fails = [];
+  await clock.advance(2 * TTL_MS);
+  assert(lock.isAcquired());
+});
