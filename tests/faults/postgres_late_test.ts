@@ -18,6 +18,7 @@ import {
   startPostgres,
 } from "../support/postgres_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
 
 let server: PostgresServer;
 let app: OpenPostgres;
@@ -295,5 +296,38 @@ test("a connection that breaks at the end of a wait does not make several keys t
   clearTimeout(timer);
   state = "closed";
   assertEquals(outcome, "LockBackendError");
+  await timersEnd();
+});
+
+test("the clean-up of a silent attempt leaves the lock that its waiter got later", async () => {
+  const port = portOf(app.client);
+  const first = new AbortController();
+  const holder = await acquireLock(postgres(app.client), "twice", { ttl: 60 });
+  let attempts = 0;
+  let fail!: (error: Error) => void;
+  const backend = new PostgresBackend({
+    ...port,
+    async call(sql, argument) {
+      const nth = sql.includes(".acquire(") && ++attempts;
+      if (nth === 2) return new Promise((_, reject) => fail = reject);
+      const answer = await port.call(sql, argument);
+      if (nth !== 1) return answer;
+      // This refusal arrives when the next call has made its attempt.
+      first.abort();
+      await until("the next attempt is sent", () => attempts === 2);
+      await holder.release();
+      return answer;
+    },
+  });
+  const options = { ttl: 60, waitMs: 40_000 };
+  const { signal } = first;
+  await assertRejects(() =>
+    acquireLock(backend, "twice", { ...options, signal })
+  );
+  const lock = await acquireLock(backend, "twice", options);
+  fail(new Error("Query read timeout"));
+  await app.query("SELECT 1");
+  await backend.discarded();
+  assertEquals(await lock.release(), true);
   await timersEnd();
 });
