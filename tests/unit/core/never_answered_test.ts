@@ -10,6 +10,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
+import { pause } from "../../../src/core/common/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -114,4 +115,21 @@ test("a release that its own clean-up has overtaken is no loss", async () => {
   arrive();
   await settle();
   assertEquals(types, ["acquired", "released"]);
+});
+
+test("a question that arrives after its lock was lost locks nobody out", async () => {
+  const { clock, on, isHeld } = scene();
+  const holder = await acquireLock(on, "k");
+  const options = { ttl: 10, waitMs: 60_000 };
+  const reason = withLock(on, "k", () => pause(clock, 11_000), options)
+    .catch((error) => error.reason);
+  await settle();
+  const { enqueue } = on.queue!;
+  on.queue!.enqueue = (requests) =>
+    pause(clock, 15_000).then(() => enqueue.call(on.queue, requests));
+  on.extend = () => new Promise(() => {});
+  await clock.advance(1_210);
+  await holder.release();
+  await clock.advance(16_000);
+  assertEquals([await reason, await isHeld()], ["unreachable", false]);
 });
