@@ -23,11 +23,10 @@ export function renaming(
   // An owner of the caller's choice may hold the lock again.
   const isDrawn = leaseIn(former.owner) !== undefined;
   let isRenamed = false;
-  // A server that has missed it would keep its vote for the former owner.
+  // A server that has missed it, or has voted after it, would keep the former owner.
   const cleanUp = (answer: unknown, index: number) => {
-    if (isRenamed && isDrawn && isFailure(answer)) {
-      members[index].discard(former);
-    }
+    const isMissed = answer !== undefined && answer !== "done";
+    if (isRenamed && isDrawn && isMissed) members[index].discard(former);
   };
   return {
     ask: (member) => member.rename!(former, owner),
@@ -41,6 +40,7 @@ export function renaming(
       const verdict = verdictOf("change the owner of", claim.key, heard);
       if (isFailure(verdict)) throw verdict;
       isRenamed = verdict === "done";
+      if (isRenamed && isDrawn) votes.refuse(former);
       heard.forEach(cleanUp);
       return verdict;
     },

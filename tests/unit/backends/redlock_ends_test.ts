@@ -9,6 +9,7 @@ import {
   redlock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../../src/core/common/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
@@ -89,5 +90,20 @@ for (const how of ["is slow", "has timed out"]) {
     await Promise.allSettled([lock.extend(30), clock.advance(1_500)]);
     const second = await acquireLock(on, "k", { throwOnFail: false });
     assertEquals(lock.isAcquired(), second === null);
+  });
+}
+
+for (const delayMs of [5, 20]) {
+  test(`no vote stays that arrives ${delayMs} ms after its lock got another owner`, async () => {
+    const { clock, servers: [slow], on } = start();
+    const { tryAcquire, rename } = slow;
+    slow.tryAcquire = (claim) =>
+      pause(clock, delayMs).then(() => tryAcquire.call(slow, claim));
+    slow.rename = (...args) =>
+      rename!.apply(slow, args).finally(() => pause(clock, 10));
+    const json = (await acquireLock(on, "k")).toJSON();
+    await (await DistributedLock.resume(on, json)).release();
+    await clock.advance(100);
+    assertEquals((await inspectLock(slow, "k")).held, false);
   });
 }
