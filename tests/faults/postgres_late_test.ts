@@ -17,6 +17,7 @@ import {
   type PostgresServer,
   startPostgres,
 } from "../support/postgres_server.ts";
+import { assertUuidIsReusable } from "../support/same_uuid.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
@@ -329,5 +330,19 @@ test("the clean-up of a silent attempt leaves the lock that its waiter got later
   await app.query("SELECT 1");
   await backend.discarded();
   assertEquals(await lock.release(), true);
+  await timersEnd();
+});
+
+test("the clean-up of a uuid does not release its next hold", async () => {
+  await assertUuidIsReusable((check) => {
+    const port = portOf(app.client);
+    return new PostgresBackend({
+      ...port,
+      async call(sql, argument) {
+        check(argument);
+        return await port.call(sql, argument);
+      },
+    });
+  });
   await timersEnd();
 });

@@ -102,15 +102,15 @@ export class Attempts {
       : () => this.#rights.begin(claims[0].key, needsTime, ask);
     return this.#cleanUps.isEmpty && this.#lateCopies.isEmpty
       ? this.#ask(claims, askOnce)
-      : this.#callOffCleanUps(claims).then(() => this.#ask(claims, askOnce));
+      : this.callOffCleanUps(claims).then(() => this.#ask(claims, askOnce));
   }
 
   /**
    * If an owner tries again, a clean-up for it must not remove the new lock. Nor is it taken
    * up again if the server rejects that attempt: a later one may have been granted by then.
    */
-  async #callOffCleanUps(claims: readonly Claim[]): Promise<void> {
-    for (const { key, owner } of claims) {
+  async callOffCleanUps(holds: readonly Hold[]): Promise<void> {
+    for (const { key, owner } of holds) {
       await this.#lateCopies.callOff(holdName(owner, key));
       await this.#cleanUps.callOff(holdName(owner, key));
     }
