@@ -133,3 +133,24 @@ test("a question that arrives after its lock was lost locks nobody out", async (
   await clock.advance(16_000);
   assertEquals([await reason, await isHeld()], ["unreachable", false]);
 });
+
+for (const [ttl, toTtl] of [[8, 600], [600, 8]]) {
+  for (const end of ["release", "await using"]) {
+    test(`a silent ${end} is repeated after an unanswered extend() from ${ttl} to ${toTtl} s`, async () => {
+      const { clock, on, isHeld } = scene();
+      const lock = await acquireLock(on, "k", { ttl });
+      const { extend, release } = on;
+      const silence = new Promise<never>(() => {});
+      // A longer lease arrives, and a shorter one does not.
+      on.extend = (claims) => extend.call(on, claims, true).then(() => silence);
+      on.shorten = undefined;
+      on.release = () => (on.release = release, silence);
+      const ended = lock.extend(toTtl).catch(() =>
+        end === "release" ? lock.release() : lock[Symbol.asyncDispose]()
+      );
+      await clock.advance(10_000);
+      await ended;
+      assertEquals(await isHeld(), false);
+    });
+  }
+}
