@@ -154,3 +154,32 @@ for (const [ttl, toTtl] of [[8, 600], [600, 8]]) {
     });
   }
 }
+
+test("a hold whose slow release is sent again has one event for that", async () => {
+  const { clock, on, types } = scene();
+  const { release } = on;
+  on.release = (hold) =>
+    release.call(on, hold).finally(() => pause(clock, 6_000));
+  const done = withLock(on, "k", (lock) => lock.release().catch(() => {}));
+  await clock.advance(12_000);
+  await done;
+  assertEquals(types, ["acquired", "released"]);
+});
+
+test("a slow release after a shorter lease leaves the next hold of its uuid", async () => {
+  const { clock, on, isHeld } = scene();
+  const { release } = on;
+  const [first, next] = [1, 2].map(() =>
+    new Lock({ id: "k", redis: on, lease: 60_000 })
+  );
+  await first.acquire({ uuid: "web" });
+  await first.extend(-58_000);
+  on.release = (hold) =>
+    release.call(on, hold).finally(() => pause(clock, 3_000));
+  const releasing = first.release();
+  await settle();
+  assertEquals(await next.acquire({ uuid: "web" }), true);
+  await clock.advance(4_000);
+  await releasing;
+  assertEquals(await isHeld(), true);
+});
