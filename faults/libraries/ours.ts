@@ -1,5 +1,5 @@
 /** This library, on each of its servers. */
-import { type LockTarget, redlock, withLock } from "../../mod.ts";
+import { inspectLock, type LockTarget, redlock, withLock } from "../../mod.ts";
 import { postgres } from "../../src/postgres.ts";
 import { openIoredis, openPool } from "./clients.ts";
 import type { Library, WithLock } from "./library.ts";
@@ -25,7 +25,12 @@ export const oursOnPostgres: Library = {
     const pools = urls.map(openPool);
     // As the clients of Redis do it by themselves.
     await Promise.all(pools.map((pool) => pool.query("SELECT 1")));
-    return lockOn(pools.map((pool) => postgres(pool)));
+    const all = pools.map((pool) => postgres(pool));
+    // This installs the schema, which may take longer than a quorum waits for a server.
+    if (all.length > 1) {
+      await Promise.all(all.map((on) => inspectLock(on, "-")));
+    }
+    return lockOn(all);
   },
 };
 
