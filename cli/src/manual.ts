@@ -71,7 +71,7 @@ export async function acquire(
       : `${token}\n`,
   );
   // Without the token, nobody could release it.
-  if (error) await releaseOf(servers, { key, owner });
+  if (error) await releaseAndFinish(servers, { key, owner });
   await reachAll(servers);
   if (!error) return 0;
   throw new Failure(
@@ -108,12 +108,15 @@ export async function release(
   { json }: Pick<Verbosity, "json">,
 ): Promise<number> {
   const owner = ownerOf(token);
-  const verdict = await releaseOf(servers, { key, owner });
+  const verdict = await releaseAndFinish(servers, { key, owner });
   await reachAll(servers);
   return conclude(verdict, key, json, { released: true });
 }
 
-async function releaseOf(servers: Servers, hold: Hold): Promise<Verdict> {
+async function releaseAndFinish(
+  servers: Servers,
+  hold: Hold,
+): Promise<Verdict> {
   const verdict = await ask(servers, () => servers.on.release(hold));
   await finishRelease(servers.on);
   return verdict;

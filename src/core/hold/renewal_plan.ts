@@ -62,7 +62,7 @@ export function planRenewal(
   lock.renewAt = isWanted ? askedAt + Math.min(ms / 3, soonerMs) : Infinity;
 }
 
-/** Puts off the renewal of a long lease at a silent server, or they would fill a pool. */
+/** Puts off the next renewal of a long lease, as unanswered ones would fill a pool. */
 export function backOff(lock: RenewalPlan, { now }: Moment): void {
   const overdueMs = now - lock.lease.asked.now - lock.ttlMs;
   const pauseMs = Math.min(overdueMs, (endOf(lock) - now - lock.ttlMs) / 2);

@@ -340,6 +340,11 @@ test("a reconnect restores a long lease that the server has missed", async () =>
   await on.extend([{ key: "k", owner: lock.owner, ttlMs: TTL_MS }]);
   await clock.advance(1_000);
   reconnect();
+  await clock.advance(1);
+  assert(
+    (await on.inquire(lock)).leftMs > TTL_MS,
+    "before the regular renewal",
+  );
   await clock.advance(3 * TTL_MS);
   assert(lock.isAcquired());
   const { verdict, leftMs } = await on.inquire(lock);
@@ -347,7 +352,7 @@ test("a reconnect restores a long lease that the server has missed", async () =>
 });
 
 for (const maxHoldMs of [Infinity, 100_000]) {
-  test(`so does the regular renewal, with a maxHoldMs of ${maxHoldMs}`, async () => {
+  test(`the regular renewal restores a long lease, with a maxHoldMs of ${maxHoldMs}`, async () => {
     const { clock, on } = open();
     await using lock = await acquireLock(on, "k", { ...TERMS, maxHoldMs });
     await lock.extend(120);
