@@ -72,7 +72,7 @@ export class MissedReleases {
   readonly #released: Remembered[] = [];
   /** For each master of those, one of its slots. That shows when it is replaced. */
   readonly #slots = new Map<string, number>();
-  /** The former owner of each lock that was resumed here, by its owner and key. */
+  /** The former owner of each lock that has got another one here, by its owner and key. */
   readonly #former = new Map<string, string>();
   /** Drawn owners that a caller has used again, each with its key. */
   readonly #chosen = new Set<string>();
