@@ -30,6 +30,8 @@ const UNDER = {
   "tests/faults/comparison_failover_test.ts": ["bun"],
   "tests/faults/soak_test.ts": ["bun"],
   "tests/faults/line_test.ts": ["bun"],
+  // It bundles the packages of Node and Bun.
+  "tests/faults/simulation_test.ts": ["bun"],
   // With one more client.
   "tests/clients/refused_subscription_test.ts": ["bun"],
   "tests/faults/missed_release_test.ts": ["bun"],
@@ -61,7 +63,10 @@ const UNDER = {
   "nest/tests": ["node"],
 };
 /** They have no test elsewhere, not even with `--full`. */
-const ONLY_BUN = ["tests/integration/postgres_bun_test.ts"];
+const ONLY_BUN = [
+  "tests/faults/simulation_test.ts",
+  "tests/integration/postgres_bun_test.ts",
+];
 /** They mostly wait. Begun late, they would end alone, with idle cores. */
 const FIRST = [
   "cli/tests/run_test.ts",

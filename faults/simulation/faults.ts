@@ -1,0 +1,242 @@
+/** The faults of a schedule, and the record of when they happened. */
+import type { Dice } from "./dice.ts";
+import type { Machine } from "./machine.ts";
+import type { Connection, Network } from "./network.ts";
+import type { Node, Shard } from "./shard.ts";
+import type { Site } from "./site.ts";
+import type { Timeline } from "./timeline.ts";
+
+/** When a fault began and ended. */
+export interface Period {
+  readonly from: number;
+  /** `Infinity` while it lasts. */
+  to: number;
+}
+
+/** What faults can hit. */
+export interface Targets {
+  readonly site: Site;
+  readonly network: Network;
+  readonly machines: readonly Machine[];
+  /** Whether its client can do without a connection, and need not be told that it is dead. */
+  isSpare(connection: Connection): boolean;
+}
+
+/** A fault, whose name is that of its function. It is over when it resolves. */
+type Fault<Target> = (target: Target) => unknown;
+
+/** The longest that anything hangs or is away, in milliseconds. */
+const LONGEST_MS = 6_000;
+
+/** How long a connection that falls silent counts as a fault: until its callers give up. */
+const SILENT_MS = 5_000;
+/** What tells the commands of the library apart: SET, or the length or hash of a script. */
+const COMMAND = /\n(set\r|eval[^]{16})/i;
+const REFUSALS = [
+  "NOREPLICAS Not enough good replicas to write.",
+  "OOM command not allowed when used memory > 'maxmemory'.",
+];
+
+/** Causes faults. */
+export class Faults {
+  /** All that have begun. */
+  readonly periods: Period[] = [];
+  readonly #timeline: Timeline;
+  readonly #dice: Dice;
+  readonly #targets: Targets;
+  /** Those with a fault: two at once could lose all data. */
+  readonly #busy = new Set<Shard>();
+
+  constructor(timeline: Timeline, dice: Dice, targets: Targets) {
+    this.#timeline = timeline;
+    this.#dice = dice;
+    this.#targets = targets;
+  }
+
+  /** Plans faults for the next `ms`: at random times, and as commands are sent. */
+  plan(ms: number): void {
+    const dice = this.#dice;
+    const { site, network, machines } = this.#targets;
+    const hitShard = () => {
+      const shard = dice.pick(site.shards);
+      if (this.#busy.has(shard)) return;
+      this.#busy.add(shard);
+      void this.#hit(this.#ofShards(), shard, shard.primary.name)
+        .then(() => this.#busy.delete(shard));
+    };
+    const hitMachine = (machine = dice.pick(machines)) =>
+      void this.#hit(this.#ofMachines(machine), machine, machine.name);
+    const hitConnection = (one: Connection) =>
+      void this.#hit(this.#ofConnections(one), one, one.name);
+    const hitAnyConnection = () =>
+      network.open.size > 0 && hitConnection(dice.pick([...network.open]));
+    for (let left = dice.pick([1, 2, 3, 4, 6]); left > 0; left--) {
+      const hit = dice.pick([hitShard, hitShard, hitMachine, hitAnyConnection]);
+      this.#timeline.after(ms * dice.random(), hit);
+    }
+    // Few faults that are close together show more than a long storm, which excuses all.
+    const from = this.#timeline.now + ms * dice.random() ** 2;
+    const rate = dice.pick([0.1, 0.3, 0.6]);
+    let left = dice.pick([2, 4, 8, 16, 32]);
+    const sent = new Map<string, number>();
+    network.onSend = (connection, bytes) => {
+      if (this.#timeline.now < from) return;
+      // Rare commands are hit more readily, and a handshake less so.
+      const kind = COMMAND.exec(bytes.toString("latin1", 0, 40))?.[0];
+      const nth = kind ? (sent.get(kind) ?? 0) + 1 : 25;
+      if (kind) sent.set(kind, nth);
+      if (!dice.chance(rate / Math.sqrt(nth)) || left-- <= 0) return;
+      const hit = dice.chance(0.8)
+        ? () => hitConnection(connection)
+        : dice.pick([hitShard, () => hitMachine(connection.machine)]);
+      // Before the command arrives, or before its answer does.
+      this.#timeline.after(dice.pick([0, 1, 1.5]) * network.latencyMs(), hit);
+    };
+    this.#timeline.after(4 * ms, () => network.onSend = () => {});
+  }
+
+  async #hit<T>(all: Fault<T>[], target: T, name: string): Promise<void> {
+    const fault = this.#dice.pickAllowed(all);
+    const period = { from: this.#timeline.now, to: Infinity };
+    this.periods.push(period);
+    this.#timeline.trace(() => `FAULT ${fault.name} ${name}`);
+    await fault(target);
+    period.to = this.#timeline.now;
+    if (period.to === period.from) return;
+    this.#timeline.trace(() => `FAULT ${fault.name} ${name} is over`);
+  }
+
+  /** A length for a fault, and a promise of its end. */
+  #lasting(): { ms: number; until: number; over: Promise<void> } {
+    const ms = this.#dice.span(this.#dice.pick([5, 500]), LONGEST_MS);
+    const until = this.#timeline.now + ms;
+    return { ms, until, over: this.#timeline.pause(ms) };
+  }
+
+  #ofConnections(connection: Connection): Fault<Connection>[] {
+    const lasting = () => this.#lasting();
+    const fallSilent: Fault<Connection> = ({ requests, replies }) => {
+      replies.stalledUntil = Infinity;
+      if (this.#dice.chance(0.5)) requests.stalledUntil = Infinity;
+      return this.#timeline.pause(SILENT_MS);
+    };
+    return [
+      ...this.#targets.isSpare(connection) ? [fallSilent] : [],
+      function cut(connection) {
+        connection.cut();
+      },
+      function cutAndDeliverLate(connection) {
+        const { ms, over } = lasting();
+        connection.cut(ms);
+        return over;
+      },
+      function stallRequests({ requests }) {
+        const { until, over } = lasting();
+        requests.stalledUntil = Math.max(requests.stalledUntil, until);
+        return over;
+      },
+      function stallReplies({ replies }) {
+        const { until, over } = lasting();
+        replies.stalledUntil = Math.max(replies.stalledUntil, until);
+        return over;
+      },
+      async function stallRepliesAndCut(connection) {
+        const { until, over } = lasting();
+        connection.replies.stalledUntil = until + 1;
+        await over;
+        connection.cut();
+      },
+    ];
+  }
+
+  #ofMachines({ name }: Machine): Fault<Machine>[] {
+    const dice = this.#dice;
+    const lasting = () => this.#lasting();
+    // No two clocks can notice a sleep that a step back makes up for.
+    const [first, , third] = this.#targets.machines;
+    const sleeps = first.name === name;
+    const kill: Fault<Machine> = (machine) => {
+      machine.isDead = true;
+      for (const connection of this.#targets.network.open) {
+        if (connection.machine === machine) connection.close();
+      }
+    };
+    return [
+      ...third?.name === name ? [kill] : [],
+      function pause(machine) {
+        return machine.pause(lasting().ms, false);
+      },
+      function cutOff(machine) {
+        const { until, over } = lasting();
+        machine.cutOffUntil = Math.max(machine.cutOffUntil, until);
+        return over;
+      },
+      sleeps
+        ? function sleep(machine) {
+          return machine.pause(lasting().ms, true);
+        }
+        : function stepClock(machine) {
+          machine.stepWall(dice.pick([-1, 1]) * dice.span(100, 100_000));
+        },
+    ];
+  }
+
+  #ofShards(): Fault<Shard>[] {
+    const dice = this.#dice;
+    const lasting = () => this.#lasting();
+    const { setup } = this.#targets.site;
+    const crash = (node: Node) => {
+      node.isDown = true;
+      node.scripts.clear();
+      node.hangUp();
+    };
+    const inPlace: Fault<Shard>[] = [
+      function freeze({ primary }) {
+        const { until, over } = lasting();
+        primary.frozenUntil = until;
+        return over;
+      },
+      async function refuseWrites({ primary }) {
+        primary.refusal = dice.pick(REFUSALS);
+        await lasting().over;
+        primary.refusal = "";
+      },
+      function setClockBack(shard) {
+        shard.behindMs += Math.round(dice.span(10, 3_000));
+      },
+      async function restartWithData({ primary }) {
+        crash(primary);
+        await lasting().over;
+        const { until, over } = lasting();
+        primary.isDown = false;
+        primary.loadingUntil = until;
+        await over;
+      },
+    ];
+    if (setup === "quorum") return inPlace;
+    return [
+      ...inPlace,
+      function failOver(shard) {
+        shard.promote();
+        if (setup !== "cluster") shard.replica.hangUp();
+      },
+      async function failOverAndStayOpen(shard) {
+        shard.promote();
+        if (dice.chance(0.5)) await shard.breakLink();
+        await lasting().over;
+        shard.restoreLink();
+        if (setup !== "cluster") shard.replica.hangUp();
+      },
+      async function crashAndFailOver(shard) {
+        const former = shard.primary;
+        await shard.breakLink();
+        await lasting().over;
+        crash(former);
+        await lasting().over;
+        shard.promote();
+        await lasting().over;
+        former.isDown = false;
+      },
+    ];
+  }
+}

@@ -1,0 +1,88 @@
+/** The command line; `tools/simulate.mjs` starts it. */
+import process from "node:process";
+import { parseArgs } from "node:util";
+
+import { MISTAKES, withMistake } from "./mistakes.ts";
+import { programOf, readSources, type Sources } from "./program.ts";
+import { runSchedule } from "./schedule.ts";
+import { Store } from "./store.ts";
+
+const options = parseArgs({
+  options: {
+    /** For how long to run one schedule after the other. */
+    seconds: { type: "string", default: "60" },
+    /** The first of them. */
+    seed: { type: "string", default: `${Math.floor(Math.random() * 2 ** 30)}` },
+    /** Runs only the first, and prints its commands, calls and faults. */
+    trace: { type: "boolean", default: false },
+    /** Plants one mistake after the other, and looks for each for that long. */
+    mistakes: { type: "boolean", default: false },
+  },
+}).values;
+
+// On exit, the server is ended, too.
+for (const signal of ["SIGINT", "SIGTERM"]) {
+  process.on(signal, () => process.exit(1));
+}
+
+const first = numberIn("seed");
+const seconds = options.trace ? 0 : numberIn("seconds");
+const store = await Store.start();
+const sources = await readSources();
+const isFine = options.mistakes ? await findMistakes() : await findProblems();
+await store[Symbol.asyncDispose]();
+process.exitCode = isFine ? 0 : 1;
+
+/** The results of one schedule after the other, for `seconds`. */
+async function* resultsOf(sources: Sources) {
+  const program = programOf(sources);
+  const print = options.trace ? console.log : undefined;
+  const endsAt = performance.now() + seconds * 1_000;
+  let seed = first;
+  do yield {
+    seed,
+    ...await runSchedule(program, store, seed++, print),
+  }; while (performance.now() < endsAt);
+}
+
+/** Prints the broken promises; gives whether there are none. */
+async function findProblems(): Promise<boolean> {
+  const sum = { schedules: 0, locks: 0, faults: 0, failed: 0 };
+  for await (const { seed, setup, problems, ...counts } of resultsOf(sources)) {
+    sum.schedules++;
+    sum.locks += counts.locks;
+    sum.faults += counts.faults;
+    if (problems.size > 0) sum.failed++;
+    for (const [kind, detail] of problems) {
+      console.log(`seed ${seed} (${setup}): ${kind}: ${detail}`);
+    }
+  }
+  console.log(
+    `${sum.schedules} schedules from seed ${first}, ${sum.locks} locks, ` +
+      `${sum.faults} faults: ${sum.failed} failed`,
+  );
+  return sum.failed === 0;
+}
+
+/** Prints how soon each planted mistake shows; gives whether all do. */
+async function findMistakes(): Promise<boolean> {
+  let areFound = true;
+  for (const name of Object.keys(MISTAKES) as (keyof typeof MISTAKES)[]) {
+    let outcome: string | undefined;
+    for await (
+      const { seed, problems } of resultsOf(withMistake(sources, name))
+    ) {
+      if (problems.size === 0) continue;
+      outcome = `"${[...problems.keys()][0]}" in schedule ${seed - first + 1}`;
+      break;
+    }
+    areFound &&= outcome !== undefined;
+    console.log(`${name}: ${outcome ?? "NOT FOUND"}`);
+  }
+  return areFound;
+}
+
+function numberIn(name: "seconds" | "seed"): number {
+  if (/^\d+$/.test(options[name])) return Number(options[name]);
+  throw new Error(`--${name} must be a whole number, got "${options[name]}"`);
+}

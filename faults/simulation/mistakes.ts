@@ -1,0 +1,43 @@
+/** Mistakes to plant in the library. That the schedules find them shows that they can find others. */
+import type { Sources } from "./program.ts";
+
+/** What is replaced in its bundle, and by what. */
+export const MISTAKES = {
+  "no margin for clocks that drift": [
+    /DRIFT_FACTOR = 0.01/,
+    "DRIFT_FACTOR = 0",
+  ],
+  "a sleep is not noticed": [
+    /Math.max\(passedMs, passedByWallMs\)/,
+    "passedMs",
+  ],
+  "a waiter is notified where nobody is subscribed": [
+    /mine or\s+redis.pcall\("PUBSUB", "NUMSUB", channel\)\[2\]/,
+    `mine or redis.pcall("PUBLISH", channel, message)`,
+  ],
+  "a late copy shortens a lease": [/math.abs\(now \+ left - seen\)/, "0"],
+  "a late copy keeps its lock": [/expected.release\(\)/, "Promise.resolve()"],
+  "a replica is believed": [/if refusal then/, "if false then"],
+  "a release that a failover lost is not repeated": [
+    /void made\d*.repeat\(\)/,
+    "{}",
+  ],
+  "an attempt without an answer is not cleaned up": [
+    /if \(!mayBeCopy && !mayBeDone\(.*\)\) return/,
+    "return",
+  ],
+  "a release that was sent twice counts as a loss": [
+    /const isSure = verdict === "done" \|\| wasSentOnce\(.*\)/,
+    "const isSure = true",
+  ],
+} as const satisfies Record<string, readonly [RegExp, string]>;
+
+/** `sources` with one of them. */
+export function withMistake(
+  sources: Sources,
+  name: keyof typeof MISTAKES,
+): Sources {
+  const [right, wrong] = MISTAKES[name];
+  if (!right.test(sources.library)) throw new Error(`Cannot plant: ${name}`);
+  return { ...sources, library: sources.library.replace(right, wrong) };
+}

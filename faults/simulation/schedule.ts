@@ -1,0 +1,155 @@
+/** One schedule: servers, processes, calls and faults, which all follow from a seed. */
+import nodeProcess from "node:process";
+
+import { Caller, type Process, type Stage } from "./caller.ts";
+import { Checker } from "./checker.ts";
+import { openClient } from "./clients.ts";
+import { Dice } from "./dice.ts";
+import { Faults } from "./faults.ts";
+import { Machine } from "./machine.ts";
+import { type Connection, Network } from "./network.ts";
+import type { Program } from "./program.ts";
+import { type Setup, SETUPS, Site } from "./site.ts";
+import type { Store } from "./store.ts";
+import { Timeline } from "./timeline.ts";
+
+/** For how long there are faults, and for how long calls begin. */
+const FAULTS_MS = 3_000;
+const CALLS_MS = 4_500;
+/** How long to look at the servers after the last call, and at the timers after that. */
+const AFTERMATH_MS = 40_000;
+const CLOSING_MS = 12_000;
+/** When a schedule counts as stuck. */
+const LIMIT_MS = 300_000;
+/** How often the checker looks, besides at each change of a lock. */
+const LOOK_MS = 250;
+
+/** What came of a schedule. */
+export interface Result {
+  readonly setup: Setup;
+  /** The broken promises: what happened, by its kind. */
+  readonly problems: ReadonlyMap<string, string>;
+  /** How many locks callers were given, and how many faults there were. */
+  readonly locks: number;
+  readonly faults: number;
+}
+
+/**
+ * Runs the schedule of `seed`.
+ *
+ * @param print Takes a line for each command, call and fault.
+ */
+export async function runSchedule(
+  program: Program,
+  store: Store,
+  seed: number,
+  print?: (line: string) => void,
+): Promise<Result> {
+  await store.clear();
+  const dice = new Dice(seed);
+  const timeline = new Timeline(print);
+  const network = new Network(timeline, dice.fork());
+  // Twice as often the one with the most kinds of clients.
+  const setup = SETUPS[seed % (SETUPS.length + 1)] ?? "managed";
+  const site = new Site(setup, {
+    timeline,
+    store,
+    onCommand: (words, { connection }) =>
+      checker.noteCommand(processAt(connection), words),
+    onChange: () => checker.observe(),
+  });
+  const machines = ["A", "B", "C"].slice(0, dice.pick([2, 3]))
+    .map((name) => new Machine(name, timeline, dice));
+  const faults = new Faults(timeline, dice.fork(), {
+    site,
+    network,
+    machines,
+    isSpare: (connection) =>
+      connection.isSubscribed ||
+      processAt(connection).client.hasSpareConnections,
+  });
+  const processAt = ({ machine }: Connection) =>
+    processes[machines.indexOf(machine)];
+  const checker: Checker = new Checker(timeline, site, faults.periods);
+  const onUncaught = (error: Error) =>
+    checker.report("nobody caught an error", `${error?.stack}`);
+  using _ = catchAll(onUncaught);
+
+  const processes = machines.map((machine): Process => {
+    const connect = (port: number) =>
+      network.connect(machine, () => site.serverAt(port));
+    const modules = program({ machine, dice: dice.fork(), connect });
+    const client = openClient(site, { modules, dice, connect });
+    timeline.trace(() => `${machine.name} has ${client.name} (${setup})`);
+    return { ...modules, machine, client };
+  });
+  const running = new Map<Promise<void>, Machine>();
+  const stage: Stage = {
+    timeline,
+    site,
+    checker,
+    processes,
+    keys: ["lock:a", "lock:b"].slice(0, dice.pick([1, 2])),
+    ttls: dice.pick([[1, 3], [3, 10], [120], [120], [3, 120]]),
+    results: new Map(),
+    waitFor({ machine }, work) {
+      running.set(work, machine);
+      void work.catch(onUncaught).finally(() => running.delete(work));
+    },
+  };
+  await timeline.advance(500);
+  faults.plan(FAULTS_MS);
+  for (const process of processes) {
+    for (let left = dice.pick([1, 2, 4]); left > 0; left--) {
+      stage.waitFor(
+        process,
+        new Caller(stage, process, dice.fork()).run(CALLS_MS),
+      );
+    }
+  }
+  const watch = async (isOver: () => boolean) => {
+    while (!isOver() && checker.problems.size === 0) {
+      await timeline.advance(LOOK_MS);
+      checker.observe();
+    }
+  };
+  await watch(() =>
+    [...running.values()].every(({ isDead }) => isDead) ||
+    timeline.now > LIMIT_MS
+  );
+  if (timeline.now > LIMIT_MS) checker.report("a call does not end", "at last");
+  const endsAt = timeline.now + AFTERMATH_MS;
+  await watch(() => timeline.now >= endsAt);
+
+  if (checker.problems.size === 0) {
+    const alive = processes.filter(({ machine }) => !machine.isDead);
+    for (const { client } of alive) client.close();
+    await timeline.advance(CLOSING_MS);
+    for (const { machine: { name, timers }, client } of alive) {
+      const left = [...timers].map(({ ms }) => ms.toFixed());
+      if (left.length === 0) continue;
+      checker.report("a timer is left", `${name} (${client.name}): ${left} ms`);
+    }
+    for (const { machine, listener } of network.open) {
+      const { client } = processes[machines.indexOf(machine)];
+      checker.report("a connection is left", `${client.name} ${listener.name}`);
+    }
+    for (const { primary } of site.shards) {
+      const keys = await store.endless(primary.data.database);
+      if (keys.length > 0) checker.report("a key has no expiry", keys.join());
+    }
+  }
+  const { problems, granted: locks } = checker;
+  return { setup, problems, locks, faults: faults.periods.length };
+}
+
+/** Passes all errors that nobody catches to `listener`, until it is disposed of. */
+function catchAll(listener: (error: Error) => void): Disposable {
+  const events = ["unhandledRejection", "uncaughtException"];
+  for (const event of events) nodeProcess.on(event, listener);
+  return {
+    [Symbol.dispose]() {
+      for (const event of events) nodeProcess.off(event, listener);
+    },
+  };
+}
