@@ -57,6 +57,9 @@ const UNCLAIMED_MS = 3_000;
 /** What no message may have: an owner, or a value that was not meant to be text. */
 const GARBLED = /[0-9a-f]{32}|undefined|NaN|Infinity|\[object|\(\)$|-\d+ ms/;
 
+/** What a waiter may be told early: the server is full, or the run that it shares has failed. */
+const ENDS_WAITS = /answered OOM|^Cannot store the result/;
+
 /** The checks of one schedule. */
 export class Checker {
   /** What went wrong, each kind once. */
@@ -146,7 +149,7 @@ export class Checker {
       this.report("an error without a fault", what);
     } else if (
       this.#isCalm(begunAt, begunAt + 1_000) && now < begunAt + 0.99 * waitMs &&
-      error.code === "LOCK_BACKEND" && !error.message.includes("OOM")
+      error.code === "LOCK_BACKEND" && !ENDS_WAITS.test(error.message)
     ) this.report("a waiter gives up early", what);
   }
 
