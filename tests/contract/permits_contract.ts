@@ -208,8 +208,8 @@ export function permitsContract(
   holds("a permit whose lease is over is released by nobody", async (it) => {
     const { attempt, here, there, pass } = it;
     const other = await granted(attempt(there, ONE_OF_TWO));
-    const short = await granted(attempt(here, { ...ONE_OF_TWO, ttl: 0.1 }));
-    await pass(200);
+    const short = await granted(attempt(here, { ...ONE_OF_TWO, ttl: 1 }));
+    await pass(1_100);
     assertEquals(await short.release(), false);
     assertEquals(await other.release(), true);
   });
