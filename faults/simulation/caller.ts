@@ -225,7 +225,7 @@ export class Caller {
     if (lock === undefined) return;
     const hold = this.#beginHold(wanted, lock);
     await this.#work(hold);
-    const again = { ...wanted, waitMs: 0 };
+    const again = { ...wanted, waitMs: 0, isResumed: false };
     if (this.#dice.uses("resume") && this.#handOver(hold, again)) return;
     await this.#release(hold);
     if (!this.#dice.uses("acquire again")) return;
@@ -277,7 +277,7 @@ export class Caller {
     await machine.wait(this.#dice.span(0.1, 300));
     this.#trace("resumes", JSON.parse(json).owner);
     await this.#byHand(
-      { ...wanted, holdsMeanwhile: true, isRenewed: false },
+      { ...wanted, holdsMeanwhile: true, isRenewed: false, isResumed: true },
       () =>
         library.DistributedLock.resume(client.target, json).catch((error) => {
           if (error.code !== "LOCK_LOST") throw error;

@@ -24,6 +24,8 @@ export interface Wanted {
   readonly holdsMeanwhile: boolean;
   /** For how many answers in a row it may have to wait beyond `waitMs`; one unless given. */
   readonly steps?: number;
+  /** Whether it goes on with the lock of another caller, and so with its token. */
+  readonly isResumed?: boolean;
 }
 
 /** A call that asks for a lock. */
@@ -283,18 +285,17 @@ export class Checker {
     return owners.some((owner) => this.#site.hasForgotten(owner));
   }
 
-  #checkTokens({ who, lock, keys, owners }: Hold): void {
+  #checkTokens({ who, lock, keys, owners, isResumed }: Hold): void {
     for (const [key, token] of lock.fencingTokens) {
       const owner = owners[keys.indexOf(key)];
       const last = this.#tokens.get(key);
       this.#tokens.set(key, { token, owner });
       if (last === undefined || token > last.token) continue;
-      // A lock that is resumed keeps its token.
-      if (token === last.token) continue;
+      if (token === last.token && isResumed) continue;
       if ([owner, last.owner].some((one) => this.#site.hasForgotten(one))) {
         continue;
       }
-      this.report("a token falls", `${nameOf(who)}: ${key} ${owner}`);
+      this.report("a token does not rise", `${nameOf(who)}: ${key} ${owner}`);
     }
   }
 

@@ -152,8 +152,8 @@ export class Faults {
   #ofMachines({ name }: Machine): Fault<Machine>[] {
     const dice = this.#dice;
     const lasting = () => this.#lasting();
-    // No two clocks can notice a sleep that a step back makes up for.
     const [first, , third] = this.#targets.machines;
+    // No two clocks can notice a sleep that a step back makes up for.
     const sleeps = first.name === name;
     const kill: Fault<Machine> = (machine) => {
       machine.isDead = true;
