@@ -130,6 +130,51 @@ test("a late copy of a refused request is given back if there is no majority", a
   await quorum.discarded!();
 });
 
+test("a late copy of a request that was answered during the release is given back", async () => {
+  await using server = await startRedis();
+  await using wire = await startProxy(server.port);
+  await using third = await clients[0].open(wire.url);
+  const quorum = redlock([memory(), memory(), third.client]);
+  await (await acquireLock(third.client, "first")).release();
+  const isFree = async () => !await server.command("EXISTS", "k");
+  let first: readonly string[] | undefined;
+  wire.hangUpOn((words) => !first && words.includes("k") && !!(first = words));
+  wire.refuse(true);
+  const lock = await acquireLock(quorum, "k", { ttl: 600 });
+  await until("the first copy is held up", () => first);
+  assert(await lock.release());
+  wire.refuse(false);
+  await until(
+    "the second copy and the release have arrived",
+    async () => wire.requests.at(-1)![0].startsWith("eval") && await isFree(),
+  );
+  const [name, ...copy] = first!;
+  assertEquals(await server.command(name, ...copy), "OK");
+  await until("it is free", isFree);
+  await quorum.discarded!();
+});
+
+test("a late vote is not given back once its owner has asked again", async () => {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const [, , slow] = servers;
+  const after = (ms: number) =>
+    new Promise<void>((go) => clock.setTimer(go, ms));
+  const { tryAcquire, release } = slow;
+  // The release overtakes the request, and is answered last.
+  slow.tryAcquire = (claim) =>
+    after(10).then(() => tryAcquire.call(slow, claim));
+  slow.release = (hold) => release.call(slow, hold).finally(() => after(50));
+  const quorum = redlock(servers);
+  const claim = { key: "k", owner: "worker", ttlMs: 60_000, isChosen: true };
+  assert((await quorum.tryAcquire(claim)).granted);
+  await quorum.release(claim);
+  await clock.advance(20);
+  assert((await quorum.tryAcquire(claim)).granted);
+  await clock.advance(100);
+  assertEquals((await slow.inquire(claim)).verdict, "done");
+});
+
 test("a vote that comes after the first lease stays if an extension is under way", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
