@@ -19,6 +19,7 @@ import {
   renameSync,
   rmSync,
 } from "node:fs";
+import { rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import process from "node:process";
@@ -68,6 +69,12 @@ const SETTINGS = {
   unix_socket_directories: "",
 };
 
+/** How to remove the folder of a server, whose last processes may still write. */
+const ALL_OF_IT = { recursive: true, force: true, maxRetries: 20 };
+
+/** For what takes seconds on a busy machine: the proxies of other tests go on meanwhile. */
+const runBeside = promisify(execFile);
+
 const running = new Set<ChildProcess>();
 /** The processes of suspended servers. */
 const frozen = new Map<ChildProcess, number[]>();
@@ -93,8 +100,8 @@ export async function startPostgres(
   const data = join(folder, "data");
   const user = serverUser();
   if (user) chownSync(folder, user.uid, user.gid);
-  if (standbyOf === undefined) run("cp", "-a", templateFor(programs), data);
-  else await copy(programs, standbyOf, data);
+  if (standbyOf !== undefined) await copy(programs, standbyOf, data);
+  else await runBeside("cp", ["-a", templateFor(programs), data]);
   let port = 0;
   let child: ChildProcess;
 
@@ -132,7 +139,8 @@ export async function startPostgres(
     url: `postgres://lock@127.0.0.1:${port}/lock`,
     async stop() {
       await end(child);
-      remove(folder);
+      await rm(folder, ALL_OF_IT);
+      folders.delete(folder);
     },
     kill: () => end(child),
     shutDown: () => end(child, "SIGINT"),
@@ -215,8 +223,7 @@ async function copy(
     ...["-D", data, "-d", `postgres://postgres@${host}:${port}`],
     ...["--write-recovery-conf", "--checkpoint=fast", "--no-sync"],
   ]);
-  // The proxies of a test go on meanwhile.
-  await promisify(execFile)(command, args);
+  await runBeside(command, args);
 }
 
 /** A data folder as `initdb` makes it, with a user and a database `lock`. */
@@ -278,7 +285,6 @@ function run(command: string, ...args: string[]): string {
 }
 
 function remove(folder: string): void {
-  // Its last processes may still write.
-  rmSync(folder, { recursive: true, force: true, maxRetries: 20 });
+  rmSync(folder, ALL_OF_IT);
   folders.delete(folder);
 }
