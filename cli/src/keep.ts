@@ -24,8 +24,12 @@ const NOT_READY = [
 const NO_ROOM = /max number of clients/;
 /** For how long after its first failure a server is asked again. */
 const NOT_READY_MS = 10_000;
-/** How long to wait for that failure: a silent connection to PostgreSQL fails after 10 s. */
-const FIRST_MS = 11_000;
+/** After how long a silent connection to PostgreSQL fails. */
+const SILENT_MS = 10_000;
+/** How long to wait for that failure. */
+const FIRST_MS = SILENT_MS + 1_000;
+/** A failure that takes longer is taken for a silence. */
+const PROMPT_MS = 2_000;
 /** The pause between two attempts. */
 const RETRY_MS = 100;
 
@@ -138,6 +142,7 @@ export async function storeAndRelease(
 export async function whenReady(
   ask: () => Promise<void>,
 ): Promise<LockLostError | undefined> {
+  const begunAt = performance.now();
   let until: number | undefined;
   for (;;) {
     let isReady = true;
@@ -147,10 +152,19 @@ export async function whenReady(
     });
     const leftMs = until === undefined ? FIRST_MS : until - performance.now();
     const loss = await lossOf(asking, Math.max(RETRY_MS, leftMs));
-    until ??= performance.now() + NOT_READY_MS;
+    until ??= failedAt(begunAt) + NOT_READY_MS;
     if (isReady || performance.now() >= until) return loss;
     await after(RETRY_MS);
   }
+}
+
+/**
+ * When an attempt that has ended now counts as failed. An extension gives up on a silent
+ * connection before the client does, and the next one waits behind it until then.
+ */
+function failedAt(begunAt: number): number {
+  const now = performance.now();
+  return now - begunAt > PROMPT_MS ? Math.max(now, begunAt + SILENT_MS) : now;
 }
 
 function mayPass(error: unknown): boolean {

@@ -9,9 +9,10 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock } from "../../tests/support/fake_clock.ts";
+import { FakeTimers } from "../../tests/support/fake_timers.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { keep } from "../src/keep.ts";
+import { keep, whenReady } from "../src/keep.ts";
 import { after } from "../src/timers.ts";
 
 const HELD = { ttl: 600, autoExtend: true };
@@ -92,4 +93,24 @@ test("a pooler that is full is asked again", async () => {
     );
   };
   assertEquals(await keep(on, lock, 3_600_000, store), undefined);
+});
+
+test("a server has its 10 s after a silent connection was given up", async () => {
+  const clock = FakeTimers.install({
+    toFake: ["setTimeout", "clearTimeout", "performance"],
+  });
+  try {
+    const begunAt = clock.now;
+    let isDone = false;
+    // As extend(): it gives up after 5 s, and the next waits behind it for the connection.
+    void whenReady(async () => {
+      if (clock.now - begunAt > 19_000) return void (isDone = true);
+      await after(clock.now - begunAt < 10_000 ? 5_000 : 0);
+      throw new LockBackendError("k", "No answer");
+    });
+    await clock.tickAsync(20_000);
+    assert(isDone);
+  } finally {
+    clock.uninstall();
+  }
 });
