@@ -94,8 +94,13 @@ export class Machine {
   /** Resolves after `ms` by its monotonic clock, or when `signal` aborts. */
   wait(ms: number, signal?: AbortSignal): Promise<void> {
     return new Promise((resolve) => {
-      const cancel = this.after(ms, resolve);
-      signal?.addEventListener("abort", () => (cancel(), resolve()));
+      const end = () => {
+        cancel();
+        signal?.removeEventListener("abort", end);
+        resolve();
+      };
+      const cancel = this.after(ms, end);
+      signal?.addEventListener("abort", end);
     });
   }
 

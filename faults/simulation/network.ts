@@ -116,6 +116,8 @@ export class Connection {
   #receive: ReturnType<Listener["accept"]> | undefined;
   /** Whether it has subscribed to notifications. */
   isSubscribed = false;
+  /** Whether it has carried a command about a lock, and so has logged in. */
+  isInUse = false;
   #isBroken = false;
 
   /** @param lookUp Tells who listens at its address now. */

@@ -54,8 +54,10 @@ export async function runSchedule(
   const site = new Site(setup, {
     timeline,
     store,
-    onCommand: (words, { connection }) =>
-      checker.noteCommand(processAt(connection), words),
+    onCommand(words, { connection }) {
+      connection.isInUse ||= words.some((word) => word.includes("lock:"));
+      checker.noteCommand(processAt(connection), words);
+    },
     onChange: () => checker.observe(),
   });
   const machines = ["A", "B", "C"].slice(0, dice.pick([2, 3]))
@@ -64,9 +66,10 @@ export async function runSchedule(
     site,
     network,
     machines,
+    // The pool of node-redis keeps choosing a connection whose login has no answer.
     isSpare: (connection) =>
       connection.isSubscribed ||
-      processAt(connection).client.hasSpareConnections,
+      connection.isInUse && processAt(connection).client.hasSpareConnections,
   });
   const processAt = ({ machine }: Connection) =>
     processes[machines.indexOf(machine)];
