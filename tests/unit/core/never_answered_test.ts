@@ -46,6 +46,11 @@ const CALLS: Record<
       lease: 600_000,
       retry: { attempts: 3, delay: 100 },
     }).acquire(),
+  async "lock.acquire()"(on) {
+    const lock = await acquireLock(on, "k", { ttl: 600 });
+    await lock.release();
+    return () => lock.acquire();
+  },
   async "resume()"(on) {
     const json = (await acquireLock(on, "k", { ttl: 600 })).toJSON();
     return () => DistributedLock.resume(on, json);
@@ -77,6 +82,24 @@ test("a lock.acquire() that times out leaves the hold alone that it has passed o
   answer();
   assertEquals(await (await DistributedLock.resume(on, json)).release(), true);
 });
+
+for (const afterMs of [3_000, 5_000, 8_000]) {
+  test(`a lock.acquire() succeeds ${afterMs} ms after one that is never answered`, async () => {
+    const { clock, on, delay } = scene();
+    const lock = await acquireLock(on, ["a", "k"], { ttl: 600 });
+    await lock.release();
+    const { tryAcquire } = on;
+    delay();
+    const first = lock.acquire().catch((error) => error.code);
+    await settle();
+    on.tryAcquire = tryAcquire;
+    const next = pause(clock, afterMs).then(() => lock.acquire())
+      .catch((error) => error.code);
+    await clock.advance(15_000);
+    assertEquals([await first, await next], ["LOCK_BACKEND", true]);
+    assertEquals(await lock.release(), true);
+  });
+}
 
 test("a lock.acquire() is not refused while the late grant of the last is released", async () => {
   const { clock, on, delay, answer } = scene();
