@@ -14,7 +14,7 @@ import type { Release } from "../../core/backend/server_queue.ts";
 import { HOLD_UP_MS } from "../../core/backend/withdrawn.ts";
 import { systemClock, within } from "../../core/common/clock.ts";
 import { isTransient, LockBackendError } from "../../core/common/errors.ts";
-import { permitsOf } from "../../core/common/keys.ts";
+import { isOurs, permitsOf } from "../../core/common/keys.ts";
 import { holdName } from "../../core/common/hold_name.ts";
 import { CleanUps } from "../clean_up.ts";
 import { failure, mayBeDone } from "./failure.ts";
@@ -165,6 +165,20 @@ export class Attempts {
       // A lost connection may still deliver it.
       this.expectCopies(claim, "");
       if (!claim.isVote) this.discard(claim);
+    }
+  }
+
+  /** Gives a lock to the owner of `hold` by `rename`. If that fails, a copy may still do it. */
+  async takeOver(hold: Hold, rename: () => Promise<Verdict>): Promise<Verdict> {
+    const epoch = epochOf(this.#port);
+    try {
+      return await rename();
+    } catch (error) {
+      const mayArrive = error instanceof LockBackendError &&
+        mayBeDone(this.#port, error, epoch);
+      // Not for an owner of the caller's choice, whose next hold may not be asked for here.
+      if (mayArrive && isOurs(hold.owner)) this.expectCopies(hold, "");
+      throw error;
     }
   }
 
