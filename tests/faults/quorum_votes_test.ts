@@ -138,16 +138,22 @@ test("a late copy of a request that was answered during the release is given bac
   await (await acquireLock(third.client, "first")).release();
   const isFree = async () => !await server.command("EXISTS", "k");
   let first: readonly string[] | undefined;
-  wire.hangUpOn((words) => !first && words.includes("k") && !!(first = words));
+  wire.hangUpOn((words) => {
+    if (first !== undefined || !words.includes("k")) return false;
+    first = words;
+    return true;
+  });
+  await server.command("CONFIG", "RESETSTAT");
   wire.refuse(true);
   const lock = await acquireLock(quorum, "k", { ttl: 600 });
   await until("the first copy is held up", () => first);
   assert(await lock.release());
   wire.refuse(false);
-  await until(
-    "the second copy and the release have arrived",
-    async () => wire.requests.at(-1)![0].startsWith("eval") && await isFree(),
-  );
+  await until("the second copy has arrived", async () => {
+    const stats = String(await server.command("INFO", "commandstats"));
+    return stats.includes("cmdstat_set:");
+  });
+  await until("the release has arrived", isFree);
   const [name, ...copy] = first!;
   assertEquals(await server.command(name, ...copy), "OK");
   await until("it is free", isFree);

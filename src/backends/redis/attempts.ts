@@ -176,7 +176,7 @@ export class Attempts {
     } catch (error) {
       const mayArrive = error instanceof LockBackendError &&
         mayBeDone(this.#port, error, epoch);
-      // Not for an owner of the caller's choice, whose next hold may not be asked for here.
+      // An owner of the caller's choice may hold the lock again, and must not lose it.
       if (mayArrive && isOurs(hold.owner)) this.expectCopies(hold, "");
       throw error;
     }
