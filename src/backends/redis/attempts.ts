@@ -168,16 +168,19 @@ export class Attempts {
     }
   }
 
-  /** Gives a lock to the owner of `hold` by `rename`. If that fails, a copy may still do it. */
+  /** Gives a lock to the owner of `hold` by `rename`. A late copy may do that, too. */
   async takeOver(hold: Hold, rename: () => Promise<Verdict>): Promise<Verdict> {
+    // An owner of the caller's choice may hold the lock again, and must not lose it.
+    if (!isOurs(hold.owner)) return await rename();
     const epoch = epochOf(this.#port);
     try {
-      return await rename();
+      const verdict = await rename();
+      if (epoch !== epochOf(this.#port)) this.expectCopies(hold, "");
+      return verdict;
     } catch (error) {
       const mayArrive = error instanceof LockBackendError &&
         mayBeDone(this.#port, error, epoch);
-      // An owner of the caller's choice may hold the lock again, and must not lose it.
-      if (mayArrive && isOurs(hold.owner)) this.expectCopies(hold, "");
+      if (mayArrive) this.expectCopies(hold, "");
       throw error;
     }
   }
