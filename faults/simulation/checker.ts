@@ -189,6 +189,7 @@ export class Checker {
       const mayBeOver = wasGone || now >= hold.endsAt;
       if (!mayBeOver) this.report("a held lock is called lost", what);
     } else if (isRenewed && !wasExtended) {
+      if (reason === "unreachable" && this.#mayHaveSlept(hold)) return;
       const troubledMs = this.#faults.reduce((sum, { from, to }) => {
         const end = Math.min(now, to + Math.min(to - from, RECOVERY_MS) + 500);
         return sum + Math.max(0, end - Math.max(from, now - ttlMs));
@@ -275,6 +276,13 @@ export class Checker {
   #isSureOf(hold: Hold): boolean {
     return hold.who.machine.isRunning && !this.#isForgotten(hold) &&
       hold.lock.isAcquired();
+  }
+
+  /** Whether its clock was set, and a fault kept the server from telling that from a sleep. */
+  #mayHaveSlept({ who: { machine }, ttlMs }: Hold): boolean {
+    const { setForwardAt } = machine;
+    return setForwardAt > this.#timeline.now - ttlMs &&
+      this.#faults.some(({ from, to }) => to > from && to > setForwardAt);
   }
 
   #checkWords(message: string): void {

@@ -19,6 +19,8 @@ export class Machine {
   pausedMs = 0;
   /** Until when nothing reaches it or leaves it. */
   cutOffUntil = 0;
+  /** When its wall clock was last set forward. */
+  setForwardAt = -Infinity;
   /** The timers that are neither fired nor cancelled. */
   readonly timers: Set<{ readonly ms: number }> = new Set();
   /** Called when it has run something. */
@@ -122,5 +124,6 @@ export class Machine {
   /** Sets its wall clock forward, or back. */
   stepWall(ms: number): void {
     this.#wallAheadMs += ms;
+    if (ms > 0) this.setForwardAt = this.#timeline.now;
   }
 }
