@@ -11,7 +11,6 @@ import {
   asTransient,
   hasNoReply,
   isLasting,
-  isTransient,
   LockBackendError,
   toFailure,
 } from "../../core/common/errors.ts";
@@ -236,9 +235,9 @@ export function failureOf(
     isCommon ? reply : undefined,
   );
   if (errors.some(hasNoReply)) return failure;
+  // The others may work soon, or agree at the next attempt.
   const others = heard.length - count(errors, isLasting);
-  const mayPass = errors.some(isTransient) &&
-    others >= majorityOf(heard.length);
+  const mayPass = others >= majorityOf(heard.length);
   return mayPass ? asTransient(failure) : asLasting(failure);
 }
 

@@ -430,6 +430,21 @@ for (
   });
 }
 
+test("a waiter outlasts split votes while one server is too full for its token", async () => {
+  const clock = new FakeClock();
+  const servers = remote(clock);
+  const [, full, last] = servers;
+  full.tryAcquireFenced = () =>
+    Promise.resolve({ granted: true, fencingToken: 1 });
+  full.raiseFence = () =>
+    Promise.reject(new LockBackendError("k", "full", undefined, "OOM"));
+  await acquireLock(last, "k", { ttl: 1 });
+  const waiting = acquireLock(redlock(servers), "k", { ...LONG, fencing: true })
+    .then(() => "acquired", String);
+  await clock.advance(4_000);
+  assertEquals(await waiting, "acquired");
+});
+
 test("a waiter outlasts servers that are not ready, whatever they answer", async () => {
   const clock = new FakeClock();
   const servers = remote(clock);
