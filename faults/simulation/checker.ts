@@ -59,9 +59,6 @@ const UNCLAIMED_MS = 3_000;
 /** What no message may have: an owner, or a value that was not meant to be text. */
 const GARBLED = /[0-9a-f]{32}|undefined|NaN|Infinity|\[object|\(\)$|-\d+ ms/;
 
-/** What a waiter may be told early: the server is full, or the run that it shares has failed. */
-const ENDS_WAITS = /answered OOM|^Cannot store the result/;
-
 /** The checks of one schedule. */
 export class Checker {
   /** What went wrong, each kind once. */
@@ -151,7 +148,7 @@ export class Checker {
       this.report("an error without a fault", what);
     } else if (
       this.#isCalm(begunAt, begunAt + 1_000) && now < begunAt + 0.99 * waitMs &&
-      error.code === "LOCK_BACKEND" && !ENDS_WAITS.test(error.message)
+      error.code === "LOCK_BACKEND" && !endsWaits(error)
     ) this.report("a waiter gives up early", what);
   }
 
@@ -331,6 +328,12 @@ export class Checker {
     }
     return until < from;
   }
+}
+
+/** Whether a waiter may be told so early: its server or a majority is full, or a shared run has failed. */
+function endsWaits({ message, reply }: Error & { reply?: string }): boolean {
+  return /answered OOM|^Cannot store the result/.test(message) ||
+    reply === "OOM" && /: servers .* failed$/.test(message);
 }
 
 function nameOf({ machine, client }: Participant): string {
