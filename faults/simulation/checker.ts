@@ -275,11 +275,15 @@ export class Checker {
       hold.lock.isAcquired();
   }
 
-  /** Whether its clock was set, and a fault kept the server from telling that from a sleep. */
+  /**
+   * Whether its clock was set beyond the lease during a fault, or before one. That looks like
+   * a sleep, unless the server answers. After short faults, a third of the lease is left.
+   */
   #mayHaveSlept({ who: { machine }, ttlMs }: Hold): boolean {
-    const { setForwardAt } = machine;
-    return setForwardAt > this.#timeline.now - ttlMs &&
-      this.#faults.some(({ from, to }) => to > from && to > setForwardAt);
+    const since = this.#timeline.now - ttlMs;
+    const steps = machine.stepsForward.filter(({ at }) => at > since);
+    return steps.reduce((sum, { ms }) => sum + ms, 0) >= ttlMs / 3 &&
+      this.#faults.some(({ from, to }) => to > from && to > steps[0].at);
   }
 
   #checkWords(message: string): void {

@@ -19,8 +19,8 @@ export class Machine {
   pausedMs = 0;
   /** Until when nothing reaches it or leaves it. */
   cutOffUntil = 0;
-  /** When its wall clock was last set forward. */
-  setForwardAt = -Infinity;
+  /** When its wall clock was set forward, and by how many milliseconds. */
+  readonly stepsForward: { readonly at: number; readonly ms: number }[] = [];
   /** The timers that are neither fired nor cancelled. */
   readonly timers: Set<{ readonly ms: number }> = new Set();
   /** Called when it has run something. */
@@ -124,6 +124,6 @@ export class Machine {
   /** Sets its wall clock forward, or back. */
   stepWall(ms: number): void {
     this.#wallAheadMs += ms;
-    if (ms > 0) this.setForwardAt = this.#timeline.now;
+    if (ms > 0) this.stepsForward.push({ at: this.#timeline.now, ms });
   }
 }
