@@ -12,7 +12,7 @@ import { test } from "../support/test.ts";
 /** A `Lock` with 20 s of retries, whose first attempt gets no answer. */
 function withLostAttempt() {
   const clock = new FakeClock();
-  const redis = memory({ clock });
+  const redis = Object.assign(memory({ clock }), { isLocal: false });
   const { tryAcquire } = redis;
   redis.tryAcquire = () => {
     redis.tryAcquire = tryAcquire;
@@ -32,11 +32,12 @@ test("Lock.acquire() repeats a first attempt that is lost", async () => {
 });
 
 test("releaseAll() cancels such a call", async () => {
-  const { redis, outcomes } = withLostAttempt();
+  const { clock, redis, outcomes } = withLostAttempt();
   await settle();
   const releasing = releaseAll(redis);
   await settle();
   assertEquals(outcomes, ["LockBackendError"]);
+  await clock.advance(2_100);
   assertEquals((await releasing).cancelled, 1);
 });
 

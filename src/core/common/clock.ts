@@ -1,6 +1,6 @@
 /** The clocks and timers that locks use. */
 
-import { onAbort, reasonOf } from "./aborts.ts";
+import { onAbort, reasonOf, type Signal } from "./aborts.ts";
 
 /**
  * The clocks and timers of a backend. Tests can pass one that they move themselves.
@@ -165,7 +165,7 @@ export function within<T>(
 export function pause(
   clock: Clock,
   ms: number,
-  signal?: AbortSignal,
+  signal?: Signal,
 ): Promise<void> {
   if (signal?.aborted) return Promise.reject(reasonOf(signal));
   return new Promise((resolve, reject) => {

@@ -1,7 +1,7 @@
 /** Asks whether replicas have a lock. */
 
 import { clockOf } from "../backend/backend.ts";
-import { reasonOf, unlessAborted } from "../common/aborts.ts";
+import { reasonOf, type Signal, unlessAborted } from "../common/aborts.ts";
 import { pause, within } from "../common/clock.ts";
 import {
   asTransient,
@@ -39,7 +39,7 @@ export async function confirm(
   locks: readonly LockDriver[],
   replicas: number,
   patienceMs: number,
-  signal: AbortSignal | undefined,
+  signal: Signal | undefined,
 ): Promise<void> {
   const [{ backend, claim: { key, ttlMs } }] = locks;
   const claims = locks.map(({ claim, fencingToken }) => ({

@@ -7,11 +7,8 @@ import { type Lease, leaseStatus, type Margin, validMs } from "./lease.ts";
 export interface HoldTerms extends Margin {
   /** Whether to renew it in the background. */
   readonly autoExtend: boolean;
-  /**
-   * How much of the lease is left when it is renewed; two thirds, unless this is more. Only
-   * the APIs of other libraries set it.
-   */
-  readonly renewAtLeftMs?: number | undefined;
+  /** The longest time between two renewals, if that is less than a third of the lease. */
+  readonly renewEveryMs?: number | undefined;
   /** After how many milliseconds it ends, however often it was renewed. */
   readonly maxHoldMs: number;
 }
@@ -57,9 +54,8 @@ export function planRenewal(
     askedAt + validMs(ms, terms) < since + terms.maxHoldMs &&
     // A renewal would give an expiry to a key that has none.
     lease.ms < Number.MAX_SAFE_INTEGER;
-  // Nobody may ask for renewals without a pause.
-  const soonerMs = Math.max(lease.ms - (terms.renewAtLeftMs ?? 0), ms / 10);
-  lock.renewAt = isWanted ? askedAt + Math.min(ms / 3, soonerMs) : Infinity;
+  const periodMs = Math.min(ms / 3, terms.renewEveryMs ?? Infinity);
+  lock.renewAt = isWanted ? askedAt + periodMs : Infinity;
 }
 
 /** Puts off the next renewal of a long lease, as unanswered ones would fill a pool. */

@@ -1,0 +1,63 @@
+/** Acquires a lock in the way of libraries that count retries instead of time. */
+
+import { connect } from "../connect.ts";
+import { type Backend, clockOf } from "../core/backend/backend.ts";
+import { responseMs } from "../core/backend/timeout.ts";
+import type { Signal } from "../core/common/aborts.ts";
+import {
+  hasNoReply,
+  isTransient,
+  LockNotAcquiredError,
+} from "../core/common/errors.ts";
+import type { LockOptions } from "../core/common/options.ts";
+import { readKeys, readOptions } from "../core/common/settings.ts";
+import { runCall } from "../core/hold/call.ts";
+import { CallStart } from "../core/hold/cut.ts";
+import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";
+import type { DistributedLock } from "../distributed_lock.ts";
+import { closeLate, takeOn } from "../take.ts";
+
+/** In a wait of this length, it does not matter how long the first reply takes. */
+const LONG_WAIT_MS = 5_000;
+
+/**
+ * Makes one attempt, and then waits for `waitMs` in place of the retries. As in those libraries,
+ * a slow first reply does not shorten the wait, and a free lock needs no permission to wait.
+ *
+ * @param driftFactor How much clocks may drift, as a fraction of the lease.
+ */
+export async function acquireWithRetries(
+  on: Backend,
+  keyOrKeys: string | readonly string[],
+  options: LockOptions,
+  driftFactor?: number,
+): Promise<DistributedLock | null> {
+  const backend = connect(on);
+  const keys = readKeys("acquire a lock", keyOrKeys);
+  const start = new CallStart(backend);
+  const given = readOptions("acquire a lock", options, false);
+  const settings = { ...given, driftFactor, start };
+  const { waitMs, ttlMs } = settings;
+  if (waitMs === 0) return await takeOn(backend, keys, settings);
+  // A long wait soon gives up on an attempt that may be lost, because the queue repeats its own.
+  const limitMs = waitMs >= LONG_WAIT_MS && backend.servers === undefined
+    ? HEARTBEAT_MS
+    : responseMs(backend, ttlMs);
+  const attempt = (signal: Signal) =>
+    takeOn(backend, keys, {
+      ...settings,
+      ...{ waitMs: 0, isTentative: true, throwOnFail: true },
+      signal,
+    });
+  try {
+    const [key] = [keys].flat();
+    return await runCall(backend, key, settings, attempt, closeLate, limitMs);
+  } catch (error) {
+    const tookMs = clockOf(backend).now() - start.at;
+    const isLost = hasNoReply(error) && tookMs >= limitMs && tookMs < waitMs;
+    const shouldWait = error instanceof LockNotAcquiredError ||
+      isTransient(error) || start.isCut(error) || isLost;
+    if (!shouldWait) throw error;
+  }
+  return await takeOn(backend, keys, settings);
+}
