@@ -32,7 +32,7 @@ function countReads<T>(object: T, name: keyof T) {
 }
 
 const looksAt = (lock: DistributedLock, name: "key" | "owner") =>
-  countReads(locksOf(lock)[0].driver!.claim, name);
+  countReads(locksOf(lock)[0].claim, name);
 
 function assertFew({ count }: { count: number }) {
   assert(count < 10, `${count} looks for ${MANY} calls`);

@@ -1,0 +1,106 @@
+/**
+ * The attempts of `DistributedLock.acquire()`. Each hold gets a new driver, so that nothing that
+ * is late for one hold can reach the next.
+ */
+
+import type { Backend, Claim } from "../backend/backend.ts";
+import { responseMs } from "../backend/timeout.ts";
+import { labelOf } from "../common/keys.ts";
+import { acquire, claimFor } from "./acquire.ts";
+import { confirm } from "./confirm.ts";
+import { LockDriver, type Terms } from "./lock_driver.ts";
+import { assertAllHeld, closeAll } from "./lock_group.ts";
+import { releaseWithoutLimit } from "./release.ts";
+import { reporting } from "./report.ts";
+
+/** Acquires the keys of `released` again, all or none, with new owners. */
+export async function reacquire(
+  released: readonly LockDriver[],
+): Promise<LockDriver[] | undefined> {
+  const all: LockDriver[] = [];
+  let areOurs = false;
+  try {
+    for (const lock of released) {
+      const { backend, terms } = lock;
+      const claim = claimFor(lock.claim, labelOf(lock.claim.owner), terms);
+      const limitMs = Math.min(claim.ttlMs, responseMs(backend));
+      // The signal was for the first wait only.
+      const again = { ...terms, signal: undefined };
+      const next = await attempt(backend, claim, again, limitMs);
+      if (next === undefined) return undefined;
+      next.isToBeResumed = lock.isToBeResumed;
+      all.push(next);
+      if (terms.replicas) await confirm([next], terms.replicas, 0, undefined);
+    }
+    // The first may have expired before the last was acquired.
+    if (all.length > 1) assertAllHeld(all);
+    areOurs = true;
+    return all;
+  } finally {
+    if (!areOurs) await closeAll(all);
+  }
+}
+
+/**
+ * A lock with a custom owner, which exists before it is acquired. All its holds have the same
+ * owner, so a late release of one would free the next. That is why an attempt waits for them.
+ */
+export class ChosenOwner {
+  readonly backend: Backend;
+  readonly claim: Claim;
+  /** Whether this process has tried to acquire the lock. If not, another process may hold it. */
+  wasTried = false;
+  readonly #terms: Terms;
+  /** Resolves when all releases so far have ended. */
+  #releases: Promise<unknown> | undefined;
+  /** The last hold, which may have been given back before any caller got it. */
+  #last: LockDriver | undefined;
+
+  constructor(backend: Backend, claim: Claim, terms: Terms) {
+    this.backend = backend;
+    this.claim = claim;
+    this.#terms = terms;
+  }
+
+  /** Makes one attempt. Resolves with the hold, or with `undefined` if the lock is taken. */
+  async acquire(): Promise<LockDriver[] | undefined> {
+    this.wasTried = true;
+    // A release that fails may be followed by another.
+    for (let seen; seen !== this.#releases;) await (seen = this.#releases);
+    // A grant that could not be given back is released first: the attempt stops its clean-up.
+    if (this.#last !== undefined) await releaseWithoutLimit(this.#last);
+    // No time limit, because the clean-up after a timeout could release the next hold.
+    const lock = await attempt(this.backend, this.claim, this.#terms, Infinity);
+    if (lock === undefined) return undefined;
+    lock.onRelease = (releasing) => this.#track(releasing);
+    this.#last = lock;
+    return [lock];
+  }
+
+  /** Releases the lock that another process acquired with this owner. Returns whether it was held. */
+  async releaseElsewhere(): Promise<boolean> {
+    const { backend, claim } = this;
+    // On a quorum, that process may also have the turn, which blocks the waiters.
+    const releasing = backend.servers && backend.forceReleaseOwner
+      ? backend.forceReleaseOwner(claim)
+      : backend.release(claim).then((verdict) => verdict === "done");
+    this.#track(releasing);
+    return await releasing;
+  }
+
+  #track(releasing: Promise<unknown>): void {
+    this.#releases = Promise.allSettled([this.#releases, releasing]);
+  }
+}
+
+async function attempt(
+  backend: Backend,
+  claim: Claim,
+  terms: Terms,
+  limitMs: number,
+): Promise<LockDriver | undefined> {
+  const label = labelOf(claim.owner);
+  const settle = reporting(backend, claim.key, { label }, (it) => it);
+  const answer = await acquire(backend, claim, terms, settle, limitMs);
+  return answer instanceof LockDriver ? answer : undefined;
+}
