@@ -48,7 +48,7 @@ export function callbacks(client: CallbackClient): Port {
     scan: (pattern) => scan(send, pattern, keyPrefix),
     isClosed: () => extras.closing === true,
     ...extras.options?.retry_unfulfilled_commands &&
-      { connection: () => extras.stream },
+      { resends: () => extras.stream },
     ...extras.on === undefined ? {} : {
       onReady: (fn) => void extras.on!("ready", fn),
     },

@@ -67,7 +67,7 @@ export function upstash(upstashClient: UpstashClient): Port {
   return {
     ...port,
     isClosed: isAborted,
-    ...(retries && { resent: () => retries.count }),
+    ...(retries && { resends: () => retries.count }),
   };
 }
 

@@ -106,7 +106,7 @@ test("an old server that wants replicas is asked by a plain write first", async 
   const port = oldServer(sent);
   const backend = direct(server, port);
   // Its plain attempts are scripts, too.
-  const unproven = direct(server, { ...port, unproven: {} });
+  const unproven = direct(server, { ...port, unverified: { client: {} } });
   const { now } = performance;
   let passedMs = 0;
   performance.now = () => now.call(performance) + passedMs;

@@ -16,7 +16,7 @@ import type {
   MinimalClient,
   NodeRedisClient,
 } from "@dreamer/utils/lock";
-import { prove } from "../../src/backends/redis/proof.ts";
+import { Probe } from "../../src/backends/redis/probe.ts";
 import { commandFunction } from "../../src/clients/command.ts";
 import { minimal } from "../../src/clients/minimal.ts";
 import type { Port } from "../../src/clients/port.ts";
@@ -430,7 +430,7 @@ async function proven(
   port: Port,
   { connect = true }: OpenOptions = {},
 ): Promise<OpenClient> {
-  if (connect) await prove(port, "first").catch(() => {});
+  if (connect) await new Probe(port).prove("first").catch(() => {});
   return it;
 }
 

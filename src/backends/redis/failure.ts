@@ -5,7 +5,6 @@ import type { Port } from "../../clients/port.ts";
 import { disconnection } from "../../core/backend/timeout.ts";
 import { isWrongType } from "../../core/common/checks.ts";
 import { derivedKey } from "./keys.ts";
-import { epochOf } from "./sending.ts";
 import {
   asCut,
   asLasting,
@@ -235,6 +234,6 @@ export function mayBeDone(
   { reply, cause }: LockBackendError,
   epoch: unknown,
 ): boolean {
-  return reply === undefined || epoch !== epochOf(port) ||
+  return reply === undefined || epoch !== port.resends?.() ||
     REDIRECTED.test(String(cause));
 }

@@ -1,6 +1,6 @@
 /** The names of the keys that belong to a lock. */
 
-import type { Port } from "../../clients/port.ts";
+import { type Port, slotPrefixOf } from "../../clients/port.ts";
 import { slotOf, tagFor, tagOf } from "../../clients/slots.ts";
 
 /**
@@ -58,10 +58,11 @@ export function keysAtRest<Keys extends readonly string[]>(
  * one.
  */
 export function derivedKey(
-  { slotPrefix }: Pick<Port, "slotPrefix">,
+  port: Port,
   key: string,
   what: Derived | "*",
 ): string {
+  const slotPrefix = slotPrefixOf(port);
   if (slotPrefix) {
     // The prefix that the client adds counts for the slot as well.
     const whole = slotPrefix + key;

@@ -4,7 +4,7 @@
  * cost nothing more.
  */
 
-import type { Port } from "../../clients/port.ts";
+import { mayBeDouble, type Port } from "../../clients/port.ts";
 import { systemClock } from "../../core/common/clock.ts";
 import type { Claim, Hold } from "../../core/backend/backend.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
@@ -106,7 +106,7 @@ const all = new WeakMap<Port, HoldNotes>();
 
 /** The notes of a client; `undefined` if it may be a test double. */
 export function notesOf(port: Port): HoldNotes | undefined {
-  if (port.get !== undefined) return undefined;
+  if (mayBeDouble(port)) return undefined;
   let notes = all.get(port);
   if (notes === undefined) all.set(port, notes = new HoldNotes(port));
   return notes;

@@ -1,7 +1,7 @@
 /** What servers that can't be had here say of rights, and what comes of it. */
 import { assertEquals } from "@std/assert";
 
-import { Rights } from "../../../src/backends/redis/rights.ts";
+import { Probe } from "../../../src/backends/redis/probe.ts";
 import type { Port } from "../../../src/clients/port.ts";
 import { test } from "../../support/test.ts";
 
@@ -85,12 +85,12 @@ for (const [what, answer, ...expected] of cases) {
           : Promise.resolve(answer),
     };
     for (const [i, needsTime] of [false, true].entries()) {
-      const rights = new Rights(port);
+      const rights = new Probe(port);
       const message = await rights.check("k", needsTime)
         .then(() => "", ({ message }) => message);
       const told = expected[i] && `Cannot acquire "k": ${expected[i]}`;
       assertEquals(message, told);
-      assertEquals(rights.suffice(needsTime), message === "");
+      assertEquals(rights.isPermitted(needsTime), message === "");
     }
   });
 }
@@ -107,7 +107,7 @@ test("rights: who comes in the same moment asks once, and for a key of their own
         : Promise.resolve(["heeded"]);
     },
   };
-  const rights = new Rights(port);
+  const rights = new Probe(port);
   const all = () =>
     Promise.allSettled(["a", "b", "c"].map((key) => rights.check(key, false)));
   await all();

@@ -7,9 +7,9 @@
 
 import type { Port } from "../../clients/port.ts";
 import { inText } from "../../clients/text.ts";
-import { systemClock, within } from "../../core/common/clock.ts";
 import { drawOwner } from "../../core/common/keys.ts";
 import { derivedKey } from "./keys.ts";
+import { noteProgress } from "./progress.ts";
 
 /**
  * What a trial came to: the client is `proven`; it has a `fault`; or it gave a
@@ -24,44 +24,13 @@ export type Proof =
 /** How long the key lasts that it is tried on, should nobody delete it. */
 const TRIAL_MS = 5_000;
 
-/** How long others wait for a trial that may never have an answer. */
-const PATIENCE_MS = 1_000;
-
-/** Clients that have proven themselves. */
-const proven = new WeakSet<object>();
-
-/** Trials under way: those who come meanwhile wait for the same one. */
-const trials = new WeakMap<object, Promise<Proof>>();
-
-/** Whether the client needs no trial, or no other one. */
-export function isProven({ unproven }: Port): boolean {
-  return unproven === undefined || proven.has(unproven);
-}
-
 /** Tries the client behind `port` on a key beside `key`. */
-export async function prove(port: Port, key: string): Promise<Proof> {
-  const client = port.unproven!;
-  const underWay = trials.get(client);
-  if (underWay !== undefined) {
-    try {
-      return await within(systemClock, PATIENCE_MS, () => underWay);
-    } catch {
-      // What became of another's request says nothing about ours.
-      if (trials.get(client) === underWay) trials.delete(client);
-      return isProven(port) ? { proven: true } : await prove(port, key);
-    }
-  }
-  const trial = attempt(port, key).catch((cause) => {
+export function checkNx(port: Port, key: string): Promise<Proof> {
+  return attempt(port, key).catch((cause) => {
     if (!String(cause).includes("NOPERM")) throw cause;
     // Its user may have the right to just this lock, and to the keys that belong to it.
     return attempt(port, derivedKey(port, key, "check"));
   });
-  trials.set(client, trial);
-  try {
-    return await trial;
-  } finally {
-    if (trials.get(client) === trial) trials.delete(client);
-  }
 }
 
 async function attempt(
@@ -74,7 +43,7 @@ async function attempt(
   const owner = drawOwner();
   const set = async (owner: string) => {
     const reply = await port.setIfAbsent(trial, owner, "PX", TRIAL_MS);
-    port.heardAt = systemClock.now();
+    noteProgress(port);
     return reply;
   };
   const first = await set(owner);
@@ -94,14 +63,12 @@ async function attempt(
     return { fault: "it sets a key that exists in spite of NX" };
   }
   if (leftMs === -1) return { fault: "it sets a key without its expiry" };
-  proven.add(port.unproven!);
   return { proven: true };
 }
 
 async function holderOf(port: Port, key: string): Promise<string> {
-  const holder = port.get === undefined
-    ? await port.eval(`return redis.call("GET", KEYS[1])`, [key], [])
-    : await port.get(key);
+  const holder = await (port.unverified?.get?.(key) ??
+    port.eval(`return redis.call("GET", KEYS[1])`, [key], []));
   return String(inText(holder));
 }
 
@@ -119,9 +86,9 @@ return left`;
     return await port.eval(lua, [key], [owner]);
   } catch (error) {
     // One that knows no other script than ours keeps its keys in memory.
-    if (port.del === undefined) throw error;
+    if (port.unverified?.del === undefined) throw error;
     return undefined;
   } finally {
-    await port.del?.(key);
+    await port.unverified?.del?.(key);
   }
 }
