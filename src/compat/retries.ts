@@ -3,7 +3,6 @@
 import { connect } from "../connect.ts";
 import { type Backend, clockOf } from "../core/backend/backend.ts";
 import { responseMs } from "../core/backend/timeout.ts";
-import type { Signal } from "../core/common/aborts.ts";
 import {
   hasNoReply,
   isTransient,
@@ -15,7 +14,7 @@ import { runCall } from "../core/hold/call.ts";
 import { CallStart } from "../core/hold/cut.ts";
 import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";
 import type { DistributedLock } from "../distributed_lock.ts";
-import { closeLate, takeOn } from "../take.ts";
+import { ACQUIRING, takeOn } from "../take.ts";
 
 /** In a wait of this length, it does not matter how long the first reply takes. */
 const LONG_WAIT_MS = 5_000;
@@ -43,15 +42,14 @@ export async function acquireWithRetries(
   const limitMs = waitMs >= LONG_WAIT_MS && backend.servers === undefined
     ? HEARTBEAT_MS
     : responseMs(backend, ttlMs);
-  const attempt = (signal: Signal) =>
-    takeOn(backend, keys, {
-      ...settings,
-      ...{ waitMs: 0, isTentative: true, throwOnFail: true },
-      signal,
-    });
   try {
-    const [key] = [keys].flat();
-    return await runCall(backend, key, settings, attempt, closeLate, limitMs);
+    const once = {
+      ...settings,
+      waitMs: 0,
+      isTentative: true,
+      throwOnFail: true,
+    };
+    return await runCall(backend, keys, once, ACQUIRING, limitMs);
   } catch (error) {
     const tookMs = clockOf(backend).now() - start.at;
     const isLost = hasNoReply(error) && tookMs >= limitMs && tookMs < waitMs;

@@ -6,15 +6,22 @@
 
 import { type Backend, clockOf } from "../backend/backend.ts";
 import {
+  callsOf,
   END_OF_WAIT,
   noAnswer,
   responseMs,
-  unlessAnswered,
 } from "../backend/timeout.ts";
-import { Aborter, onAbort, reasonOf, type Signal } from "../common/aborts.ts";
-import { callAsync } from "../common/errors.ts";
-import type { Settings } from "../common/settings.ts";
+import { Aborter, onAbort, reasonOf } from "../common/aborts.ts";
+import { firstOf, type Keys, type Settings } from "../common/settings.ts";
+import { CallStart } from "./cut.ts";
 import { type OpenCall, usageOf } from "./usage.ts";
+
+/** The steps of a call. They clean up when `settings.signal` aborts, and reject with its reason. */
+export interface Steps<T> {
+  run(backend: Backend, keys: Keys, settings: Settings): Promise<T>;
+  /** Disposes of a result that arrives after the time limit. */
+  onLate(result: T): void;
+}
 
 /** How many calls this process has started. */
 let started = 0;
@@ -31,48 +38,51 @@ class Call extends Aborter implements OpenCall {
   }
 }
 
-/**
- * Runs the `steps` of a call for `key`. They clean up when their signal aborts, and then reject
- * with its reason. At the time limit, the call rejects without waiting for that.
- *
- * @param onLate Disposes of a result that arrives after the time limit.
- */
+/** Runs the `steps` of a call. At the time limit, it rejects without waiting for their clean-up. */
 export function runCall<T>(
   backend: Backend,
-  key: string,
-  { signal, waitMs, ttlMs }: Settings,
-  steps: (signal: Signal) => Promise<T>,
-  onLate: (result: T) => void,
-  limitMs: number = waitMs + responseMs(backend, ttlMs),
+  keys: Keys,
+  given: Settings,
+  steps: Steps<T>,
+  limitMs: number = given.waitMs + responseMs(backend, given.ttlMs),
 ): Promise<T> {
   return new Promise((resolve, reject) => {
+    const { signal, waitMs } = given;
     if (signal?.aborted) throw reasonOf(signal);
-    const call = new Call(key);
+    const call = new Call(firstOf(keys));
     const usage = usageOf(backend);
     usage.join(call);
     const ignoreSignal = signal &&
       onAbort(signal, () => call.abort(reasonOf(signal)));
-    const timeOut = () => {
-      const limit = waitMs > 0 ? END_OF_WAIT : limitMs;
-      const error = noAnswer(backend, "acquire", key, limit);
-      fail(error);
-      call.abort(error);
-    };
     const clock = clockOf(backend);
-    const cancelTimeout = limitMs === Infinity
+    const now = clock.now();
+    const deadlines = callsOf(clock);
+    const deadline = limitMs === Infinity
       ? undefined
-      : unlessAnswered(clock, clock.now(), limitMs, timeOut);
-    /** Returns whether the call was still open. */
-    const close = () => {
+      : deadlines.add(now, limitMs, () => {
+        const limit = waitMs > 0 ? END_OF_WAIT : limitMs;
+        const error = noAnswer(backend, "acquire", call.key, limit);
+        finish(reject, error);
+        call.abort(error);
+      });
+    const finish = <Outcome>(
+      settle: (it: Outcome) => void,
+      outcome: Outcome,
+    ) => {
       ignoreSignal?.();
-      cancelTimeout?.();
+      if (deadline !== undefined) deadlines.answered(deadline);
+      settle(outcome);
       return usage.leave(call);
     };
-    const fail = (error: unknown) => {
-      close();
-      reject(error);
-    };
-    callAsync(() => steps(call))
-      .then((result) => close() ? resolve(result) : onLate(result), fail);
+    const { label = backend.label, start = new CallStart(backend, now) } =
+      given;
+    try {
+      steps.run(backend, keys, { ...given, label, start, signal: call }).then(
+        (result) => finish(resolve, result) || steps.onLate(result),
+        (error) => finish(reject, error),
+      );
+    } catch (error) {
+      finish(reject, error);
+    }
   });
 }
