@@ -1,38 +1,28 @@
 /** Repeats commands that the server refuses for a moment. */
 
-import { pause, systemClock } from "../../core/common/clock.ts";
+import { systemClock } from "../../core/common/clock.ts";
 import {
   isTransient,
   type LockBackendError,
 } from "../../core/common/errors.ts";
+import { retry } from "../../core/common/retry.ts";
 import { isMoving } from "./failure.ts";
 
 /** For how long to retry while the server is not ready. */
 const RETRY_MS = 1_000;
-/** The pause between two attempts, at first and at most. */
-const PAUSE_FIRST_MS = 10;
-const PAUSE_LAST_MS = 200;
 
 /**
  * Retries a command after `error` while the server is not ready. Only for a moment, as
  * the caller waits for the answer.
  */
-export async function insist<T>(
+export function insist<T>(
   error: LockBackendError,
   send: () => Promise<T>,
 ): Promise<T> {
-  const until = systemClock.now() + RETRY_MS;
-  let pauseMs = PAUSE_FIRST_MS;
-  while (isTransient(error) && systemClock.now() < until) {
-    await pause(systemClock, pauseMs);
-    pauseMs = Math.min(pauseMs * 2, PAUSE_LAST_MS);
-    try {
-      return await send();
-    } catch (again) {
-      error = again as LockBackendError;
-    }
-  }
-  throw error;
+  let attempts = 0;
+  // The first attempt has failed already.
+  const attempt = () => attempts++ === 0 ? Promise.reject(error) : send();
+  return retry(systemClock, attempt, isTransient, systemClock.now() + RETRY_MS);
 }
 
 /** Asks again for a moment while a slot is being moved: it refuses keys that don't exist. */
