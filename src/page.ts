@@ -69,7 +69,7 @@ export function lockPage(
   on: LockTarget,
   options: LockPageOptions = {},
 ): (request: Request) => Promise<Response> {
-  const action = "set up the page";
+  const action = "create the status page";
   checkOptions(action, options, OPTIONS);
   const { pattern = "lock:*", canRelease = () => false, nonce } = options;
   if (typeof pattern !== "string") {
@@ -85,7 +85,10 @@ export function lockPage(
 
   async function release(request: Request, key: string, id: string) {
     if (!isFromPage(request) || !await canRelease(request)) {
-      return json({ error: "You may not release locks here." }, 403);
+      return json(
+        { error: "You do not have permission to release locks." },
+        403,
+      );
     }
     // Keys that the page does not show are not released either.
     const isReleased = overview.isShown(key) &&
@@ -93,7 +96,7 @@ export function lockPage(
     await overview.look(key);
     return isReleased
       ? json({})
-      : json({ error: "That holder has released it already." }, 409);
+      : json({ error: "That holder no longer has the lock." }, 409);
   }
 
   async function answer(request: Request): Promise<Response> {
@@ -107,7 +110,7 @@ export function lockPage(
       case "release":
         return request.method === "POST"
           ? await release(request, text("key"), text("id"))
-          : json({ error: "Send a POST request." }, 405);
+          : json({ error: "Use a POST request to release a lock." }, 405);
       case "data": {
         const count = Number(text("count"));
         const view = await overview.view({
@@ -136,8 +139,8 @@ export function lockPage(
     // Express and node:http would wait for an answer for ever.
     if (typeof request?.headers?.get !== "function") {
       const rule = "request must be a Request; in Express and node:http, " +
-        "mount the page with toNode() of docs/page.md";
-      wrongType("show the page", rule, request, kindOf(request));
+        "wrap the handler in toNode() from docs/page.md";
+      wrongType("serve the status page", rule, request, kindOf(request));
     }
     return answerOrSay(request);
   };
@@ -146,7 +149,7 @@ export function lockPage(
 /** Adds the nonce to the tags that load script and style. */
 function withNonce(html: string, nonce: string): string {
   if (!/^[\w+/=-]+$/.test(nonce)) {
-    wrongType("show the page", "the nonce must be base64", nonce);
+    wrongType("serve the status page", "the nonce must be base64", nonce);
   }
   return html.replace(/<(script|link)(?= )/g, `<$1 nonce="${nonce}"`);
 }

@@ -4,7 +4,7 @@ import type { LockHolder } from "../../inspect.ts";
 import { holdersOf, type Row } from "../view.ts";
 
 /** Stands for the name of a holder or waiter that gave none. */
-export const UNLABELLED = "somebody without a label";
+export const UNLABELLED = "(no label)";
 
 /** A lock as the browser has it. */
 export interface SeenRow extends Row {

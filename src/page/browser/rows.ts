@@ -39,7 +39,7 @@ function summaryOf(
   const isLong = waited >= LONG_MS;
   const [hold, ...others] = holds;
   const more = others.length > 0 ? ` and ${others.length} more` : "";
-  const who: Child[] = hold === undefined ? ["nobody holds it"] : [
+  const who: Child[] = hold === undefined ? ["no holder"] : [
     make("b", {}, hold.name + more),
     permits === undefined
       ? ` for ${held(hold, now)}, ${lease(hold, now)}`
@@ -47,7 +47,7 @@ function summaryOf(
   ];
   if (waitsFor !== undefined) {
     const href = `#${new URLSearchParams({ lock: waitsFor })}`;
-    who.push(", also waits for ", make("a", { href }, waitsFor));
+    who.push(", also waiting for ", make("a", { href }, waitsFor));
   }
   return make(
     "div",
@@ -65,7 +65,7 @@ function summaryOf(
       waiting > 0 && make(
         "b",
         { class: isLong && "long" },
-        make("span", { class: "unseen" }, "first waits for "),
+        make("span", { class: "unseen" }, "longest wait: "),
         time(waited),
       ),
       waiting > 0 && `${waiting} waiting`,
@@ -81,7 +81,11 @@ function detailsOf(
   const freeButton = ({ id, name }: Hold) =>
     canRelease && make(
       "button",
-      { class: "free", "data-id": id, "aria-label": `Release ${name} …` },
+      {
+        class: "free",
+        "data-id": id,
+        "aria-label": `Release the lock held by ${name} …`,
+      },
       "Release …",
     );
   return make(
@@ -102,7 +106,7 @@ function detailsOf(
         make(
           "p",
           { class: "dim" },
-          "To release it, in a terminal: ",
+          "To release this lock from a terminal, run ",
           make("code", {}, `lock-cli free ${quote(key)}`),
         ),
     ),
@@ -111,14 +115,16 @@ function detailsOf(
       line.map(({ label = UNLABELLED, ...it }, i) => [
         named(
           `${i + 1}. ${label}${
-            it.kind === "exclusive" && kind !== "exclusive" ? " (alone)" : ""
+            it.kind === "exclusive" && kind !== "exclusive"
+              ? " (exclusive)"
+              : ""
           }`,
         ),
         make("span", {}, time(now - at + it.waitedMs)),
       ]),
     ),
     section(
-      "Before, since you opened this page",
+      "Earlier holders since you opened this page",
       past.map((hold) => [
         named(
           hold.name,
@@ -142,7 +148,7 @@ function section(title: string, items: Child[][], more?: Child): HTMLElement {
     make(
       "ol",
       {},
-      ...(items.length > 0 ? items : [["nobody"]]).map((item) =>
+      ...(items.length > 0 ? items : [["none"]]).map((item) =>
         make("li", {}, ...item)
       ),
     ),

@@ -32,10 +32,10 @@ export function held({ since, isExact }: Hold, now: number): string {
 /** What becomes of a lease: `renewed`, `52 s left`. */
 export function lease(hold: Hold, now: number): string {
   const { endsAt, isRenewed, isOverdue } = hold;
-  if (endsAt === Infinity) return "never ends by itself";
-  if (isRenewed && !isOverdue) return "renewed";
-  const left = `${time(endsAt - now)} left`;
-  return isOverdue ? `${left}, not renewed` : left;
+  if (endsAt === Infinity) return "never expires";
+  if (isRenewed && !isOverdue) return "being renewed";
+  const expiry = `expires in ${time(endsAt - now)}`;
+  return isOverdue ? `renewal overdue, ${expiry}` : expiry;
 }
 
 /** Who waits for less than this waits for no reason to worry. */
@@ -91,33 +91,35 @@ export function why(
   now: number,
   isDeadlock = false,
 ): [before: string, name: string, after: string] {
-  const first = `The first has waited for ${time(waitedMs(row, now))}. `;
+  const first = `The first waiter has waited ${time(waitedMs(row, now))}. `;
   const [hold, ...others] = holds;
-  if (hold === undefined) return [`${first}Nobody holds it now.`, "", ""];
+  if (hold === undefined) return [`${first}Nobody holds the lock now.`, "", ""];
   const newest = newestOf(row, holds, now);
   if (newest !== undefined && !isDeadlock) {
     const ago = time(now - newest.since);
-    return [first, newest.name, ` got it ${ago} ago, so the queue moves.`];
+    return [
+      first,
+      newest.name,
+      ` acquired the lock ${ago} ago, so the queue is moving.`,
+    ];
   }
-  const [have, renews, does] = others.length > 0
-    ? [` and ${others.length} more have`, "renew", "do"]
-    : [" has", "renews", "does"];
-  const since = `${have} held it for ${held(hold, now)}`;
-  return [first, hold.name, since + outlook()];
+  const have = others.length > 0 ? ` and ${others.length} more have` : " has";
+  const since = `${have} held the lock for ${held(hold, now)}`;
+  return [first, hold.name, `${since}. ${outlook()}`];
 
   function outlook(): string {
     if (isDeadlock) {
-      return `, and waits for ${row.waitsFor}, whose holder waits for this one. ` +
-        "That ends only if one of them gives up.";
+      return `The holder is waiting for ${row.waitsFor}, whose holder is ` +
+        "waiting for this lock. This deadlock lasts until one of them gives up.";
     }
-    if (hold.endsAt === Infinity) return ", and it never ends by itself.";
+    if (hold.endsAt === Infinity) return "The lock never expires.";
     const left = time(hold.endsAt - now);
     if (hold.isOverdue) {
-      return `, but ${does} not renew it any more. It ends by itself in ${left}.`;
+      return `A renewal is overdue, and the lease expires in ${left}.`;
     }
     return hold.isRenewed
-      ? ` and still ${renews} it, so it will not end by itself.`
-      : `. It ends in ${left} unless it is renewed.`;
+      ? "The lease is still being renewed, so it will not expire."
+      : `The lease expires in ${left} unless it is renewed.`;
   }
 }
 
@@ -130,16 +132,18 @@ export function effects(
   const next = line?.[0];
   // Somebody who wants it alone, for example, has to wait for all who share it.
   const isLast = holds.length === 1 || next?.kind === kind;
-  const who = `The next in the queue, ${next?.label ?? UNLABELLED}, gets it`;
+  const who = next?.label === undefined ? "" : `, ${next.label},`;
+  const when = isLast ? "immediately" : "after the other holders release it";
   return [
     next === undefined
-      ? "The next caller gets it."
-      : `${who} ${
-        isLast ? "at once" : "when the others have released it, too"
-      }.`,
-    `${hold.name} ${
-      isForeign ? "may not notice" : "will learn"
-    } that it lost the lock, and is not stopped by that. Until it ends, it may ` +
-    "write beside the next one, so stop it first if you can.",
+      ? "The next caller can acquire the lock."
+      : `The next waiter${who} will acquire the lock ${when}.`,
+    `Releasing the lock does not stop ${
+      hold.name === UNLABELLED ? "its holder" : hold.name
+    }, which ${
+      isForeign ? "may never notice" : "may take a while to notice"
+    } ` +
+    "and can keep writing at the same time as the next holder. " +
+    "Stop that process first if you can.",
   ];
 }

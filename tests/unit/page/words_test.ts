@@ -36,14 +36,15 @@ test("a duration has one unit, and loses less than half of its value", () => {
 });
 
 test("the page says whether a lock ends by itself", () => {
-  const start = "The first has waited for 4 min. a has held it for 5 min";
+  const start =
+    "The first waiter has waited 4 min. a has held the lock for 5 min";
   assertEquals(
     sentence(row()),
-    `${start}. It ends in 30 s unless it is renewed.`,
+    `${start}. The lease expires in 30 s unless it is renewed.`,
   );
   assertEquals(
     sentence(row({ remainingMs: 20_000 }), row({ at: 2_000 })),
-    `${start} and still renews it, so it will not end by itself.`,
+    `${start}. The lease is still being renewed, so it will not expire.`,
   );
   assertEquals(
     sentence(
@@ -51,10 +52,10 @@ test("the page says whether a lock ends by itself", () => {
       row({ at: 2_000 }),
       row({ at: 22_000, remainingMs: 10_000 }),
     ),
-    `${start}, but does not renew it any more. It ends by itself in 10 s.`,
+    `${start}. A renewal is overdue, and the lease expires in 10 s.`,
   );
   const { remainingMs: _, ...endless } = row();
-  assertEquals(sentence(endless), `${start}, and it never ends by itself.`);
+  assertEquals(sentence(endless), `${start}. The lock never expires.`);
 });
 
 test("a lock that was extended by hand is not said to be renewed", () => {
@@ -69,26 +70,26 @@ test("the page says who else holds a lock, and when nobody does", () => {
   ));
   assertEquals(
     sentence(row({ holders })),
-    "The first has waited for 4 min. a and 2 more have held it for 5 min. " +
-      "It ends in 30 s unless it is renewed.",
+    "The first waiter has waited 4 min. a and 2 more have held the lock for 5 min. " +
+      "The lease expires in 30 s unless it is renewed.",
   );
   assertEquals(
     sentence(row({ held: false })),
-    "The first has waited for 4 min. Nobody holds it now.",
+    "The first waiter has waited 4 min. Nobody holds the lock now.",
   );
 });
 
 test("the page says that the queue moves if somebody got the lock lately", () => {
   assertEquals(
     sentence(row({ heldMs: 20_000 })),
-    "The first has waited for 4 min. a got it 20 s ago, so the queue moves.",
+    "The first waiter has waited 4 min. a acquired the lock 20 s ago, so the queue is moving.",
   );
   // Whoever held it before the first waiter came says nothing about the queue.
   const line = [{ label: "b", waitedMs: 15_000 }];
   assertEquals(
     sentence(row({ heldMs: 20_000, line })),
-    "The first has waited for 15 s. a has held it for 20 s. " +
-      "It ends in 30 s unless it is renewed.",
+    "The first waiter has waited 15 s. a has held the lock for 20 s. " +
+      "The lease expires in 30 s unless it is renewed.",
   );
 });
 
@@ -99,17 +100,18 @@ function effectsOf(row: SeenRow): string[] {
 }
 
 test("whoever releases a lock is told what that does", () => {
-  const stays = "is not stopped by that. Until it ends, it may write " +
-    "beside the next one, so stop it first if you can.";
+  const stays = "can keep writing at the same time as the next holder. " +
+    "Stop that process first if you can.";
   assertEquals(effectsOf(row()), [
-    "The next in the queue, b, gets it at once.",
-    `a will learn that it lost the lock, and ${stays}`,
+    "The next waiter, b, will acquire the lock immediately.",
+    `Releasing the lock does not stop a, which may take a while to notice and ${stays}`,
   ]);
+  const { label: _, ...foreign } = row({ isForeign: true, line: [] });
   assertEquals(
-    effectsOf(row({ label: undefined, isForeign: true, line: [] })),
+    effectsOf(foreign),
     [
-      "The next caller gets it.",
-      `another program may not notice that it lost the lock, and ${stays}`,
+      "The next caller can acquire the lock.",
+      `Releasing the lock does not stop another program, which may never notice and ${stays}`,
     ],
   );
   const holders = ["a", "c"].map((id) => ({ id, label: id, remainingMs: 9 }));
@@ -117,13 +119,12 @@ test("whoever releases a lock is told what that does", () => {
   const [next] = effectsOf(row({ kind: "shared", holders, line }));
   assertEquals(
     next,
-    "The next in the queue, somebody without a label, " +
-      "gets it when the others have released it, too.",
+    "The next waiter will acquire the lock after the other holders release it.",
   );
   const others = [{ kind: "permits", label: "d", waitedMs: 1 } as const];
   assertEquals(
     effectsOf(row({ kind: "permits", holders, line: others }))[0],
-    "The next in the queue, d, gets it at once.",
+    "The next waiter, d, will acquire the lock immediately.",
   );
 });
 
@@ -145,7 +146,7 @@ test("holders that wait for each other are called what they are", () => {
   assertEquals(culpritOf([first, second], 0)?.isDeadlock, true);
   const { holds } = learn(undefined, first);
   assertEquals(
-    why(first, holds, 0, true)[2].includes("waits for lock:b, whose holder"),
+    why(first, holds, 0, true)[2].includes("waiting for lock:b, whose holder"),
     true,
   );
 });
