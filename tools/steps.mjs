@@ -23,6 +23,7 @@ const UNDER = {
   "tests/faults/postgres_schedules_test.ts": ["bun"],
   "tests/integration/postgres_guard_test.ts": ["bun"],
   "tests/integration/postgres_life_test.ts": ["bun"],
+  "tests/integration/postgres_upgrade_test.ts": ["bun"],
   "tests/integration/postgres_crowds_test.ts": ["bun"],
   // With the client that only Bun has.
   "tests/integration/postgres_bun_test.ts": ["bun"],

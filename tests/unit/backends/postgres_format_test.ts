@@ -1,14 +1,20 @@
-/** docs/design/postgres.md has the tables and functions that `SETUP` makes. */
+/** What `SETUP` makes is documented in docs/design/postgres.md, and changes only by revisions. */
 import { assertEquals } from "@std/assert";
+import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 
 import { SETUP } from "@dreamer/utils/lock/postgres";
-import { FUNCTIONS, VERSION } from "../../../src/backends/postgres/schema.ts";
+import {
+  FUNCTIONS,
+  REVISION,
+  VERSION,
+} from "../../../src/backends/postgres/schema.ts";
 import {
   decode,
   encode,
   literal,
 } from "../../../src/backends/postgres/text.ts";
+import { FIRST_SETUP } from "../../support/postgres_revision_1.ts";
 import { test } from "../../support/test.ts";
 
 const page = readFileSync(
@@ -63,4 +69,32 @@ test("any text reaches PostgreSQL, and comes back as it was", () => {
 
 test("SETUP has nothing that a tool for migrations or a setting reads in another way", () => {
   assertEquals(SETUP.match(/.*[?\\].*/g), null);
+});
+
+/** The SHA-256 of each revision of `SETUP`, from 1. Add to this list, and never change it. */
+const HASHES = [
+  "048f75a5ae42916c5a2579c411b9f8ad94bb42129c954ea221bc49eff45f62e5",
+  "8540ba58be74310748c31d9d1006a9ed94d7e149a8b5349836abd68d771597c4",
+];
+
+const hashOf = (text: string) =>
+  createHash("sha256").update(text).digest("hex");
+
+test("SETUP doesn't change without a new revision", () => {
+  assertEquals(
+    [REVISION, hashOf(SETUP)],
+    [HASHES.length, HASHES.at(-1)],
+    "Raise REVISION and add the new hash, or existing databases miss the change",
+  );
+});
+
+test("SETUP keeps every function of the first revision", () => {
+  const functionsIn = (script: string) =>
+    script.match(/(?<=REPLACE FUNCTION )[^)]*\)/g)!;
+  const current = functionsIn(SETUP);
+  assertEquals(hashOf(FIRST_SETUP), HASHES[0]);
+  assertEquals(
+    functionsIn(FIRST_SETUP).filter((each) => !current.includes(each)),
+    [],
+  );
 });

@@ -8,7 +8,10 @@ END $$;`;
 
 /** The tables of the schema `dreamer_lock`. */
 export const TABLES: string = String.raw`
-CREATE SCHEMA IF NOT EXISTS dreamer_lock;
+-- IF NOT EXISTS would need the permission to create a schema, even if this one exists.
+DO $$ BEGIN
+  IF to_regnamespace('dreamer_lock') IS NULL THEN CREATE SCHEMA dreamer_lock; END IF;
+END $$;
 
 -- Times are in ms since 1970, by the clock of the server. The collation is named, as an
 -- index of another one would not be used, and be corrupt after an upgrade of the system.
