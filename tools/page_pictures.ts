@@ -18,10 +18,10 @@ const page = lockPage(await openScene(), { canRelease: () => true });
 const server = await servePage(page);
 const browser = await startBrowser();
 const PICTURES = [
-  { name: "page", hash: "", width: 1_000, height: 560 },
+  { name: "page", hash: "", width: 1_000, height: 580 },
   {
     ...{ name: "page-phone", hash: "#lock=lock:catalog&q=catalog" },
-    ...{ width: 390, height: 760, isDark: true },
+    ...{ width: 390, height: 800, isDark: true },
   },
 ];
 for (const { name, hash, ...options } of PICTURES) {

@@ -4,6 +4,8 @@ import type { LockHolder, LockInfo } from "../inspect.ts";
 
 /** All that the browser shows. */
 export interface View {
+  /** The glob pattern of the keys that the page shows. */
+  readonly pattern: string;
   /** How many locks match the search. */
   readonly total: number;
   /** How many wait for them. */

@@ -3,7 +3,15 @@
 import { type Child, make } from "./dom.ts";
 import { type Hold, type Known, type SeenRow, UNLABELLED } from "./holds.ts";
 import { drawLane, type Scale } from "./lane.ts";
-import { clock, held, lease, LONG_MS, time, waitedMs } from "./words.ts";
+import {
+  clock,
+  counted,
+  held,
+  lease,
+  LONG_MS,
+  time,
+  waitedMs,
+} from "./words.ts";
 
 /** How to show a lock. */
 export interface RowOptions {
@@ -68,7 +76,7 @@ function summaryOf(
         make("span", { class: "unseen" }, "longest wait: "),
         time(waited),
       ),
-      waiting > 0 && `${waiting} waiting`,
+      waiting > 0 && counted(waiting, "waiter"),
     ),
   );
 }
@@ -111,7 +119,7 @@ function detailsOf(
         ),
     ),
     section(
-      `${waiting} waiting`,
+      counted(waiting, "waiter"),
       line.map(({ label = UNLABELLED, ...it }, i) => [
         named(
           `${i + 1}. ${label}${

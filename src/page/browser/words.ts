@@ -1,5 +1,6 @@
 /** The sentences of the page. */
 
+import type { View } from "../view.ts";
 import { type Hold, type SeenRow, UNLABELLED } from "./holds.ts";
 
 const UNITS: readonly (readonly [ms: number, unit: string])[] = [
@@ -15,6 +16,11 @@ export function time(ms: number): string {
   // From 2 on, so that nothing between 1 and 2 minutes is cut to 1.
   const [size, unit] = UNITS.find(([size]) => ms >= 2 * size) ?? [1_000, "s"];
   return `${Math.floor(ms / size)} ${unit}`;
+}
+
+/** Formats a count with its noun: `1 lock`, `2 locks`. */
+export function counted(count: number, noun: string): string {
+  return `${count} ${noun}${count === 1 ? "" : "s"}`;
 }
 
 /** A time of today, or with its date. */
@@ -33,7 +39,7 @@ export function held({ since, isExact }: Hold, now: number): string {
 export function lease(hold: Hold, now: number): string {
   const { endsAt, isRenewed, isOverdue } = hold;
   if (endsAt === Infinity) return "never expires";
-  if (isRenewed && !isOverdue) return "being renewed";
+  if (isRenewed && !isOverdue) return "renewing";
   const expiry = `expires in ${time(endsAt - now)}`;
   return isOverdue ? `renewal overdue, ${expiry}` : expiry;
 }
@@ -44,6 +50,31 @@ export const LONG_MS = 10_000;
 /** For how long the first waiter has waited, in milliseconds; -1 if nobody waits. */
 export function waitedMs({ line, at }: SeenRow, now: number): number {
   return line?.[0] ? line[0].waitedMs + now - at : -1;
+}
+
+/** Returns the text at the top of the page when nobody has waited long. */
+export function calmSummary(
+  { rows, total, waiting, pattern, isSearching }: View,
+  search: string,
+  longestMs: number,
+): [heading: string, details: string] {
+  if (total === 0) {
+    const none = search ? "No locks match your search" : "No locks found";
+    return [
+      isSearching ? "Searching for locks …" : none,
+      `This page shows only keys that match "${pattern}". ` +
+      "To show other keys, set the pattern option of lockPage().",
+    ];
+  }
+  // A quorum does not report its waiters.
+  if (rows.every((row) => row.waiting === undefined)) {
+    return ["Locks", "This backend does not report who is waiting."];
+  }
+  if (waiting === 0) return ["Nobody is waiting", ""];
+  return [
+    "No long waits",
+    `${counted(waiting, "waiter")}. The longest wait is ${time(longestMs)}.`,
+  ];
 }
 
 /**

@@ -52,6 +52,12 @@ test("the page finds keys and labels, and shows nothing but its pattern", async 
   ]]);
 });
 
+test("the data of the page names the pattern that was searched", async () => {
+  assertEquals((await viewOf(memory())).pattern, "lock:*");
+  const options = { pattern: "job:*" };
+  assertEquals((await viewOf(memory(), "", options)).pattern, "job:*");
+});
+
 /** Tries to release the lock of `KEY`; gives the status, and whether it is held. */
 async function tryRelease(
   headers: Record<string, string>,

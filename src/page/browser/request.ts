@@ -1,0 +1,54 @@
+/// <reference lib="dom" />
+/** Sends requests to the handler of the status page, and explains why one failed. */
+
+import type { Failure } from "../view.ts";
+
+const TIMEOUT_MS = 10_000;
+const LOG_IN = "Reload this page and log in again.";
+
+/** Resolves to the JSON of the response, or rejects with a message for the user. */
+export async function request<Body>(
+  part: "data" | "release",
+  query: Record<string, string>,
+): Promise<Body> {
+  // A relative URL would inherit `user:password@`, which fetch() refuses.
+  const address = location.origin + location.pathname;
+  const search = new URLSearchParams({ part, ...query });
+  let response: Response;
+  let text: string;
+  try {
+    response = await fetch(`${address}?${search}`, {
+      method: part === "release" ? "POST" : "GET",
+      headers: { "x-lock-page": "1" },
+      // Following a redirect to another site's login form looks like a network error.
+      redirect: "manual",
+      signal: AbortSignal.timeout(TIMEOUT_MS),
+    });
+    text = await response.text();
+  } catch {
+    throw new Error("The application is not responding.");
+  }
+  const { ok, status, type } = response;
+  // The handler itself replies with 403 only when it refuses a release.
+  const isRefused = status === 401 || (status === 403 && part === "data");
+  if (isRefused || type === "opaqueredirect") {
+    throw new Error(`You are logged out or have lost access. ${LOG_IN}`);
+  }
+  const body = parse(text);
+  if (ok && body) return body as Body;
+  if (ok) throw new Error(`The application sent another page. ${LOG_IN}`);
+  throw new Error(
+    typeof body?.error === "string"
+      ? body.error.replace(/\.?$/, ".")
+      : `The application replied with HTTP ${status}.`,
+  );
+}
+
+/** A proxy or a login form may send something other than JSON. */
+function parse(text: string): Partial<Failure> | undefined {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return undefined;
+  }
+}
