@@ -132,12 +132,12 @@ export async function obtain(
   return { lock, servers, waitedMs, whyRefused };
 }
 
-/** A program that gives the same URL to ioredis locks another key under the same name. */
+/** A program that uses the `keyPrefix` of the URL locks another key under the same name. */
 function warnOfPrefix(
   { places: [place], keys }: Wanted,
   reporter: Reporter,
 ): void {
-  const prefix = "keyPrefix" in place && place.keyPrefix || "";
+  const prefix = place.keyPrefix ?? "";
   const key = keys.find((key) => !key.startsWith(prefix));
   if (key === undefined) return;
   reporter.say(

@@ -13,6 +13,8 @@ export interface PostgresPlace {
   readonly name: string;
   readonly url: string;
   readonly isSocket: boolean;
+  /** What programs pass to `postgres()` as that option. This program does not add it. */
+  readonly keyPrefix?: string | null;
 }
 
 /** A Redis server. */
@@ -188,7 +190,8 @@ function readPostgres(given: string, source: string): PostgresPlace {
   const port = searchParams.get("port") ?? (parsed.port || PGPORT || "5432");
   const isSocket = host.startsWith("/");
   const where = isSocket ? host : `${host}:${port}`;
-  return { name: plain(where + decode(pathname, source)), url, isSocket };
+  const name = plain(where + decode(pathname, source));
+  return { name, url, isSocket, keyPrefix: searchParams.get("keyPrefix") };
 }
 
 /** User and password, which may also be parameters, as for the clients of Python. */

@@ -6,6 +6,8 @@ import { execFileSync } from "node:child_process";
 import { chmodSync, chownSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 
+import { withLock } from "@dreamer/utils/lock";
+import { postgres } from "@dreamer/utils/lock/postgres";
 import { pgKind } from "../../tests/support/postgres_clients.ts";
 import {
   type PostgresServer,
@@ -82,6 +84,22 @@ testFew([
     assertEquals(await holder.end(), 76, holder.stderr);
     await watching.says(/a free/);
     assertEquals(await other.end(), 0);
+  }],
+
+  ["a key without the keyPrefix of the URL is warned of", async () => {
+    const LOCK_SERVER = `${server.url}?keyPrefix=app:`;
+    const run = (key: string) =>
+      ran(["run", "-n", key, "--", "true"], { env: { LOCK_SERVER } });
+    await using db = await pgKind.open(server.url);
+    const on = postgres(db.client, { keyPrefix: "app:" });
+    await withLock(on, "key", async () => {
+      const unprefixed = await run("key");
+      assertEquals(unprefixed.code, 0);
+      assertStringIncludes(unprefixed.stderr, 'write "app:key"');
+      const prefixed = await run("app:key");
+      assertEquals(prefixed.code, 75);
+      assertMatch(prefixed.stderr, /^lock-cli: "app:key" is taken/);
+    });
   }],
 
   ["a crash right after the exit undoes no release", async () => {
