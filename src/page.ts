@@ -1,6 +1,6 @@
 /**
- * A web page for people that shows which lock is the problem: who holds it, since when,
- * and who waits for it. Mount it in an app of yours.
+ * A status page that you can mount in your application. It shows who holds each lock,
+ * how long they have held it, and who is waiting for it.
  *
  * @module
  */
@@ -22,38 +22,41 @@ export type { LockTarget };
 
 /** Options of {@linkcode lockPage}. */
 export interface LockPageOptions {
-  /** Which keys to show: a glob pattern as in Redis. Default: `lock:*`. */
+  /** A Redis-style glob pattern for the keys to show. Default: `lock:*`. */
   pattern?: string | undefined;
   /**
-   * Whether the sender of a request may release locks by force. Default: nobody may. Who
-   * may see the page is up to the app, too: check that before you call the page.
+   * Decides whether the user who sent `request` may release locks by force. By default,
+   * nobody may. This option does not restrict who can see the page, so check that before
+   * you call the handler.
    */
   canRelease?: ((request: Request) => boolean | Promise<boolean>) | undefined;
   /**
-   * The nonce of a response, if a `Content-Security-Policy` of the app wants one. Default:
-   * none, as script and style come from the same address.
+   * Returns the nonce for the page's script and stylesheet. Set this option if your
+   * application's `Content-Security-Policy` requires a nonce. Default: no nonce.
    */
   nonce?: ((request: Request) => string) | undefined;
 }
 
 const OPTIONS = new Set(["pattern", "canRelease", "nonce"]);
 
-/** How many locks to show, unless the user wants more; and at most. */
+/** The default and the maximum number of locks in one response. */
 const PAGE_SIZE = 50;
 const MOST_ROWS = 500;
 
 /**
- * Makes a handler that serves the page. Mount it at any path, with or without a slash at
- * the end: it only looks at the query. Call it once, not for each request.
+ * Creates a request handler that serves the status page. You can mount the handler at any
+ * path, because it only reads the query string. Create it once and reuse it for every
+ * request. It polls the lock server only while the page is visible in a browser.
  *
- * It asks the server only while somebody looks at the page.
+ * The handler does not authenticate anyone, so put it behind your application's login.
  *
- * @param on Where the locks live; see {@linkcode acquireLock}.
+ * @param on The client or backend that stores the locks; see {@linkcode acquireLock}.
  * @param options Which locks to show, and who may release them.
- * @returns A function that answers a request. It never rejects: an error is shown on the
- * page. It throws a `TypeError` if it is given no `Request`, as by Express.
+ * @returns A function from `Request` to `Response`. Its promise never rejects: an error
+ * becomes a 503 response, which the page displays. The function throws a `TypeError` if its
+ * argument is not a `Request`, for example when Express calls it directly.
  * @throws {TypeError | RangeError} `on` is not a client or backend that can list its
- * locks, or an option is bad.
+ * locks, or an option is invalid.
  *
  * @example
  * ```ts
@@ -61,8 +64,8 @@ const MOST_ROWS = 500;
  * import { lockPage } from "@dreamer/utils/lock/page";
  *
  * const page = lockPage(memory(), { pattern: "lock:*" });
- * const answer = await page(new Request("http://localhost/admin/locks"));
- * if (answer.status !== 200) throw new Error();
+ * const response = await page(new Request("http://localhost/admin/locks"));
+ * if (response.status !== 200) throw new Error();
  * ```
  */
 export function lockPage(
@@ -90,7 +93,7 @@ export function lockPage(
         403,
       );
     }
-    // Keys that the page does not show are not released either.
+    // The page must not release keys outside its pattern.
     const isReleased = overview.isShown(key) &&
       await forceRelease(on, key, { id });
     await overview.look(key);
@@ -136,7 +139,7 @@ export function lockPage(
     }
   };
   return (request) => {
-    // Express and node:http would wait for an answer for ever.
+    // Express and node:http ignore a returned Response, so the request would hang.
     if (typeof request?.headers?.get !== "function") {
       const rule = "request must be a Request; in Express and node:http, " +
         "wrap the handler in toNode() from docs/page.md";
@@ -146,7 +149,7 @@ export function lockPage(
   };
 }
 
-/** Adds the nonce to the tags that load script and style. */
+/** Adds the nonce to the tags that load the script and the stylesheet. */
 function withNonce(html: string, nonce: string): string {
   if (!/^[\w+/=-]+$/.test(nonce)) {
     wrongType("serve the status page", "the nonce must be base64", nonce);

@@ -1,5 +1,5 @@
 /**
- * Draws the pictures of the page for locks in docs/ anew. Needs Chromium on PATH.
+ * Redraws the screenshots of the status page in docs/. Needs Chromium on PATH.
  *
  *     deno run -A tools/page_pictures.ts
  */

@@ -1,6 +1,6 @@
-/** The answers of the page, with headers that keep other sites and scripts out. */
+/** Builds the status page's responses, and protects it against other sites. */
 
-/** Only what the page brings along may run, load or be sent. */
+/** Returns a content security policy that allows only the page's own resources. */
 function policy(nonce: string | undefined): string {
   const own = nonce === undefined ? "'self'" : `'nonce-${nonce}'`;
   return [
@@ -11,7 +11,7 @@ function policy(nonce: string | undefined): string {
   ].join("; ");
 }
 
-/** A response that no cache keeps. */
+/** Creates a response that has the security headers and is never cached. */
 export function reply(
   body: string,
   type: string,
@@ -29,26 +29,26 @@ export function reply(
   });
 }
 
-/** `value` as JSON. */
+/** Creates a JSON response. */
 export function json(value: unknown, status = 200): Response {
   return reply(JSON.stringify(value), "application/json", { status });
 }
 
-/** Only the page's own script adds it: a form of another site can't. */
+/** The page's script sends this header. A form on another site can't set headers. */
 const OWN_HEADER = "x-lock-page";
 
 /**
- * Whether the page's own script sent the request, and not another site in the same
- * browser. Browsers say where a request comes from: over HTTPS in `sec-fetch-site`, and
- * for each POST in `origin`.
+ * Whether the request came from the page's own script, and not from another site in the
+ * same browser. Browsers report the source in `sec-fetch-site` over HTTPS, and in
+ * `origin` for every POST.
  */
 export function isFromPage({ headers, url }: Request): boolean {
   if (!headers.has(OWN_HEADER)) return false;
   const site = headers.get("sec-fetch-site");
   if (site !== null) return site === "same-origin";
   const origin = headers.get("origin");
-  if (origin === null) return true; // no browser
-  // "null" is that of a sandboxed frame. Behind a proxy, the URL may have another host.
+  if (origin === null) return true; // not sent by a browser
+  // A sandboxed frame has the origin "null". A proxy may change the host in the URL.
   const host = URL.canParse(origin) ? new URL(origin).host : undefined;
   return host !== undefined &&
     (host === new URL(url).host || host === headers.get("host"));

@@ -1,16 +1,16 @@
-/** What the server part of the page sends to the browser. */
+/** The data that the status page's handler sends to the browser. */
 
 import type { LockHolder, LockInfo } from "../inspect.ts";
 
-/** All that the browser shows. */
+/** Everything that the browser shows. */
 export interface View {
   /** The glob pattern of the keys that the page shows. */
   readonly pattern: string;
   /** How many locks match the search. */
   readonly total: number;
-  /** How many wait for them. */
+  /** The total number of positions in the queues of those locks. */
   readonly waiting: number;
-  /** Whether more may be found. */
+  /** Whether a scan is still running, so that more locks may appear. */
   readonly isSearching: boolean;
   /** Whether the user may release locks. */
   readonly canRelease: boolean;
@@ -18,21 +18,21 @@ export interface View {
   readonly rows: readonly Row[];
 }
 
-/** A lock as the server last told it. */
+/** A lock as the server last reported it. */
 export interface Row extends LockInfo {
-  /** How old that is, in milliseconds. */
+  /** The age of this data, in milliseconds. */
   readonly ageMs: number;
   /** The key of another lock that its holder waits for. */
   readonly waitsFor?: string | undefined;
 }
 
-/** What went wrong, in place of a view. */
+/** The body of an error response. */
 export interface Failure {
   /** A sentence for the user. */
   readonly error: string;
 }
 
-/** The holders of any lock: several, one or none. */
+/** Returns the holders of any kind of lock as a list. */
 export function holdersOf(lock: LockInfo): readonly Partial<LockHolder>[] {
   return lock.holders ?? (lock.held ? [lock] : []);
 }

@@ -1,4 +1,4 @@
-/** The page for locks, mounted as `docs/page.md` says. */
+/** The status page, mounted as `docs/page.md` says. */
 import { assertEquals, assertStringIncludes } from "@std/assert";
 import express from "express";
 import { Hono } from "hono";

@@ -1,4 +1,4 @@
-/** Serves the page for locks over HTTP, as `docs/page.md` says for Express. */
+/** Serves the status page over HTTP, as `docs/page.md` says for Express. */
 import {
   createServer,
   type IncomingMessage,

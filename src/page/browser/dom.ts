@@ -1,4 +1,4 @@
-/** Builds elements, and changes the page without losing focus or selection. */
+/** Builds DOM elements, and updates the page without losing focus or selection. */
 
 /** What an element may contain. Strings become text, and never markup. */
 export type Child = Node | string | false | undefined;
@@ -8,7 +8,7 @@ export function byId<T extends HTMLElement = HTMLElement>(id: string): T {
   return document.getElementById(id) as T;
 }
 
-/** Makes an element of HTML. Attributes with `false` are left out. */
+/** Creates an HTML element. Attributes whose value is `false` are left out. */
 export function make(
   name: string,
   attributes: Record<string, string | boolean | undefined> = {},
@@ -20,7 +20,7 @@ export function make(
   return element;
 }
 
-/** Makes an element of SVG. */
+/** Creates an SVG element. */
 export function draw(
   name: string,
   attributes: Record<string, string | number>,
@@ -47,8 +47,9 @@ function present(children: readonly Child[]): (Node | string)[] {
 }
 
 /**
- * Makes `parent` contain `children`. Elements that are there already are changed instead of
- * replaced, so that they keep focus and selection. One with an `id` is found wherever it is.
+ * Sets the children of `parent`. Existing elements are updated in place, so that they
+ * keep their focus and selection. Elements are matched by `id` if they have one, and
+ * otherwise by position.
  */
 export function fill(parent: Element, ...children: Child[]): void {
   const wanted = present(children).map((child) =>

@@ -1,14 +1,14 @@
-/** What the tab knows of each hold: what the server tells, and what it has seen itself. */
+/** Tracks the current and earlier holders of each lock across the server's replies. */
 
 import type { LockHolder } from "../../inspect.ts";
 import { holdersOf, type Row } from "../view.ts";
 
-/** Stands for the name of a holder or waiter that gave none. */
+/** Shown as the name of a holder or waiter that has no label. */
 export const UNLABELLED = "(no label)";
 
-/** A lock as the browser has it. */
+/** A lock as the browser received it. */
 export interface SeenRow extends Row {
-  /** When the server was asked. */
+  /** When the server reported this state, on the browser's clock. */
   readonly at: number;
 }
 
@@ -16,17 +16,17 @@ export interface SeenRow extends Row {
 export interface Hold {
   readonly id: string;
   readonly name: string;
-  /** When it began, or when the tab first saw it. */
+  /** When the hold started, or when this tab first saw it. */
   readonly since: number;
-  /** Whether it began at `since`, and not before. */
+  /** Whether `since` is the real start. Otherwise the hold may be older. */
   readonly isExact: boolean;
-  /** When its lease ends unless it is renewed: `Infinity` without an expiry. */
+  /** When the lease expires unless it is renewed, or `Infinity` if it never does. */
   readonly endsAt: number;
-  /** The length of its lease, or the most that was seen of it. */
+  /** The length of the lease, or the longest remaining time that this tab has seen. */
   readonly leaseMs: number;
-  /** Whether its process renews it: that is what it does, or said that it would. */
+  /** Whether the holder has `autoExtend`, or this tab has seen a renewal. */
   readonly isRenewed: boolean;
-  /** Whether a renewal is overdue, so that its process may be gone. */
+  /** Whether a renewal is overdue, which suggests that the holder has crashed. */
   readonly isOverdue: boolean;
 }
 
@@ -35,7 +35,7 @@ export interface PastHold extends Hold {
   readonly until: number;
 }
 
-/** The holds of a lock, the last ones first. */
+/** The current holds of a lock, and its earlier holds with the most recent first. */
 export interface Known {
   readonly holds: readonly Hold[];
   readonly past: readonly PastHold[];
@@ -44,12 +44,12 @@ export interface Known {
 /** How many ended holds to remember for each lock. */
 const MOST_PAST = 20;
 /**
- * Who renews a lease does so after a third of it. So if less than this part is left, a
- * renewal is missing.
+ * Holders renew after a third of the lease. If less than this fraction remains, the
+ * holder has missed a renewal.
  */
 const OVERDUE = 0.55;
 
-/** Adds what `row` tells to what is known of the lock. */
+/** Merges the server's latest reply into what is known about the lock. */
 export function learn(before: Known | undefined, row: SeenRow): Known {
   const { at } = row;
   const holds = holdersOf(row).map((holder) =>
@@ -79,9 +79,9 @@ function holdOf(
     known?.leaseMs ?? 0,
     remainingMs,
   );
-  // Extended by hand, it may outlive its process: `lock-cli once` keeps it so.
+  // A manually extended lease can outlive its process, as with `lock-cli once`.
   const isKept = remainingMs > (holder.leaseMs ?? Infinity);
-  // If nobody says so: a lease only ends later than before if it was renewed.
+  // If `autoExtend` is unknown, a later expiry than before reveals a renewal.
   const isRenewed = !isKept && (autoExtend ??
     (known !== undefined &&
       (known.isRenewed || endsAt - known.endsAt > leaseMs / 5)));
@@ -89,7 +89,7 @@ function holdOf(
     id,
     name: label ?? (isForeign ? "another program" : UNLABELLED),
     since: heldMs === undefined ? known?.since ?? at : at - heldMs,
-    // If the tab saw the lock without this hold, it began since then.
+    // If the previous reply lacked this hold, the hold has only just started.
     isExact: heldMs !== undefined || (known?.isExact ?? before !== undefined),
     endsAt,
     leaseMs,

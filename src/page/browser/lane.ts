@@ -1,10 +1,10 @@
-/** The pictures: holders and waiters of each lock on one axis of time. */
+/** Draws the holders and waiters of each lock on a shared time axis. */
 
 import { byId, draw, fill } from "./dom.ts";
 import type { Known, SeenRow } from "./holds.ts";
 import { waitedMs } from "./words.ts";
 
-/** A place on the axis for a time: 0 is its left end, 1000 its right one. */
+/** Maps a time to a position on the axis, from 0 on the left to 1000 on the right. */
 export type Scale = (at: number) => number;
 
 const STEPS: readonly (readonly [seconds: number, label: string])[] = [
@@ -21,12 +21,12 @@ const MOST_S = 864_000;
 const MOST_HOLDERS = 8;
 const MOST_WAITERS = 12;
 
-/** Seconds, minutes and hours get the same room. */
+/** The axis is logarithmic, so that seconds, minutes and hours are all readable. */
 function distance(ms: number): number {
   return Math.log10(1 + Math.abs(ms) / 1_000);
 }
 
-/** The distance of the first step that is no less than all of `durations`. */
+/** Returns the distance of the smallest step that covers all `durations`. */
 function reach(...durations: number[]): number {
   const most = Math.max(...durations.filter(isFinite)) / 1_000;
   return distance(
@@ -34,7 +34,7 @@ function reach(...durations: number[]): number {
   );
 }
 
-/** The scale that has room for all of `rows`. */
+/** Returns a scale that fits all `rows`. */
 export function scaleOf(
   rows: readonly SeenRow[],
   known: ReadonlyMap<string, Known>,
@@ -54,7 +54,7 @@ export function scaleOf(
   };
 }
 
-/** Labels the axis, with room between the labels. */
+/** Labels the axis, leaving out labels that would overlap. */
 export function drawAxis(x: Scale, now: number): void {
   const axis = byId("axis");
   const room = 52_000 / axis.clientWidth;
@@ -76,7 +76,7 @@ export function drawAxis(x: Scale, now: number): void {
   );
 }
 
-/** The picture of a lock: its holders above, and its waiters below in their order. */
+/** Draws one lock: its holders at the top, and its waiters below in queue order. */
 export function drawLane(
   row: SeenRow,
   { holds, past }: Known,
@@ -94,7 +94,7 @@ export function drawLane(
   for (const { since, until } of past) bar("past", x(since), x(until) - 2);
   for (const hold of holds.slice(0, MOST_HOLDERS)) {
     const [from, end] = [x(hold.since), x(hold.endsAt)];
-    // A soft end means that it began earlier, or goes on.
+    // A faded end means that the hold started earlier, or is being renewed.
     if (!hold.isExact) bar("in", Math.max(0, from - 60), from);
     bar("hold", from, x(now));
     bar("lease", x(now), end);

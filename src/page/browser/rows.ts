@@ -1,4 +1,4 @@
-/** The list: a summary of each lock, and the details of the one that is open. */
+/** Renders the list of locks: a summary of each lock, and the details of the open one. */
 
 import { type Child, make } from "./dom.ts";
 import { type Hold, type Known, type SeenRow, UNLABELLED } from "./holds.ts";
@@ -22,7 +22,7 @@ export interface RowOptions {
   readonly canRelease: boolean;
 }
 
-/** A lock in the list. */
+/** Renders one lock in the list. */
 export function rowOf(
   row: SeenRow,
   known: Known,
@@ -143,7 +143,7 @@ function detailsOf(
   );
 }
 
-/** A name, and what there is to say of it below. */
+/** Renders a name, with an optional line of details below it. */
 function named(name: string, more?: string): HTMLElement {
   return make("div", {}, name, more !== undefined && make("p", {}, more));
 }
@@ -164,7 +164,7 @@ function section(title: string, items: Child[][], more?: Child): HTMLElement {
   );
 }
 
-/** For a shell. */
+/** Quotes a key for use in a shell command. */
 function quote(key: string): string {
   return /^[\w:.@/-]+$/.test(key) ? key : `'${key.replaceAll("'", "'\\''")}'`;
 }

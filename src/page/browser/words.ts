@@ -1,4 +1,4 @@
-/** The sentences of the page. */
+/** Decides what the status page says about the locks, and puts it into words. */
 
 import type { View } from "../view.ts";
 import { type Hold, type SeenRow, UNLABELLED } from "./holds.ts";
@@ -10,10 +10,10 @@ const UNITS: readonly (readonly [ms: number, unit: string])[] = [
   [1_000, "s"],
 ];
 
-/** A duration in one unit, which is enough to judge it. */
+/** Formats a duration, rounded down to a single unit. */
 export function time(ms: number): string {
   if (ms < 1_000) return "under 1 s";
-  // From 2 on, so that nothing between 1 and 2 minutes is cut to 1.
+  // Use a unit only from 2 upwards, so that 119 s is not shown as 1 min.
   const [size, unit] = UNITS.find(([size]) => ms >= 2 * size) ?? [1_000, "s"];
   return `${Math.floor(ms / size)} ${unit}`;
 }
@@ -23,19 +23,19 @@ export function counted(count: number, noun: string): string {
   return `${count} ${noun}${count === 1 ? "" : "s"}`;
 }
 
-/** A time of today, or with its date. */
+/** Formats a time of day, and adds the date if it was more than 12 hours ago. */
 export function clock(at: number): string {
   const date = new Date(at);
   const isToday = Date.now() - at < 43_200_000;
   return isToday ? date.toLocaleTimeString() : date.toLocaleString();
 }
 
-/** For how long somebody has held a lock. */
+/** Formats how long a holder has held its lock. */
 export function held({ since, isExact }: Hold, now: number): string {
   return (isExact ? "" : "at least ") + time(now - since);
 }
 
-/** What becomes of a lease: `renewed`, `52 s left`. */
+/** Describes the state of a lease: `renewing`, `expires in 52 s`. */
 export function lease(hold: Hold, now: number): string {
   const { endsAt, isRenewed, isOverdue } = hold;
   if (endsAt === Infinity) return "never expires";
@@ -44,10 +44,10 @@ export function lease(hold: Hold, now: number): string {
   return isOverdue ? `renewal overdue, ${expiry}` : expiry;
 }
 
-/** Who waits for less than this waits for no reason to worry. */
+/** Shorter waits are normal, so the page doesn't highlight them. */
 export const LONG_MS = 10_000;
 
-/** For how long the first waiter has waited, in milliseconds; -1 if nobody waits. */
+/** How long the first waiter has waited, in milliseconds, or -1 if there is no waiter. */
 export function waitedMs({ line, at }: SeenRow, now: number): number {
   return line?.[0] ? line[0].waitedMs + now - at : -1;
 }
@@ -78,8 +78,9 @@ export function calmSummary(
 }
 
 /**
- * The lock that is the problem: the one with the longest wait, unless its holder waits for
- * another lock itself. `isDeadlock` if they wait for each other.
+ * Finds the lock that is blocking others. It starts at the lock with the longest wait,
+ * and follows holders that are themselves waiting for another lock. A cycle is a
+ * deadlock.
  */
 export function culpritOf(
   rows: readonly SeenRow[],
@@ -99,10 +100,10 @@ export function culpritOf(
   }
 }
 
-/** A hold that began within this time shows that the queue moves. */
+/** A hold that started within this time shows that the queue is moving. */
 const RECENT_MS = 60_000;
 
-/** The hold that was granted lately, while the first waiter waited already. */
+/** Finds a recent hold that started while the first waiter was already waiting. */
 export function newestOf(
   row: SeenRow,
   holds: readonly Hold[],
@@ -113,8 +114,8 @@ export function newestOf(
 }
 
 /**
- * Who holds the lock that is the problem, and whether that will end by itself: the words
- * before the name of a holder, the name, and those after it.
+ * Explains who holds the blocking lock, and whether its lease will expire. The holder's
+ * name is a separate part of the result, so that the page can highlight it.
  */
 export function why(
   row: SeenRow,
@@ -154,14 +155,14 @@ export function why(
   }
 }
 
-/** What a release of `hold` does to the next waiter, and to its job. */
+/** Explains what releasing `hold` means for the next waiter and for the current holder. */
 export function effects(
   { line, kind, isForeign }: SeenRow,
   holds: readonly Hold[],
   hold: Hold,
 ): [next: string, holder: string] {
   const next = line?.[0];
-  // Somebody who wants it alone, for example, has to wait for all who share it.
+  // A waiter of another kind, such as a writer behind readers, needs every holder gone.
   const isLast = holds.length === 1 || next?.kind === kind;
   const who = next?.label === undefined ? "" : `, ${next.label},`;
   const when = isLast ? "immediately" : "after the other holders release it";
