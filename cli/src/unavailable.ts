@@ -11,6 +11,9 @@ export function wordOf(error: unknown): string | undefined {
   return /^([A-Z]{4,}) /.exec(message)?.[1];
 }
 
+const INCOMPLETE =
+  "a part of the schema dreamer_lock was dropped: run the library's SETUP";
+
 const REASONS: Record<string, string> = {
   ECONNREFUSED: "connection refused",
   ENOENT: "there is no such socket",
@@ -46,6 +49,8 @@ const REASONS: Record<string, string> = {
   "42501":
     "this user may not use the schema dreamer_lock: run this once as a " +
     "user who may create it, then GRANT USAGE ON SCHEMA dreamer_lock",
+  "42P01": INCOMPLETE,
+  "42883": INCOMPLETE,
   "42704": "it does not know a parameter or another name",
   "53300": "it has no connection left",
   "55000": "its database takes no connections for now",
@@ -206,7 +211,10 @@ export function reasonOf(error: unknown): string {
   if (code === "LOCK_BACKEND" && /terminated unexpectedly/.test(`${cause}`)) {
     return REASONS.ECONNRESET;
   }
-  if (/timed? ?out|no answer/i.test(message)) return "no answer";
+  // Only this program uses its pool, so that is full only if the server is slow.
+  if (/timed? ?out|no answer|no free connection/i.test(message)) {
+    return "no answer";
+  }
   if (/db index|invalid db|^ERR .*\bselect\b/i.test(message)) {
     return "it has no such database";
   }

@@ -151,3 +151,10 @@ test("a connection to PostgreSQL that was closed is not called silent", () => {
     "the connection was closed",
   );
 });
+
+test("a dropped table or function of PostgreSQL points to SETUP", () => {
+  for (const state of ["42P01", "42883"]) {
+    const error = new LockBackendError("k", "failed", undefined, state);
+    assertEquals(reasonOf(error).endsWith(`SETUP (${state})`), true);
+  }
+});

@@ -24,6 +24,14 @@ export interface PostgresPort {
   isAfterLogin?(error: unknown): boolean;
   /** Whether the client was closed. */
   isClosed?(): boolean;
+  /** The message for a call that has timed out, if the pool may be the cause. */
+  describeTimeout?(when: string): string | undefined;
+}
+
+/** The message for a call that got no connection in time. */
+export function noFreeConnection(when: string): string {
+  return `the pool had no free connection ${when}: raise its max, or give ` +
+    "locks a pool of their own";
 }
 
 /** One row of an answer. */
