@@ -37,6 +37,7 @@ type Suite = (settings: Settings) => Promise<Report | readonly Report[]>;
 const DOCUMENTED: Record<string, Suite> = {
   cold,
   uncontended,
+  many_keys: manyKeys,
   contended,
   held,
   once: onceForAll,
@@ -48,7 +49,6 @@ const DOCUMENTED: Record<string, Suite> = {
 };
 const SUITES: Record<string, Suite> = {
   ...DOCUMENTED,
-  many_keys: manyKeys,
   several,
   quorum_waiting: quorumWaiting,
   compat,

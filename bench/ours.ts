@@ -13,6 +13,7 @@ import { bundle } from "./size.ts";
 const library = await load<typeof import("../mod.ts")>("../mod.ts");
 
 export const acquireLock: typeof library.acquireLock = library.acquireLock;
+export const withLock: typeof library.withLock = library.withLock;
 export const redis: typeof library.redis = library.redis;
 export const redlock: typeof library.redlock = library.redlock;
 

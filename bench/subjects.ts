@@ -3,7 +3,7 @@
  * lines as its own documentation allows, side by side on one client.
  */
 import type { LockTarget } from "../mod.ts";
-import { acquireLock, redis } from "./ours.ts";
+import { acquireLock, redis, withLock } from "./ours.ts";
 import {
   type Ioredis,
   type IoredisPackage,
@@ -18,6 +18,9 @@ import {
 
 /** How long the server keeps a silent hold, whoever asks. */
 const TTL_MS = 10_000;
+
+/** Short, because `tryOut()` waits this long for a taken lock. The cost does not depend on it. */
+const WAIT_MS = 500;
 
 /** One way of locking. */
 export interface Subject {
@@ -66,6 +69,8 @@ async function onIoredis(url: string): Promise<Field> {
     bare: () => bareIoredis(client),
     ours: () => ours(client),
     "ours, observed": () => ours(redis(client, { onEvent: () => {} })),
+    "ours, withLock": () => oursScoped(client, 0),
+    "ours, withLock, waitMs": () => oursScoped(client, WAIT_MS),
     "redis-semaphore": () => redisSemaphore(client),
     "redlock-universal, lean": () => redlockUniversal(client, "lean"),
     "redlock-universal": () => redlockUniversal(client, "standard"),
@@ -145,6 +150,17 @@ async function ours(
     if (during) await during();
     sure(await lock.release());
   };
+}
+
+/** `withLock` rejects if the lock was lost, so it needs no further check. */
+function oursScoped(
+  client: LockTarget,
+  waitMs: number,
+): Promise<Subject["hold"]> {
+  const options = { ttl: TTL_MS / 1000, waitMs };
+  return Promise.resolve((key, during = () => Promise.resolve()) =>
+    withLock(client, key, during, options)
+  );
 }
 
 const RELEASE = `if redis.call("GET", KEYS[1]) == ARGV[1] then
