@@ -11,7 +11,7 @@ import {
   outOfRange,
   wrongType,
 } from "./core/common/checks.ts";
-import { readTtl } from "./core/common/settings.ts";
+import { readTtlOptions } from "./core/common/ttl.ts";
 
 /** Options of {@linkcode fencedSet}. */
 export interface FencedSetOptions {
@@ -20,6 +20,8 @@ export interface FencedSetOptions {
    * deleted.
    */
   ttl?: number | undefined;
+  /** The same as `ttl`, in milliseconds. Pass only one of the two. */
+  ttlMs?: number | undefined;
 }
 
 /**
@@ -68,9 +70,8 @@ export async function fencedSet(
   if (!Number.isSafeInteger(fencingToken) || fencingToken < 1) {
     outOfRange(action, rule, fencingToken);
   }
-  checkOptions(action, options, new Set(["ttl"]));
-  const { ttl } = options;
-  const ttlMs = ttl === undefined ? undefined : readTtl(action, ttl);
+  checkOptions(action, options, new Set(["ttl", "ttlMs"]));
+  const ttlMs = readTtlOptions(action, options);
   const backend = able(
     connect(on, "on", fencedWrites),
     "writeFenced",

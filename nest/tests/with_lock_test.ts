@@ -130,6 +130,20 @@ test("WithLock({ waitMs }) waits for a taken lock", async () => {
   assertEquals(await second, "done b");
 });
 
+test("WithLock({ ttlMs }) sets the lease, but not together with lockTimeout", async () => {
+  const service = await serviceWith(
+    WithLock("redis", "timed", { ttlMs: 90_000 }),
+  );
+  const working = service.work("a");
+  while (!service.running.has("a")) await new Promise((go) => setTimeout(go));
+  const { remainingMs = 0 } = await inspectLock(here, "app:lock-timed");
+  assert(remainingMs > 60_000 && remainingMs <= 90_000, `${remainingMs} ms`);
+  service.running.get("a")!();
+  await working;
+  const both = { ttlMs: 1_000, lockTimeout: 1_000 };
+  assertThrows(() => WithLock("redis", "timed", both), TypeError, "got both");
+});
+
 test("WithLock() locks several resources, each by its parts", async () => {
   class Accounts {
     transfer(from: string, to: string): Promise<boolean[]> {

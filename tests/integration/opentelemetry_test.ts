@@ -162,7 +162,7 @@ test("otel: a lost lock is an error, with the reason, and counted once", async (
   assertAlmostEquals(lengthOf(span), 9_898, 0.01);
   assertEquals(span.attributes["lock.outcome"], "expired");
   assertEquals(span.status.code, SpanStatusCode.ERROR);
-  assertMatch(span.status.message ?? "", /its time ran out/);
+  assertMatch(span.status.message ?? "", /its ttl expired/);
   assertEquals(await seen.points("lock.losses"), [
     { attributes: { ...KIND, reason: "expired" }, value: 1 },
   ]);

@@ -107,11 +107,6 @@ export function failure(
   const { name, constructor, code } = Object(cause) as
     & Partial<Error>
     & { code?: string };
-  // The errors of node-redis have classes, but no `name`.
-  const hint = codeIn(cause) ?? (name === "Error" ? constructor?.name : name);
-  const noReply = port.isClosed?.()
-    ? "the client is closed"
-    : "no answer from the server";
   const text = String(cause);
   const hidden = HIDDEN.find(([pattern]) => pattern.test(text));
   const what = hidden !== undefined
@@ -120,6 +115,8 @@ export function failure(
     ? "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)"
     : reply === "WRONGTYPE"
     ? `the server answered WRONGTYPE; ${heldData(action, key, port)}`
+    : reply === "OOM"
+    ? "Redis is out of memory (OOM)"
     : reply !== undefined
     ? `the server answered ${reply}${missingRight(key, cause, port)}`
     : name === "UpstashError"
@@ -127,19 +124,41 @@ export function failure(
     : name === "UnexpectedReply"
     ? "the client's answer is not that of a script; it changes answers, or " +
       heldData(action, key, port)
-    : noReply +
-      (typeof hint === "string" && hint !== "Error" ? ` (${hint})` : "") +
-      disconnection(port);
+    : whyNoReply(cause, port);
   const message = `Cannot ${action} "${key}": ${what}`;
   const error = new LockBackendError(key, message, cause, reply);
   // Bun's client takes it for a refused login, and stays closed.
   if (NO_ROOM.test(text) && !text.includes("AUTHENTICATION_FAILED")) {
     return asTransient(error);
   }
-  if (name === "UnexpectedReply") return asLasting(error);
+  if (name === "UnexpectedReply" || cause instanceof RangeError) {
+    return asLasting(error);
+  }
   const isCut = reply === undefined &&
     CUT.test(`${constructor?.name} ${code} ${text}`);
   return isCut ? asCut(error) : error;
+}
+
+/** In the errors of a connection that is missing, broken or unresponsive. */
+const OF_NETWORK =
+  /timed? ?out|conn|\bE(?:HOST|NET|NOTFOUND|NOENT|AI_|PIPE)|socket|stream|fetch|network|max ?retries|offline|closed|abort|no answer|slots|terminated/i;
+
+/** Explains an error that is no reply of the server. */
+function whyNoReply(cause: unknown, port: Port): string {
+  const { name, constructor } = Object(cause) as Partial<Error>;
+  // The errors of node-redis have classes, but no `name`.
+  const kind = codeIn(cause) ?? (name === "Error" ? constructor?.name : name);
+  const hint = typeof kind === "string" && kind !== "Error" ? ` (${kind})` : "";
+  if (port.isClosed?.()) {
+    const advice = kind === "ERR_REDIS_CONNECTION_CLOSED"
+      ? "; Bun's client also closes after maxRetries failed reconnects, so raise that option"
+      : "";
+    return `the client is closed${hint}${advice}`;
+  }
+  const state = disconnection(port);
+  return state !== "" || OF_NETWORK.test(`${kind} ${String(cause)}`)
+    ? `no answer from the server${hint}${state}`
+    : `the client has failed${hint}: see the cause of this error`;
 }
 
 /** The code of an error, or of what caused it: `fetch()` hides it in there. */

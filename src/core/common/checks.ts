@@ -11,6 +11,18 @@ function show(value: unknown): string {
   return isClass(value) ? "a class" : "a function";
 }
 
+/** A key as messages show it: at most its first 200 characters. */
+export function shortKey(key: string): string {
+  if (key.length <= 200) return key;
+  // Not between the halves of a surrogate pair.
+  return `${key.slice(0, 200).replace(/\p{Surrogate}$/u, "")}…`;
+}
+
+/** The start of a message about `action`, which may name a key in quotation marks. */
+export function cannot(action: string): string {
+  return `Cannot ${action.replace(/(?<=").*(?=")/s, shortKey)}`;
+}
+
 /** Whether `value` is a class. */
 export function isClass(value: object): boolean {
   return /^class\b/.test(Function.prototype.toString.call(value));
@@ -42,7 +54,7 @@ export function wrongType(
   value: unknown,
   shown: string = show(value),
 ): never {
-  const error = new TypeError(`Cannot ${action}: ${rule}, got ${shown}`);
+  const error = new TypeError(`${cannot(action)}: ${rule}, got ${shown}`);
   wrongTypes.add(error);
   throw error;
 }
@@ -54,7 +66,7 @@ export function outOfRange(
   value: unknown,
   shown: string = show(value),
 ): never {
-  throw new RangeError(`Cannot ${action}: ${rule}, got ${shown}`);
+  throw new RangeError(`${cannot(action)}: ${rule}, got ${shown}`);
 }
 
 /** Throws unless `options` is an object, with no other names than those in `names`. */
@@ -76,7 +88,7 @@ export function checkOptions(
     if (names === undefined || names.has(name)) continue;
     const known = [...names].join(", ");
     throw new TypeError(
-      `Cannot ${action}: unknown option ${
+      `${cannot(action)}: unknown option ${
         show(name)
       }; expected one of ${known}`,
     );

@@ -141,6 +141,9 @@ export type LockEvent =
   | ReleaseFailedEvent
   | PushFailedEvent;
 
+/** Every event. `LockEvent` can't grow, because released programs switch over all its types. */
+export type AnyEvent = LockEvent | RefreshFailedEvent;
+
 /** Something with an observer, such as a backend. */
 export interface Observed {
   /** Told of every transition of every lock made on it. */
@@ -153,7 +156,7 @@ export interface Observed {
  */
 export function tell(
   observed: Observed,
-  event: LockEvent | RefreshFailedEvent,
+  event: AnyEvent,
 ): void {
   try {
     observed.onEvent?.(event as LockEvent);

@@ -10,7 +10,8 @@ import {
   wrongType,
 } from "../common/checks.ts";
 import { permitsOf } from "../common/keys.ts";
-import { readTtl } from "../common/settings.ts";
+import type { LockOptions } from "../common/options.ts";
+import { toMs } from "../common/ttl.ts";
 import type { LockDriver, Terms } from "./lock_driver.ts";
 import type { HoldTerms } from "./renewal_plan.ts";
 
@@ -40,16 +41,32 @@ export interface LockJSON {
   others?: LockJSON[];
 }
 
-/**
- * The terms of a hold that go with the lock, and their rules. The compiler finds one that
- * is missing; `autoExtend` is always there.
- */
+/** What a resumed lock does not inherit: most of it only matters while a lock is acquired. */
+type NotInherited =
+  | "waitMs"
+  | "signal"
+  | "throwOnFail"
+  | "errorMessage"
+  | "localTurns"
+  | "replicas"
+  | "renewEveryMs";
+/** What it inherits through its owner, or through a field that is read on its own. */
+type ReadSeparately =
+  | "ttl"
+  | "ttlMs"
+  | "autoExtend"
+  | "fencing"
+  | "label"
+  | "permits"
+  | "shared";
+
+/** The rules for all other terms. The compiler asks for a decision about each new option. */
 const TERMS = {
   maxHoldMs: "greater than 0",
   graceMs: "at least 0",
   driftFactor: "at least 0",
 } as const satisfies Record<
-  Exclude<keyof HoldTerms, "autoExtend" | "renewEveryMs">,
+  Exclude<keyof (HoldTerms & LockOptions), NotInherited | ReadSeparately>,
   string
 >;
 const TERM_NAMES = Object.keys(TERMS) as (keyof typeof TERMS)[];
@@ -129,7 +146,7 @@ export function readJSON(
     fencing: fencingToken !== undefined,
     permits: permitsOf(owner),
   };
-  const claim: Claim = { key, owner, ttlMs: readTtl(action, ttl) };
+  const claim: Claim = { key, owner, ttlMs: toMs(action, "ttl", ttl) };
   return [
     {
       claim,

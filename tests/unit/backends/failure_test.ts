@@ -110,3 +110,39 @@ test("a forbidden database is not told as a forbidden key", () => {
   const { message } = failure("acquire", "k", cause, {} as Port);
   assert(message.includes("may not use this database"), message);
 });
+
+test("a fault in the client is not blamed on the server", () => {
+  const overflow = new RangeError("Maximum call stack size exceeded");
+  const ofSql = Object.assign(new Error("syntax error at EVAL"), {
+    code: "42601",
+  });
+  assertEquals(
+    [overflow, ofSql].map((it) => failure("acquire", "k", it, NO_PORT).message),
+    ["RangeError", "42601"].map((kind) =>
+      `Cannot acquire "k": the client has failed (${kind}): see the cause of this error`
+    ),
+  );
+});
+
+test("a full server, and a client of Bun that gave up, are explained", () => {
+  const full = failure("acquire", "k", new Error("OOM not allowed"), NO_PORT);
+  assertEquals(
+    full.message,
+    'Cannot acquire "k": Redis is out of memory (OOM)',
+  );
+  const cause = Object.assign(new Error(), {
+    code: "ERR_REDIS_CONNECTION_CLOSED",
+  });
+  const closed = { isClosed: () => true } as Port;
+  assert(failure("acquire", "k", cause, closed).message.includes("maxRetries"));
+});
+
+test("isTransient says whether the server is only not ready", () => {
+  const replies = ["LOADING data", "READONLY replica", "NOAUTH required"];
+  assertEquals(
+    replies.map((it) =>
+      failure("acquire", "k", new Error(it), NO_PORT).isTransient
+    ),
+    [true, true, false],
+  );
+});

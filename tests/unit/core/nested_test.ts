@@ -173,9 +173,9 @@ test("a refusal and a waiting event say if this process holds the lock", async (
     for (const keys of ["k", ["j", "k"]]) {
       const error = await refusal(withLock(on, keys, () => {}));
       assertEquals(error.isHeldHere, true);
-      assertMatch(
+      assertEquals(
         error.message,
-        /, please try again later \(this process holds/,
+        "Operation in progress, please try again later",
       );
     }
     const waiting = refusal(withLock(on, "k", () => {}, { waitMs: 1_000 }));
