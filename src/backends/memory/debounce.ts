@@ -9,6 +9,7 @@ import {
   SOON_MS,
 } from "../../core/backend/debouncer.ts";
 import type { Clock } from "../../core/common/clock.ts";
+import { Expiring } from "./expiring.ts";
 
 /** For how long the last call may be late before another one runs instead. */
 function graceMs(waitMs: number): number {
@@ -27,21 +28,14 @@ interface DebounceState {
   ranAt: number;
   /** When a run is due even if calls keep coming. */
   dueAt: number;
-  /** When it is forgotten. */
-  expiresAt: number;
 }
 
 /** Adds a call, and returns its number. */
-function addCall(
-  state: DebounceState,
-  waitMs: number,
-  now: number,
-): number {
+function addCall(state: DebounceState, waitMs: number, now: number): number {
   if (state.last <= state.ran) state.dueAt = now + 2 * waitMs;
   state.last = Math.max(state.last + 1, Math.floor(now * 1000));
   state.at = now;
   state.waitMs = waitMs;
-  state.expiresAt = now + 4 * waitMs + REMEMBER_MS;
   return state.last;
 }
 
@@ -59,7 +53,6 @@ function decide(
     state.by = number;
     state.ranAt = now;
     state.dueAt = now + waitMs;
-    state.expiresAt = now + 4 * waitMs + REMEMBER_MS;
     return "run";
   };
   const soonest = state.ranAt + waitMs;
@@ -87,37 +80,26 @@ function decide(
 }
 
 /** Debounces the calls of this process. */
-export class MemoryDebouncer implements Debouncer {
-  readonly #clock: Clock;
-  readonly #all = new Map<string, DebounceState>();
-
-  constructor(clock: Clock) {
-    this.#clock = clock;
-  }
-
-  join(key: string, waitMs: number): Promise<number> {
-    const now = this.#clock.now();
-    return Promise.resolve(addCall(this.#stateOf(key, now), waitMs, now));
-  }
-
-  ask(call: DebouncedCall): Promise<DebounceAnswer> {
-    const now = this.#clock.now();
-    return Promise.resolve(decide(this.#stateOf(call.key, now), call, now));
-  }
-
-  /** The calls for `key` that share one run. Also drops those that are over. */
-  #stateOf(key: string, now: number): DebounceState {
-    for (const [other, { expiresAt }] of this.#all) {
-      if (expiresAt > now) break;
-      this.#all.delete(other);
-    }
-    const state = this.#all.get(key) ?? {
+export function debouncerBy(clock: Clock): Debouncer {
+  const states = new Expiring<DebounceState>(clock);
+  const stateOf = (key: string) =>
+    states.get(key)?.value ?? {
       ...{ last: 0, at: -Infinity, waitMs: 0 },
-      ...{ ran: 0, by: 0, ranAt: -Infinity, dueAt: now, expiresAt: Infinity },
+      ...{ ran: 0, by: 0, ranAt: -Infinity, dueAt: clock.now() },
     };
-    // Moved to the end, so that all are about in the order in which they end.
-    this.#all.delete(key);
-    this.#all.set(key, state);
-    return state;
-  }
+  const keep = (key: string, state: DebounceState, waitMs: number) =>
+    states.set(key, state, 4 * waitMs + REMEMBER_MS);
+  return {
+    join(key, waitMs) {
+      const state = stateOf(key);
+      keep(key, state, waitMs);
+      return Promise.resolve(addCall(state, waitMs, clock.now()));
+    },
+    ask(call) {
+      const state = stateOf(call.key);
+      const answer = decide(state, call, clock.now());
+      if (answer === "run") keep(call.key, state, call.waitMs);
+      return Promise.resolve(answer);
+    },
+  };
 }

@@ -40,6 +40,13 @@ export class Holders extends Map<string, Holder> {
     this.set(owner, { ...this.get(owner)!, expiresAt });
   }
 
+  /** Passes the hold of `from` to `to`, if there is one. Returns whether `to` is a holder. */
+  rename(from: string, to: string): boolean {
+    const holder = this.get(from);
+    if (this.delete(from)) this.set(to, holder!);
+    return this.has(to);
+  }
+
   /** Drops those whose lease is over. */
   expire(now: number): void {
     if (now < this.#safeUntil) return;
