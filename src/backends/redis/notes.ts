@@ -9,6 +9,7 @@ import { systemClock } from "../../core/common/clock.ts";
 import type { Claim, Hold } from "../../core/backend/backend.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
 import { holdName } from "../../core/common/hold_name.ts";
+import { perObject } from "../../core/common/per_object.ts";
 import { derivedKey } from "./keys.ts";
 import { SEVERAL } from "./queue_scripts.ts";
 import { define, run } from "./script.ts";
@@ -29,8 +30,6 @@ const SHORT_MS = 1_000;
  * milliseconds it has held the lock; empty to remove the note.
  */
 const NOTE = define({
-  keys: [] as readonly string[],
-  args: [] as readonly string[],
   lua: `local time = redis.call("TIME")
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 for i = 1, #KEYS, 2 do
@@ -102,15 +101,10 @@ export class HoldNotes {
   }
 }
 
-const all = new WeakMap<Port, HoldNotes>();
-
 /** The notes of a client; `undefined` if it may be a test double. */
-export function notesOf(port: Port): HoldNotes | undefined {
-  if (mayBeDouble(port)) return undefined;
-  let notes = all.get(port);
-  if (notes === undefined) all.set(port, notes = new HoldNotes(port));
-  return notes;
-}
+export const notesOf = perObject((port: Port) =>
+  mayBeDouble(port) ? undefined : new HoldNotes(port)
+);
 
 function nameOf({ key, owner }: Hold): string {
   return holdName(owner, key);

@@ -88,16 +88,13 @@ export class Probe {
       this.hasTried = true;
       return permissions.attempt.reply;
     };
-    return this.#afterOthers(
-      "permissions",
-      () =>
-        this.isPermitted(needsTime)
-          ? ask(port)
-          : ask(checking).catch((error) => {
-            if (error !== UNTRIED) throw error;
-            return ask(port);
-          }),
-    );
+    return this.#afterOthers("permissions", () => {
+      if (this.isPermitted(needsTime)) return ask(port);
+      return ask(checking).catch((error) => {
+        if (error !== UNTRIED) throw error;
+        return ask(port);
+      });
+    });
   }
 
   /** Rejects with a `LockBackendError` unless the permissions suffice. */
@@ -108,11 +105,8 @@ export class Probe {
     });
   }
 
-  #learn(
-    key: string,
-    { canAskTime, replicas }: Permissions,
-    needsTime: boolean,
-  ): void {
+  #learn(key: string, permissions: Permissions, needsTime: boolean): void {
+    const { canAskTime, replicas } = permissions;
     noteProgress(this.#port);
     if (replicas === "unheeded" || replicas === "wanted") {
       heedMinReplicas(this.#port, replicas === "wanted");
@@ -144,26 +138,21 @@ export class Probe {
     }
     const result = check();
     if (!this.#port.isCluster) {
-      const ended = within(systemClock, PATIENCE_MS, () => result).catch(
-        () => {},
-      );
-      this.#underWay.set(kind, ended.then(() => this.#underWay.delete(kind)));
+      const end = () => this.#underWay.delete(kind);
+      const ended = within(systemClock, PATIENCE_MS, () => result);
+      this.#underWay.set(kind, ended.then(end, end));
     }
     return await result;
   }
 
   /** Finds out whether a client that may be a double has a server. A failure leaves that open. */
   findServer(key: string): Promise<void> {
-    return this.#echo ??= within(
-      systemClock,
-      PATIENCE_MS,
-      () => this.#echoes(key),
-    )
-      .then(
-        (echoes) => void (this.hasServer = echoes),
-        // The server has failed, or a test double rejects unknown scripts.
-        () => this.#echo = undefined,
-      );
+    const echo = () => this.#echoes(key);
+    return this.#echo ??= within(systemClock, PATIENCE_MS, echo).then(
+      (echoes) => void (this.hasServer = echoes),
+      // The server has failed, or a test double rejects unknown scripts.
+      () => this.#echo = undefined,
+    );
   }
 
   /**

@@ -18,7 +18,6 @@ const MOST_READ = 1_000;
 
 const ADD = define({
   keys: ["index"],
-  args: [] as readonly string[],
   lua: `local now = tonumber(redis.call("TIME")[1])
 for _, key in ipairs(ARGV) do redis.call("ZADD", index, now, key) end
 redis.call("ZREMRANGEBYSCORE", index, "-inf", now - ${INDEXED_MS / 1000})

@@ -1,25 +1,16 @@
 /** Tells of the new connections of a client, with one listener for all that want to know. */
 
 import type { Port } from "../../clients/port.ts";
+import { perObject } from "../../core/common/per_object.ts";
 
-interface Reconnects {
-  count: number;
-  readonly listeners: Set<() => void>;
-}
-
-const all = new WeakMap<Port, Reconnects>();
-
-function reconnectsOf(port: Port): Reconnects {
-  const known = all.get(port);
-  if (known !== undefined) return known;
-  const made: Reconnects = { count: 0, listeners: new Set() };
-  all.set(port, made);
+const reconnectsOf = perObject((port: Port) => {
+  const reconnects = { count: 0, listeners: new Set<() => void>() };
   port.onReady?.(() => {
-    made.count++;
-    for (const listener of [...made.listeners]) listener();
+    reconnects.count++;
+    for (const listener of [...reconnects.listeners]) listener();
   });
-  return made;
-}
+  return reconnects;
+});
 
 /** A number that grows with each connection of `port`, if it has `onReady`. */
 export function connectionsOf(port: Port): number {

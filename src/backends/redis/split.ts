@@ -15,8 +15,8 @@ export function isSharded(port: Port): boolean {
 /** A command with one result for each of several items. */
 export interface Batch<Item, Result> {
   send(items: readonly Item[]): Promise<readonly Result[]>;
-  /** The results for `items` after a failure that splitting can't avoid. It may throw instead. */
-  fail(items: readonly Item[], cause: unknown): readonly Result[];
+  /** The results for `items` after a failure that splitting can't avoid. Without it, that is thrown. */
+  fail?(items: readonly Item[], cause: unknown): readonly Result[];
 }
 
 /**
@@ -33,7 +33,9 @@ export function sendTogether<Item, Result>(
       ? cause
       : failure("use", "", cause, port);
     const isDivisible = error.reply === "WRONGTYPE" || isAboutSome(error);
-    if (items.length <= 1 || !isDivisible) return batch.fail(items, cause);
+    if (items.length <= 1 || !isDivisible) {
+      return batch.fail?.(items, cause) ?? Promise.reject(cause);
+    }
     if (isAboutSlots(error)) sharded.add(port);
     const half = items.length >> 1;
     const halves = [items.slice(0, half), items.slice(half)]

@@ -2,7 +2,7 @@
 import { assertEquals, assertStringIncludes } from "@std/assert";
 
 import { failure } from "../../../src/backends/redis/failure.ts";
-import { RedisLeases } from "../../../src/backends/redis/leases.ts";
+import { shorten } from "../../../src/backends/redis/leases.ts";
 import type { Port } from "../../../src/clients/port.ts";
 import { test } from "../../support/test.ts";
 
@@ -32,15 +32,16 @@ for (const text of NO_KEY) {
 for (const text of NO_TIME) {
   test(`a lease is shortened without TIME after "${text}"`, async () => {
     const sent: (readonly string[])[] = [];
-    const leases = new RedisLeases({
+    const port: Port = {
       setIfAbsent: () => Promise.reject(new Error("Not used")),
       eval: (_lua, _keys, args) =>
         sent.push(args) === 1
           ? Promise.reject(new Error(text))
           : Promise.resolve([1]),
-    });
+    };
+    const claim = { key: "k", owner: "me", ttlMs: 500 };
     assertEquals(
-      await leases.shorten({ key: "k", owner: "me", ttlMs: 500 }, false),
+      await shorten(port, claim, Promise.resolve(false)),
       { verdict: "done", leftMs: 500 },
     );
     assertEquals(sent.at(-1), ["me", "500"]);
