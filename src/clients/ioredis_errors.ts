@@ -3,6 +3,8 @@
  * prints only the errors that nobody listens to.
  */
 
+import { perObject } from "../core/common/per_object.ts";
+
 /** The members of a client that are used. A wrapper may lack them. */
 export interface Failing {
   readonly status?: string | undefined;
@@ -17,16 +19,11 @@ const REFUSED_LOGIN = /\b(?:WRONGPASS|NOAUTH)(?= )/;
 const LOGIN = "its login is refused";
 const NOT_READY = "the server is silent, or still loads its data";
 
-/** Where each request makes a port of its own, a client is still wrapped only once. */
-const watched = new WeakMap<Failing, () => string | undefined>();
-
-/** Returns a function for the last known reason since the client was ready. */
-export function watchErrors(client: Failing): () => string | undefined {
-  if (!watched.has(client)) watched.set(client, watch(client));
-  return watched.get(client)!;
-}
-
-function watch(client: Failing): () => string | undefined {
+/**
+ * Returns a function for the last known reason since the client was ready. Where each request
+ * makes a port of its own, a client is still wrapped only once.
+ */
+export const watchErrors = perObject((client: Failing) => {
   let reason: string | undefined;
   const note = (error: unknown) => {
     if (client.status === "ready") return;
@@ -54,4 +51,4 @@ function watch(client: Failing): () => string | undefined {
     const isAccepted = client.status === "connect" && !client.isCluster;
     return isAccepted && !reason?.startsWith(LOGIN) ? NOT_READY : reason;
   };
-}
+});

@@ -1,5 +1,6 @@
 /** Port for @upstash/redis: Redis over HTTP, without subscriptions. */
 
+import { perObject } from "../core/common/per_object.ts";
 import { command } from "./command.ts";
 import type { Port } from "./port.ts";
 
@@ -72,22 +73,16 @@ export function upstash(upstashClient: UpstashClient): Port {
 }
 
 /** How often each client has sent a command again. */
-const allRetries = new WeakMap<Retry, { count: number }>();
-
-function retriesOf(retry: Retry): { readonly count: number } | undefined {
-  let retries = allRetries.get(retry);
-  if (retries !== undefined || typeof retry.backoff !== "function") {
-    return retries;
-  }
-  const counted = retries = { count: 0 };
-  allRetries.set(retry, retries);
+const retriesOf = perObject((retry: Retry) => {
   const { backoff } = retry;
+  if (typeof backoff !== "function") return undefined;
+  const retries = { count: 0 };
   retry.backoff = (count) => {
-    counted.count++;
+    retries.count++;
     return backoff(count);
   };
   return retries;
-}
+});
 
 /** The signal of the client has aborted, so it sends nothing any more. */
 class ClientAborted extends Error {
