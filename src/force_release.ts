@@ -8,7 +8,7 @@ import { isReleased } from "./core/backend/claim.ts";
 import { answered } from "./core/backend/timeout.ts";
 import { checkKey, checkOptions, wrongType } from "./core/common/checks.ts";
 import { idOf } from "./core/common/hold_id.ts";
-import { INSPECTED } from "./inspect.ts";
+import { inspectable, INSPECTED } from "./inspect.ts";
 
 /** Options of {@linkcode forceRelease}. */
 export interface ForceReleaseOptions {
@@ -76,12 +76,8 @@ export async function forceRelease(
   if (id !== undefined && typeof id !== "string") {
     wrongType(action, "id must be a string", id);
   }
-  const backend = able(
-    connect(on, "on", inspection),
-    "forceRelease",
-    action,
-    INSPECTED,
-  );
+  const found = connect(on, "on", inspection);
+  const backend = able(found, "forceRelease", action, INSPECTED);
   let isOver = false;
   const releasing = id === undefined
     ? backend.forceRelease(key, () => !isOver)
@@ -112,9 +108,7 @@ async function releaseById(
 /** The lock as `listLocks` shows it: on a quorum, also while its votes are split. */
 async function entryOf(backend: Backend, key: string): Promise<Entry> {
   if (backend.servers === undefined || backend.inspectAll === undefined) {
-    return await able(backend, "inspect", "free a lock", INSPECTED).inspect(
-      key,
-    );
+    return await inspectable(backend, "free a lock").inspect(key);
   }
   const [entry] = await backend.inspectAll([key]);
   if (entry instanceof Error) throw entry;

@@ -4,7 +4,6 @@ import { glob } from "./backends/glob.ts";
 import { inspection } from "./backends/redis/inspect.ts";
 import { able, ONE_SERVER } from "./capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
-import type { Backend } from "./core/backend/backend.ts";
 import { pagesOf } from "./core/backend/scan.ts";
 import { answered } from "./core/backend/timeout.ts";
 import {
@@ -13,7 +12,7 @@ import {
   outOfRange,
   wrongType,
 } from "./core/common/checks.ts";
-import { inspectAll, INSPECTED, type LockInfo } from "./inspect.ts";
+import { inspectable, inspectAll, type LockInfo } from "./inspect.ts";
 
 /** Options of {@linkcode listLocks}. */
 export interface ListLocksOptions {
@@ -75,40 +74,27 @@ export async function* listLocks(
   }
   if (pattern === "") outOfRange(action, "pattern must not be empty", pattern);
   const found = connect(on, "on", inspection);
-  const isListed = ({ held, isForeign }: LockInfo) =>
-    held && (foreign || !isForeign);
+  const isWanted = ({ isForeign }: LockInfo) => foreign || !isForeign;
   if (waiting) {
-    for await (const info of queuedLocks(found, pattern)) {
-      if (foreign || !info.isForeign) yield info;
-    }
-    return;
+    const backend = able(found, "queued", `${action} with waiters`, ONE_SERVER);
+    const matching = glob(pattern);
+    const all = await answered(backend, "list", pattern, backend.queued());
+    const keys = all.filter((key) => matching.test(key));
+    const infos = await inspectAll(inspectable(backend, action), keys);
+    return yield* infos.filter((info) => info.waiting && isWanted(info));
   }
   const backend = able(found, "scan", action, "a client that can SCAN");
-  const inspected = able(found, "inspect", action, INSPECTED);
+  const inspected = inspectable(found, action);
   const seen = new Set<string>();
   for await (const page of pagesOf(backend, pattern, foreign)) {
     const keys = page.filter((key) => !seen.has(key) && seen.add(key));
     for (let i = 0; i < keys.length; i += AT_ONCE) {
       const some = keys.slice(i, i + AT_ONCE);
-      yield* (await inspectAll(inspected, some)).filter(isListed);
+      const infos = await inspectAll(inspected, some);
+      yield* infos.filter((info) => info.held && isWanted(info));
     }
   }
 }
 
 /** How many locks to inspect by one command, so that it does not delay others. */
 const AT_ONCE = 100;
-
-/** The locks that somebody waits for. */
-async function* queuedLocks(
-  on: Backend,
-  pattern: string,
-): AsyncGenerator<LockInfo, void, void> {
-  const backend = able(on, "queued", "list locks with waiters", ONE_SERVER);
-  const matching = glob(pattern);
-  const keys = await answered(backend, "list", pattern, backend.queued());
-  const inspected = able(backend, "inspect", "list locks", INSPECTED);
-  const found = keys.filter((key) => matching.test(key));
-  for (const info of await inspectAll(inspected, found)) {
-    if (info.waiting) yield info;
-  }
-}

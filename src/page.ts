@@ -131,13 +131,6 @@ export function lockPage(
     }
   }
 
-  const answerOrSay = async (request: Request) => {
-    try {
-      return await answer(request);
-    } catch (error) {
-      return json({ error: String((error as Error)?.message ?? error) }, 503);
-    }
-  };
   return (request) => {
     // Express and node:http ignore a returned Response, so the request would hang.
     if (typeof request?.headers?.get !== "function") {
@@ -145,7 +138,9 @@ export function lockPage(
         "wrap the handler in toNode() from docs/page.md";
       wrongType("serve the status page", rule, request, kindOf(request));
     }
-    return answerOrSay(request);
+    return answer(request).catch((error) =>
+      json({ error: String(error?.message ?? error) }, 503)
+    );
   };
 }
 
