@@ -1,7 +1,7 @@
 /** Releases a lock, whoever holds it. */
 
 import { inspection } from "./backends/redis/inspect.ts";
-import { able } from "./capability.ts";
+import { able } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import type { Backend, Entry } from "./core/backend/backend.ts";
 import { isReleased } from "./core/backend/claim.ts";

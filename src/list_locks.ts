@@ -2,7 +2,7 @@
 
 import { glob } from "./backends/glob.ts";
 import { inspection } from "./backends/redis/inspect.ts";
-import { able, ONE_SERVER } from "./capability.ts";
+import { able, ONE_SERVER } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import { pagesOf } from "./core/backend/scan.ts";
 import { answered } from "./core/backend/timeout.ts";

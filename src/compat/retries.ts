@@ -14,7 +14,7 @@ import { runCall } from "../core/hold/call.ts";
 import { CallStart } from "../core/hold/cut.ts";
 import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";
 import type { DistributedLock } from "../distributed_lock.ts";
-import { ACQUIRING, takeOn } from "../take.ts";
+import { ACQUIRING, takeOn } from "../lock/acquire.ts";
 
 /** In a wait of this length, it does not matter how long the first reply takes. */
 const LONG_WAIT_MS = 5_000;

@@ -1,7 +1,7 @@
 /** Checks whether a backend has an optional member, with the error if it has not. */
 
-import type { Backend } from "./core/backend/backend.ts";
-import { wrongType } from "./core/common/checks.ts";
+import type { Backend } from "./backend.ts";
+import { wrongType } from "../common/checks.ts";
 
 /** Which targets have the features that need one server, for messages. */
 export const ONE_SERVER = "one server, and no quorum";

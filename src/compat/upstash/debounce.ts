@@ -12,10 +12,14 @@
  *   and runs instead if that process has died.
  */
 
-import { type Backend, clockOf, type Debouncer } from "./backend/backend.ts";
-import { pause } from "./common/clock.ts";
-import { perObject } from "./common/per_object.ts";
-import { answered } from "./backend/timeout.ts";
+import {
+  type Backend,
+  clockOf,
+  type Debouncer,
+} from "../../core/backend/backend.ts";
+import { pause } from "../../core/common/clock.ts";
+import { perObject } from "../../core/common/per_object.ts";
+import { answered } from "../../core/backend/timeout.ts";
 
 /** A waiting call of this process, with the time when it asks. */
 interface WaitingCall {

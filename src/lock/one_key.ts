@@ -1,17 +1,17 @@
 /** Acquires the lock on one key, or waits for it; and the result if it stays taken. */
 
-import { acquire, claimFor } from "./hold/acquire.ts";
-import type { Backend, Refusal } from "./backend/backend.ts";
-import { responseMs } from "./backend/timeout.ts";
-import { withdrawn } from "./backend/withdrawn.ts";
-import { shortKey } from "./common/checks.ts";
-import { LockNotAcquiredError, toRetryAfterMs } from "./common/errors.ts";
-import { LockDriver } from "./hold/lock_driver.ts";
-import type { Settings } from "./common/settings.ts";
-import { usageOf } from "./hold/usage.ts";
-import { reporting } from "./hold/report.ts";
-import type { WaitOptions } from "./wait/caller_queues.ts";
-import { wait } from "./wait/wait.ts";
+import { acquire, claimFor } from "../core/hold/acquire.ts";
+import type { Backend, Refusal } from "../core/backend/backend.ts";
+import { responseMs } from "../core/backend/timeout.ts";
+import { withdrawn } from "../core/backend/withdrawn.ts";
+import { shortKey } from "../core/common/checks.ts";
+import { LockNotAcquiredError, toRetryAfterMs } from "../core/common/errors.ts";
+import { LockDriver } from "../core/hold/lock_driver.ts";
+import type { Settings } from "../core/common/settings.ts";
+import { usageOf } from "../core/hold/usage.ts";
+import { reporting } from "../core/hold/report.ts";
+import type { WaitOptions } from "../core/wait/caller_queues.ts";
+import { wait } from "../core/wait/wait.ts";
 
 /**
  * Makes one attempt to acquire the lock on `key`, or waits for it, and reports the outcome

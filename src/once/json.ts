@@ -1,6 +1,6 @@
 /** Turns values into JSON for other processes, and back. */
 
-import { wrongType } from "../common/checks.ts";
+import { wrongType } from "../core/common/checks.ts";
 
 /** `T` without the parts that have methods, such as a `Date`, down to `Depth` levels. */
 export type JSONPart<T, Depth extends number> = unknown extends T ? T

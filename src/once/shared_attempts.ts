@@ -3,10 +3,10 @@
  * others get its outcome.
  */
 
-import { reasonOf, type Signal, unlessAborted } from "../common/aborts.ts";
-import { type Backend, clockOf } from "../backend/backend.ts";
-import type { LockNotAcquiredError } from "../common/errors.ts";
-import { noAnswer, responseMs, withTimeout } from "../backend/timeout.ts";
+import { reasonOf, type Signal, unlessAborted } from "../core/common/aborts.ts";
+import { type Backend, clockOf } from "../core/backend/backend.ts";
+import type { LockNotAcquiredError } from "../core/common/errors.ts";
+import { noAnswer, responseMs, withTimeout } from "../core/backend/timeout.ts";
 
 /** How an attempt ended. */
 export type Outcome =
