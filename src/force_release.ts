@@ -7,7 +7,7 @@ import type { Backend, Entry } from "./core/backend/backend.ts";
 import { isReleased } from "./core/backend/claim.ts";
 import { answered } from "./core/backend/timeout.ts";
 import { checkKey, checkOptions, wrongType } from "./core/common/checks.ts";
-import { idOf } from "./core/common/hold_id.ts";
+import { idOf } from "./core/common/public_id.ts";
 import { inspectable, INSPECTED } from "./inspect.ts";
 
 /** Options of {@linkcode forceRelease}. */

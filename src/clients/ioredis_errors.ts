@@ -3,7 +3,7 @@
  * prints only the errors that nobody listens to.
  */
 
-import { perObject } from "../core/common/per_object.ts";
+import { perObject } from "../core/util/per_object.ts";
 
 /** The members of a client that are used. A wrapper may lack them. */
 export interface Failing {

@@ -1,6 +1,6 @@
 /** Port for @upstash/redis: Redis over HTTP, without subscriptions. */
 
-import { perObject } from "../core/common/per_object.ts";
+import { perObject } from "../core/util/per_object.ts";
 import { command } from "./command.ts";
 import type { Port } from "./port.ts";
 

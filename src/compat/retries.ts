@@ -10,8 +10,8 @@ import {
 } from "../core/common/errors.ts";
 import type { LockOptions } from "../core/common/options.ts";
 import { readKeys, readOptions } from "../core/common/settings.ts";
-import { runCall } from "../core/hold/call.ts";
-import { CallStart } from "../core/hold/cut.ts";
+import { runCall } from "../core/attempt/call.ts";
+import { CallStart } from "../core/attempt/disconnects.ts";
 import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";
 import type { DistributedLock } from "../distributed_lock.ts";
 import { ACQUIRING, takeOn } from "../lock/acquire.ts";

@@ -1,15 +1,15 @@
 /** Acquires the lock on one key, or waits for it; and the result if it stays taken. */
 
-import { acquire, claimFor } from "../core/hold/acquire.ts";
+import { acquire, claimFor } from "../core/attempt/attempt.ts";
 import type { Backend, Refusal } from "../core/backend/backend.ts";
 import { responseMs } from "../core/backend/timeout.ts";
-import { withdrawn } from "../core/backend/withdrawn.ts";
+import { withdrawn } from "../core/backend/clean_ups.ts";
 import { shortKey } from "../core/common/checks.ts";
 import { LockNotAcquiredError, toRetryAfterMs } from "../core/common/errors.ts";
-import { LockDriver } from "../core/hold/lock_driver.ts";
+import { LockDriver } from "../core/hold/hold_driver.ts";
 import type { Settings } from "../core/common/settings.ts";
-import { usageOf } from "../core/hold/usage.ts";
-import { reporting } from "../core/hold/report.ts";
+import { usageOf } from "../core/hold/registry.ts";
+import { reporting } from "../core/attempt/report.ts";
 import type { WaitOptions } from "../core/wait/caller_queues.ts";
 import { wait } from "../core/wait/wait.ts";
 

@@ -3,7 +3,7 @@
  * others get its outcome.
  */
 
-import { reasonOf, type Signal, unlessAborted } from "../core/common/aborts.ts";
+import { reasonOf, type Signal, unlessAborted } from "../core/util/aborts.ts";
 import { type Backend, clockOf } from "../core/backend/backend.ts";
 import type { LockNotAcquiredError } from "../core/common/errors.ts";
 import { noAnswer, responseMs, withTimeout } from "../core/backend/timeout.ts";

@@ -11,7 +11,7 @@ import { redis } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { everything } from "../../src/connect.ts";
-import { drawOwner, labelOf } from "../../src/core/common/keys.ts";
+import { drawOwner, labelOf } from "../../src/core/common/owners.ts";
 import type { Whole } from "../support/direct.ts";
 import { pgKind } from "../support/postgres_clients.ts";
 import { startPostgres } from "../support/postgres_server.ts";

@@ -10,7 +10,7 @@ import {
   ENQUEUE,
   RELEASE_TO_NEXT,
 } from "../../src/backends/redis/queue_scripts.ts";
-import { drawOwner } from "../../src/core/common/keys.ts";
+import { drawOwner } from "../../src/core/common/owners.ts";
 import { clients } from "../support/clients.ts";
 import { keysLeft } from "../support/keys_left.ts";
 import { redisMissing, startRedis } from "../support/redis_server.ts";

@@ -3,7 +3,7 @@ import { assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 
 import { once, withLock } from "@dreamer/utils/lock";
-import { pause, systemClock } from "../../src/core/common/clock.ts";
+import { pause, systemClock } from "../../src/core/util/clock.ts";
 import { allClients } from "../support/clients.ts";
 import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";

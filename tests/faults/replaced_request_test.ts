@@ -5,7 +5,7 @@
 import { assertEquals } from "@std/assert";
 
 import { type IoredisClient, redis } from "@dreamer/utils/lock";
-import { drawOwner } from "../../src/core/common/keys.ts";
+import { drawOwner } from "../../src/core/common/owners.ts";
 import { leaseDigits } from "../../src/core/common/owner_lease.ts";
 import { clients } from "../support/clients.ts";
 import { startRedis } from "../support/redis_server.ts";

@@ -16,7 +16,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
-import { systemClock } from "../../src/core/common/clock.ts";
+import { systemClock } from "../../src/core/util/clock.ts";
 import type { View } from "../../src/page/view.ts";
 import { keysLeft } from "../support/keys_left.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";

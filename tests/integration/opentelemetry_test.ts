@@ -33,7 +33,7 @@ import { diagnostics, lockChannels } from "@dreamer/utils/lock/diagnostics";
 import { memory } from "@dreamer/utils/lock/memory";
 import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { telemetry } from "../../examples/opentelemetry.ts";
-import { pause } from "../../src/core/common/clock.ts";
+import { pause } from "../../src/core/util/clock.ts";
 import { FakeClock } from "../support/fake_clock.ts";
 import { spawnScript } from "../support/process.ts";
 import { redisMissing, startRedis } from "../support/redis_server.ts";

@@ -3,7 +3,7 @@ import { RedisBackend } from "../../src/backends/redis.ts";
 import type { Port } from "../../src/clients/port.ts";
 import { everything } from "../../src/connect.ts";
 import type { Backend, Claim } from "../../src/core/backend/backend.ts";
-import { drawOwner } from "../../src/core/common/keys.ts";
+import { drawOwner } from "../../src/core/common/owners.ts";
 import type { RedisServer } from "./redis_server.ts";
 
 /** All members, of which each is there. */

@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import { acquireLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedlockInstance } from "@dreamer/utils/lock/redlock";
-import { pause } from "../../src/core/common/clock.ts";
+import { pause } from "../../src/core/util/clock.ts";
 import { FakeClock } from "../support/fake_clock.ts";
 import { test } from "../support/test.ts";
 

@@ -8,7 +8,7 @@ import {
   REMEMBER_MS,
   SOON_MS,
 } from "../../core/backend/debouncer.ts";
-import type { Clock } from "../../core/common/clock.ts";
+import type { Clock } from "../../core/util/clock.ts";
 import { Expiring } from "./expiring.ts";
 
 /** For how long the last call may be late before another one runs instead. */

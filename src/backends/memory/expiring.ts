@@ -1,6 +1,6 @@
 /** Values in memory that expire, like the keys of a server. */
 
-import type { Clock } from "../../core/common/clock.ts";
+import type { Clock } from "../../core/util/clock.ts";
 
 /** Expired values are dropped once there are this many: at first, and at least. */
 const FIRST_SWEEP = 64;

@@ -1,6 +1,6 @@
 /** The holders of one lock in `memory()`. A command looks at few of them, however many share it. */
 
-import { permitsOf } from "../../core/common/keys.ts";
+import { permitsOf } from "../../core/common/owners.ts";
 
 /** One holder of a lock. */
 export interface Holder {

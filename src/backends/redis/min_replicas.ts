@@ -11,7 +11,7 @@
 
 import type { Port } from "../../clients/port.ts";
 import { inText } from "../../clients/text.ts";
-import { systemClock } from "../../core/common/clock.ts";
+import { systemClock } from "../../core/util/clock.ts";
 import { derivedKey } from "./keys.ts";
 import { masterOrSlotOf } from "./masters.ts";
 import { prepare, type Source } from "./script.ts";

@@ -5,11 +5,11 @@
  */
 
 import { mayBeDouble, type Port } from "../../clients/port.ts";
-import { systemClock } from "../../core/common/clock.ts";
+import { systemClock } from "../../core/util/clock.ts";
 import type { Claim, Hold } from "../../core/backend/backend.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
-import { holdName } from "../../core/common/hold_name.ts";
-import { perObject } from "../../core/common/per_object.ts";
+import { holdName } from "../../core/common/map_key.ts";
+import { perObject } from "../../core/util/per_object.ts";
 import { derivedKey } from "./keys.ts";
 import { SEVERAL } from "./queue_scripts.ts";
 import { define, run } from "./script.ts";

@@ -7,7 +7,7 @@
 
 import type { Port } from "../../clients/port.ts";
 import { inText } from "../../clients/text.ts";
-import { drawOwner } from "../../core/common/keys.ts";
+import { drawOwner } from "../../core/common/owners.ts";
 import { derivedKey } from "./keys.ts";
 import { noteProgress } from "./progress.ts";
 

@@ -9,7 +9,7 @@
 
 import { mayBeDouble, type Port } from "../../clients/port.ts";
 import { inText } from "../../clients/text.ts";
-import { systemClock, within } from "../../core/common/clock.ts";
+import { systemClock, within } from "../../core/util/clock.ts";
 import { isTransient, saysCut } from "../../core/common/errors.ts";
 import { failure } from "./failure.ts";
 import { derivedKey } from "./keys.ts";

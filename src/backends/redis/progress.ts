@@ -4,7 +4,7 @@
  */
 
 import type { Port } from "../../clients/port.ts";
-import { systemClock } from "../../core/common/clock.ts";
+import { systemClock } from "../../core/util/clock.ts";
 
 const repliedAt = new WeakMap<Port, number>();
 

@@ -5,7 +5,7 @@
  */
 
 import type { Port } from "../../clients/port.ts";
-import { systemClock } from "../../core/common/clock.ts";
+import { systemClock } from "../../core/util/clock.ts";
 import type { QueueRequest } from "../../core/backend/server_queue.ts";
 import { define, run } from "./script.ts";
 

@@ -1,7 +1,7 @@
 /** Tells of the new connections of a client, with one listener for all that want to know. */
 
 import type { Port } from "../../clients/port.ts";
-import { perObject } from "../../core/common/per_object.ts";
+import { perObject } from "../../core/util/per_object.ts";
 
 const reconnectsOf = perObject((port: Port) => {
   const reconnects = { count: 0, listeners: new Set<() => void>() };

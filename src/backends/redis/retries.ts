@@ -1,11 +1,11 @@
 /** Repeats commands that the server refuses for a moment. */
 
-import { systemClock } from "../../core/common/clock.ts";
+import { systemClock } from "../../core/util/clock.ts";
 import {
   isTransient,
   type LockBackendError,
 } from "../../core/common/errors.ts";
-import { retry } from "../../core/common/retry.ts";
+import { retry } from "../../core/util/retry.ts";
 import { isMoving } from "./failure.ts";
 
 /** For how long to retry while the server is not ready. */

@@ -8,7 +8,7 @@
 
 import type { Port } from "../../clients/port.ts";
 import type { Hold } from "../../core/backend/backend.ts";
-import { holdName } from "../../core/common/hold_name.ts";
+import { holdName } from "../../core/common/map_key.ts";
 
 /** Two ends count as the same if they differ by no more, as time passes during a script. */
 export const SAME_MS = 2;

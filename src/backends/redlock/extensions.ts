@@ -6,7 +6,7 @@
 import type { Backend, Claim } from "../../core/backend/backend.ts";
 import { hasNoReply, LockBackendError } from "../../core/common/errors.ts";
 import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
-import { holdName } from "../../core/common/hold_name.ts";
+import { holdName } from "../../core/common/map_key.ts";
 
 /** The extensions of each member that may shorten a lease, until they are answered. */
 const shortening = new WeakMap<Backend, Set<Claim>>();

@@ -17,8 +17,8 @@ import {
   clockOf,
   type Debouncer,
 } from "../../core/backend/backend.ts";
-import { pause } from "../../core/common/clock.ts";
-import { perObject } from "../../core/common/per_object.ts";
+import { pause } from "../../core/util/clock.ts";
+import { perObject } from "../../core/util/per_object.ts";
 import { answered } from "../../core/backend/timeout.ts";
 
 /** A waiting call of this process, with the time when it asks. */

@@ -1,6 +1,6 @@
 /** Computes when a held lock is renewed, and for how long. */
 
-import type { Moment } from "../common/clock.ts";
+import type { Moment } from "../util/clock.ts";
 import { type Lease, leaseStatus, type Margin, validMs } from "./lease.ts";
 
 /** On what terms a lock is held. */

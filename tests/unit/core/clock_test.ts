@@ -1,7 +1,7 @@
 /** Timers of runtimes that differ. */
 import { assertEquals } from "@std/assert";
 
-import { lookAfter, systemClock } from "../../../src/core/common/clock.ts";
+import { lookAfter, systemClock } from "../../../src/core/util/clock.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 

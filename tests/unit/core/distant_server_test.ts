@@ -3,7 +3,7 @@ import { assertEquals } from "@std/assert";
 
 import { type Backend, withLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { pause } from "../../../src/core/common/clock.ts";
+import { pause } from "../../../src/core/util/clock.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 

@@ -17,7 +17,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Lock } from "@dreamer/utils/lock/upstash";
-import { pause } from "../../../src/core/common/clock.ts";
+import { pause } from "../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 

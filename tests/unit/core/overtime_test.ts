@@ -8,7 +8,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { pause } from "../../../src/core/common/clock.ts";
+import { pause } from "../../../src/core/util/clock.ts";
 import { Overtime } from "../../../src/core/wait/overtime.ts";
 import { driverOf } from "../../../src/core/wait/queue_driver.ts";
 import { FakeClock } from "../../support/fake_clock.ts";

@@ -5,7 +5,7 @@ import {
   labelOf,
   permitsOf,
   successorOf,
-} from "../../../src/core/common/keys.ts";
+} from "../../../src/core/common/owners.ts";
 import { leaseDigits, leaseIn } from "../../../src/core/common/owner_lease.ts";
 import { test } from "../../support/test.ts";
 

@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import { test } from "../../support/test.ts";
-import { drawOwner } from "../../../src/core/common/keys.ts";
+import { drawOwner } from "../../../src/core/common/owners.ts";
 
 for (const byMs of [1_000, -1_000]) {
   test(`a process that is restored ${byMs} ms from its snapshot draws new owners`, () => {

@@ -13,7 +13,7 @@ import {
   isOurs,
   labelOf,
   permitsOf,
-} from "../../../src/core/common/keys.ts";
+} from "../../../src/core/common/owners.ts";
 import { leaseDigits, leaseIn } from "../../../src/core/common/owner_lease.ts";
 import { often, pick, spoil, spoilText } from "../../support/spoil.ts";
 import { test } from "../../support/test.ts";

@@ -1,7 +1,7 @@
 /** What can happen to a held lock, and what is to be done: for `held_lock.ts`. */
 
 import type { Standing, Verdict } from "../backend/backend.ts";
-import type { Moment } from "../common/clock.ts";
+import type { Moment } from "../util/clock.ts";
 import type { LockBackendError, LossReason } from "../common/errors.ts";
 
 /** A request that the lease be longer, or shorter. */

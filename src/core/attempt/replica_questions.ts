@@ -10,13 +10,13 @@ import {
   clockOf,
   type Verdict,
 } from "../backend/backend.ts";
-import { within } from "../common/clock.ts";
+import { within } from "../util/clock.ts";
 import {
   isLasting,
   type LockBackendError,
   toFailure,
 } from "../common/errors.ts";
-import { extendAll } from "./renewal.ts";
+import { extendAll } from "../hold/renewal.ts";
 
 /** How many locks go into one command, as a script blocks the server. */
 const MOST_AT_ONCE = 250;

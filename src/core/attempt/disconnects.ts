@@ -3,7 +3,7 @@
 import { type Backend, clockOf } from "../backend/backend.ts";
 import { isConnected } from "../backend/timeout.ts";
 import { hasNoReply, isLasting, saysCut } from "../common/errors.ts";
-import { usageOf } from "./usage.ts";
+import { usageOf } from "../hold/registry.ts";
 
 /** The beginning of a call that may wait. All of its steps have the same. */
 export class CallStart {

@@ -11,10 +11,10 @@ import {
   noAnswer,
   responseMs,
 } from "../backend/timeout.ts";
-import { Aborter, onAbort, reasonOf } from "../common/aborts.ts";
+import { Aborter, onAbort, reasonOf } from "../util/aborts.ts";
 import { firstOf, type Keys, type Settings } from "../common/settings.ts";
-import { CallStart } from "./cut.ts";
-import { type OpenCall, usageOf } from "./usage.ts";
+import { CallStart } from "./disconnects.ts";
+import { type OpenCall, usageOf } from "../hold/registry.ts";
 
 /** The steps of a call. They clean up when `settings.signal` aborts, and reject with its reason. */
 export interface Steps<T> {

@@ -1,7 +1,7 @@
 /** Waits for a moment until nothing is left of a call that got no lock. */
 
 import { type Backend, clockOf } from "./backend.ts";
-import { type Clock, within } from "../common/clock.ts";
+import { type Clock, within } from "../util/clock.ts";
 
 /** For how long a caller that gives up is held up at most, in milliseconds. */
 export const HOLD_UP_MS = 100;

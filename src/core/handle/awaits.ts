@@ -6,7 +6,7 @@
  * Node 20 and 22.
  */
 
-import { drawOwner } from "../common/keys.ts";
+import { drawOwner } from "../common/owners.ts";
 
 /** How many functions to look at. */
 const DEPTH = 200;

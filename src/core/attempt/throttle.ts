@@ -9,7 +9,7 @@
 
 import { type Backend, clockOf } from "../backend/backend.ts";
 import { noAnswer, responseMs, unlessAnswered } from "../backend/timeout.ts";
-import { onAbort, reasonOf } from "../common/aborts.ts";
+import { onAbort, reasonOf } from "../util/aborts.ts";
 import { callAsync, hasNoReply } from "../common/errors.ts";
 import type { Settings } from "../common/settings.ts";
 
