@@ -1,6 +1,6 @@
 /** Finds locks by their keys, or those that somebody waits for. */
 
-import { glob } from "./backends/glob.ts";
+import { glob } from "./backends/shared/glob.ts";
 import { inspection } from "./backends/redis/inspect.ts";
 import { able, ONE_SERVER } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";

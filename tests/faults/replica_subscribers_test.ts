@@ -5,7 +5,7 @@
 import { assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 
-import { CHANNEL } from "../../src/backends/subscription.ts";
+import { CHANNEL } from "../../src/backends/shared/subscription.ts";
 import { claimOf, direct } from "../support/direct.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { test } from "../support/test.ts";

@@ -8,7 +8,7 @@ import { type AddressInfo, createServer, type Socket } from "node:net";
 import pg from "pg";
 
 import { ioredis } from "../../src/clients/ioredis.ts";
-import type { Listener } from "../../src/clients/port.ts";
+import type { Listener } from "../../src/backends/shared/connections.ts";
 import { pgPool } from "../../src/clients/postgres/pg.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";

@@ -1,6 +1,6 @@
 /** Functions for the scripts of the wait queue: which waiters have died. */
 
-import { CHANNEL } from "../subscription.ts";
+import { CHANNEL } from "../shared/subscription.ts";
 
 /** After how long without a question a waiter that polls counts as dead. */
 const SILENT_MS = 5_000;

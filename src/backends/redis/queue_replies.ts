@@ -6,7 +6,7 @@ import type {
   QueuePosition,
   Release,
 } from "../../core/backend/server_queue.ts";
-import type { Message } from "../subscription.ts";
+import type { Message } from "../shared/subscription.ts";
 import {
   meaningOf,
   toLeftMs,

@@ -10,8 +10,8 @@ import type {
   QueueGrant,
   QueuePosition,
   QueueRequest,
-} from "../core/backend/server_queue.ts";
-import { systemClock, whenLate } from "../core/util/clock.ts";
+} from "../../core/backend/server_queue.ts";
+import { systemClock, whenLate } from "../../core/util/clock.ts";
 
 /** How long a notification may take that was sent before an answer. */
 const NOTIFICATION_MS = 200;

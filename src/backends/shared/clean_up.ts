@@ -6,7 +6,7 @@
  * succeeds, the server is back, and gets all.
  */
 
-import { systemClock, whenLate, within } from "../core/util/clock.ts";
+import { systemClock, whenLate, within } from "../../core/util/clock.ts";
 
 /** The pause between two turns, at first and at most. */
 const FIRST_PAUSE_MS = 10;

@@ -1,7 +1,7 @@
 /** The channel on which a process is notified by one server, while it has waiters. */
 
-import type { Listener, Port } from "../clients/port.ts";
-import type { Verdict } from "../core/backend/backend.ts";
+import type { Listener, Subscriber } from "./connections.ts";
+import type { Verdict } from "../../core/backend/backend.ts";
 import type {
   Notification,
   QueueGrant,
@@ -9,9 +9,9 @@ import type {
   QueuePosition,
   QueueRequest,
   Release,
-} from "../core/backend/server_queue.ts";
-import { systemClock } from "../core/util/clock.ts";
-import { drawOwner } from "../core/common/owners.ts";
+} from "../../core/backend/server_queue.ts";
+import { systemClock } from "../../core/util/clock.ts";
+import { drawOwner } from "../../core/common/owners.ts";
 import { SubscriptionWatch } from "./subscription_watch.ts";
 
 /** The name of a channel is this, followed by that of the inbox. */
@@ -47,7 +47,7 @@ export type Message =
 
 /** The channel of one process on the server behind `port`. The queues of servers extend it. */
 export class Subscription {
-  readonly #port: Pick<Port, "listen" | "isCluster">;
+  readonly #port: Subscriber;
   readonly #toMessage: (text: string) => Message | undefined;
   readonly #onReconnected: () => void;
   readonly #hasStar: boolean;
@@ -74,7 +74,7 @@ export class Subscription {
    * @param onReconnected Called when the subscription is restored, maybe at another server.
    */
   constructor(
-    port: Pick<Port, "listen" | "isCluster">,
+    port: Subscriber,
     toMessage: (text: string) => Message | undefined,
     hasStar = false,
     onReconnected: () => void = () => {},
