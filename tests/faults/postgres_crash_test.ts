@@ -4,7 +4,7 @@ import { assert, assertEquals } from "@std/assert";
 import { acquireLock, DistributedLock, withLock } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { Database } from "../../src/backends/postgres/database.ts";
-import { portOf } from "../../src/clients/postgres.ts";
+import { portOf } from "../../src/backends/postgres/clients/detect.ts";
 import {
   intercepted,
   type OpenPostgres,

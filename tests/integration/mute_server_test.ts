@@ -9,7 +9,7 @@ import pg from "pg";
 
 import { ioredis } from "../../src/clients/ioredis.ts";
 import type { Listener } from "../../src/backends/shared/connections.ts";
-import { pgPool } from "../../src/clients/postgres/pg.ts";
+import { pgPool } from "../../src/backends/postgres/clients/pg.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 

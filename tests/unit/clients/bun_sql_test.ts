@@ -1,7 +1,7 @@
 /** Which versions of `Bun.sql` may keep locks. */
 import { assertThrows } from "@std/assert";
 
-import { checkBun } from "../../../src/clients/postgres.ts";
+import { checkBun } from "../../../src/backends/postgres/clients/detect.ts";
 import { test } from "../../support/test.ts";
 
 test("Bun.sql is refused before 1.4, with the version and a way out", () => {

@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 
 import { listLocks } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
-import { PostgresBackend } from "../../../src/backends/postgres.ts";
+import { PostgresBackend } from "../../../src/backends/postgres/backend.ts";
 import { test } from "../../support/test.ts";
 
 test("listLocks() and the page report a silent PostgreSQL", async () => {

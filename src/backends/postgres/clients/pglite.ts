@@ -1,6 +1,6 @@
 /** PGlite: PostgreSQL in this process. */
 
-import { ignore, lastOf, type PostgresPort, valueOf } from "./port.ts";
+import { ignore, lastOf, type PostgresPort, valueOf } from "./adapter.ts";
 
 /** A database of PGlite. */
 export interface PgLite {

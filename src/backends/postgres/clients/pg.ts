@@ -1,17 +1,17 @@
 /** The client `pg`, and those with the same interface. */
 
-import { systemClock } from "../../core/util/clock.ts";
+import { systemClock } from "../../../core/util/clock.ts";
 import {
   type ConnectionListener,
   keepListening,
-} from "../../backends/shared/connections.ts";
+} from "../../shared/connections.ts";
 import {
   ignore,
   lastOf,
   noFreeConnection,
   type PostgresPort,
   valueOf,
-} from "./port.ts";
+} from "./adapter.ts";
 
 /** A `Pool` of `pg`. */
 export interface PgPool {

@@ -1,6 +1,6 @@
 /** What a backend needs of a PostgreSQL client. */
 
-import type { Listener } from "../../backends/shared/connections.ts";
+import type { Listener } from "../../shared/connections.ts";
 
 /** A PostgreSQL client. */
 export interface PostgresPort {

@@ -1,10 +1,10 @@
 /** Finds out what kind of PostgreSQL client there is, by its methods. */
 
-import { kindOf, wrongType } from "../core/common/checks.ts";
-import { type PgPool, pgPool } from "./postgres/pg.ts";
-import { type PgLite, pgLite } from "./postgres/pglite.ts";
-import type { PostgresPort } from "./postgres/port.ts";
-import { type SqlFunction, sqlFunction } from "./postgres/sql_function.ts";
+import { kindOf, wrongType } from "../../../core/common/checks.ts";
+import { type PgPool, pgPool } from "./pg.ts";
+import { type PgLite, pgLite } from "./pglite.ts";
+import type { PostgresPort } from "./adapter.ts";
+import { type SqlFunction, sqlFunction } from "./sql_function.ts";
 
 export type { PgLite, PgPool, PostgresPort, SqlFunction };
 
