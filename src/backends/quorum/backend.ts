@@ -11,12 +11,12 @@ import {
   type Hold,
   type Standing,
   type Verdict,
-} from "../core/backend/backend.ts";
-import { withdrawn } from "../core/backend/clean_ups.ts";
-import type { Clock } from "../core/util/clock.ts";
-import { LockBackendError } from "../core/common/errors.ts";
-import type { LockEvent } from "../core/common/events.ts";
-import type { ExtensionAnswer } from "../core/hold/renewal.ts";
+} from "../../core/backend/backend.ts";
+import { withdrawn } from "../../core/backend/clean_ups.ts";
+import type { Clock } from "../../core/util/clock.ts";
+import { LockBackendError } from "../../core/common/errors.ts";
+import type { LockEvent } from "../../core/common/events.ts";
+import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
 import {
   askAll,
   count,
@@ -27,19 +27,19 @@ import {
   type Outcome,
   type Question,
   verdictOf,
-} from "./redlock/quorum.ts";
-import { attempting, type Vote } from "./redlock/attempt.ts";
-import { extendAt } from "./redlock/extensions.ts";
+} from "./quorum.ts";
+import { attempting, type Vote } from "./attempt.ts";
+import { extendAt } from "./extensions.ts";
 import {
   forceRelease,
   freeTurn,
   inspect,
   inspectAll,
   scan,
-} from "./redlock/inspect.ts";
-import { renaming } from "./redlock/rename.ts";
-import { takeTurns } from "./redlock/turn.ts";
-import { type OpenRelease, Votes } from "./redlock/votes.ts";
+} from "./inspect.ts";
+import { renaming } from "./rename.ts";
+import { takeTurns } from "./gate.ts";
+import { type OpenRelease, Votes } from "./votes.ts";
 
 /** How a quorum is set up. */
 export interface RedlockOptions {

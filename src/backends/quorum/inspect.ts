@@ -15,7 +15,7 @@ import {
   type Outcome,
   type Quorum,
 } from "./quorum.ts";
-import { turnOf } from "./turn.ts";
+import { turnOf } from "./gate.ts";
 
 /** The owner that a release sets for a moment, to keep the lock for a waiter. It holds nothing. */
 const RESERVED = /^next [\da-f*]+ /;
