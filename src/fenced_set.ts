@@ -1,6 +1,6 @@
 /** Writes a value unless a later holder of the lock has written before. */
 
-import { fencedWrites } from "./backends/redis/fencing.ts";
+import { fencedWrites } from "./backends/redis/features/fencing.ts";
 import { able, ONE_SERVER } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import { answered } from "./core/backend/timeout.ts";

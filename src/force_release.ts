@@ -1,6 +1,6 @@
 /** Releases a lock, whoever holds it. */
 
-import { inspection } from "./backends/redis/inspect.ts";
+import { inspection } from "./backends/redis/features/inspect.ts";
 import { able } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import type { Backend, Entry } from "./core/backend/backend.ts";

@@ -1,7 +1,7 @@
 /** Finds locks by their keys, or those that somebody waits for. */
 
 import { glob } from "./backends/shared/glob.ts";
-import { inspection } from "./backends/redis/inspect.ts";
+import { inspection } from "./backends/redis/features/inspect.ts";
 import { able, ONE_SERVER } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import { pagesOf } from "./core/backend/scan.ts";

@@ -5,7 +5,7 @@
  * @module
  */
 
-import { inspection } from "./backends/redis/inspect.ts";
+import { inspection } from "./backends/redis/features/inspect.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import {
   checkOptions,

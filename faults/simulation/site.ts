@@ -1,5 +1,5 @@
 /** The setups of servers: who listens where, and which of them decide who has a lock. */
-import { slotOf } from "../../src/clients/slots.ts";
+import { slotOf } from "../../src/backends/redis/clients/slots.ts";
 import { type Answer, Server } from "./server.ts";
 import { type Node, Shard, type Surroundings } from "./shard.ts";
 import type { Timeline } from "./timeline.ts";

@@ -7,7 +7,7 @@ import {
   startRedis,
 } from "../../tests/support/redis_server.ts";
 import type { Reply } from "../../tests/support/resp.ts";
-import { SEVERAL } from "../../src/backends/redis/queue_scripts.ts";
+import { SEVERAL } from "../../src/backends/redis/scripts/queue.ts";
 
 /** The ends of the leases on one key, by owner. */
 export type Leases = ReadonlyMap<string, number>;

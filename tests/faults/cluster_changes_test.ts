@@ -3,7 +3,7 @@ import { assertEquals, assertRejects } from "@std/assert";
 import { Cluster, Redis } from "ioredis";
 
 import { acquireLock, listLocks, type LockTarget } from "@dreamer/utils/lock";
-import { slotOf } from "../../src/clients/slots.ts";
+import { slotOf } from "../../src/backends/redis/clients/slots.ts";
 import { allClusterClients } from "../support/cluster_clients.ts";
 import { startProxy } from "../support/proxy.ts";
 import {

@@ -9,7 +9,7 @@ import {
 import {
   ENQUEUE,
   RELEASE_TO_NEXT,
-} from "../../src/backends/redis/queue_scripts.ts";
+} from "../../src/backends/redis/scripts/queue.ts";
 import { drawOwner } from "../../src/core/common/owners.ts";
 import { clients } from "../support/clients.ts";
 import { keysLeft } from "../support/keys_left.ts";

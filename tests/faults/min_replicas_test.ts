@@ -5,8 +5,8 @@
 import { assertEquals, assertRejects } from "@std/assert";
 
 import { acquireLock, LockBackendError, withLock } from "@dreamer/utils/lock";
-import { RedisBackend } from "../../src/backends/redis.ts";
-import type { Port } from "../../src/clients/port.ts";
+import { RedisBackend } from "../../src/backends/redis/backend.ts";
+import type { Port } from "../../src/backends/redis/clients/adapter.ts";
 import { clients } from "../support/clients.ts";
 import { claimOf, direct } from "../support/direct.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";

@@ -2,7 +2,7 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, releaseAll } from "@dreamer/utils/lock";
-import { slotOf } from "../../src/clients/slots.ts";
+import { slotOf } from "../../src/backends/redis/clients/slots.ts";
 import { clusterClients } from "../support/cluster_clients.ts";
 import {
   meet,

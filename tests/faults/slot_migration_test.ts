@@ -24,7 +24,7 @@ import {
   redis,
   withLock,
 } from "@dreamer/utils/lock";
-import { ioredis } from "../../src/clients/ioredis.ts";
+import { ioredis } from "../../src/backends/redis/clients/ioredis.ts";
 import { clusterClients } from "../support/cluster_clients.ts";
 import { documentedUser } from "../support/documented_user.ts";
 import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";

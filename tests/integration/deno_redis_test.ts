@@ -13,7 +13,7 @@ import {
   LockBackendError,
   withLock,
 } from "@dreamer/utils/lock";
-import { denoRedis } from "../../src/clients/deno_redis.ts";
+import { denoRedis } from "../../src/backends/redis/clients/deno_redis.ts";
 import {
   connect,
   type ConnectOptions,

@@ -7,7 +7,7 @@ import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import pg from "pg";
 
-import { ioredis } from "../../src/clients/ioredis.ts";
+import { ioredis } from "../../src/backends/redis/clients/ioredis.ts";
 import type { Listener } from "../../src/backends/shared/connections.ts";
 import { pgPool } from "../../src/backends/postgres/clients/pg.ts";
 import { test } from "../support/test.ts";

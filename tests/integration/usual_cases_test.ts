@@ -10,7 +10,7 @@ import {
   RELEASE_SOON,
   RELEASE_TO_NEXT,
   SEVERAL,
-} from "../../src/backends/redis/queue_scripts.ts";
+} from "../../src/backends/redis/scripts/queue.ts";
 import { randomOf } from "../support/queue_world.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";

@@ -16,10 +16,10 @@ import type {
   MinimalClient,
   NodeRedisClient,
 } from "@dreamer/utils/lock";
-import { Probe } from "../../src/backends/redis/probe.ts";
-import { commandFunction } from "../../src/clients/command.ts";
-import { minimal } from "../../src/clients/minimal.ts";
-import type { Port } from "../../src/clients/port.ts";
+import { Probe } from "../../src/backends/redis/probes/probe.ts";
+import { commandFunction } from "../../src/backends/redis/clients/command.ts";
+import { minimal } from "../../src/backends/redis/clients/minimal.ts";
+import type { Port } from "../../src/backends/redis/clients/adapter.ts";
 import {
   connect as connectDenoRedis,
   type ConnectOptions,

@@ -15,7 +15,7 @@
 import { Buffer } from "node:buffer";
 import { createConnection, type Socket } from "node:net";
 
-import { slotOf } from "../../src/clients/slots.ts";
+import { slotOf } from "../../src/backends/redis/clients/slots.ts";
 import { encode, parseReply, type Reply } from "./resp.ts";
 
 /** Where to connect, and how often to try. */

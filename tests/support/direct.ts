@@ -1,6 +1,6 @@
 /** A backend without a client: each command goes straight to a server. */
-import { RedisBackend } from "../../src/backends/redis.ts";
-import type { Port } from "../../src/clients/port.ts";
+import { RedisBackend } from "../../src/backends/redis/backend.ts";
+import type { Port } from "../../src/backends/redis/clients/adapter.ts";
 import { everything } from "../../src/connect.ts";
 import type { Backend, Claim } from "../../src/core/backend/backend.ts";
 import { drawOwner } from "../../src/core/common/owners.ts";

@@ -1,8 +1,8 @@
 /** Which word of the server an error has, however the server puts it. */
 import { assert, assertEquals } from "@std/assert";
 
-import { failure } from "../../../src/backends/redis/failure.ts";
-import type { Port } from "../../../src/clients/port.ts";
+import { failure } from "../../../src/backends/redis/commands/failure.ts";
+import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
 import { isTransient } from "../../../src/core/common/errors.ts";
 import { test } from "../../support/test.ts";
 

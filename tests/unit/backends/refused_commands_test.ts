@@ -1,9 +1,9 @@
 /** A missing right means the same, whichever version of a server tells of it. */
 import { assertEquals, assertStringIncludes } from "@std/assert";
 
-import { failure } from "../../../src/backends/redis/failure.ts";
+import { failure } from "../../../src/backends/redis/commands/failure.ts";
 import { shorten } from "../../../src/backends/redis/leases.ts";
-import type { Port } from "../../../src/clients/port.ts";
+import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
 import { test } from "../../support/test.ts";
 
 /** As Redis 7.0.15, Redis 8.8 and Valkey 9.1 answer. */

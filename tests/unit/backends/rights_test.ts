@@ -1,8 +1,8 @@
 /** What servers that can't be had here say of rights, and what comes of it. */
 import { assertEquals } from "@std/assert";
 
-import { Probe } from "../../../src/backends/redis/probe.ts";
-import type { Port } from "../../../src/clients/port.ts";
+import { Probe } from "../../../src/backends/redis/probes/probe.ts";
+import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
 import { test } from "../../support/test.ts";
 
 const NOT_FROM_SCRIPTS =

@@ -1,8 +1,12 @@
 /** Scripts on their way to a server that has not seen them. */
 import { assertEquals, assertRejects } from "@std/assert";
 
-import { define, run, toVerdict } from "../../../src/backends/redis/script.ts";
-import type { Port } from "../../../src/clients/port.ts";
+import {
+  define,
+  run,
+  toVerdict,
+} from "../../../src/backends/redis/commands/script.ts";
+import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
 import { test } from "../../support/test.ts";
 
 const SCRIPT = define({

@@ -1,8 +1,8 @@
 /** How scripts find their master in a cluster of `@db/redis`. */
 import { assertEquals } from "@std/assert";
 
-import { denoRedis } from "../../../src/clients/deno_redis.ts";
-import { slotOf } from "../../../src/clients/slots.ts";
+import { denoRedis } from "../../../src/backends/redis/clients/deno_redis.ts";
+import { slotOf } from "../../../src/backends/redis/clients/slots.ts";
 import { test } from "../../support/test.ts";
 
 test("a script reaches its master though the list of slots is out of date each time", async () => {

@@ -1,8 +1,8 @@
 /** What is sent through GLIDE, as to lead it away from a former master. */
 import { assertEquals, assertRejects } from "@std/assert";
 
-import { heedMinReplicas } from "../../../src/backends/redis/min_replicas.ts";
-import { glide } from "../../../src/clients/glide.ts";
+import { heedMinReplicas } from "../../../src/backends/redis/probes/min_replicas.ts";
+import { glide } from "../../../src/backends/redis/clients/glide.ts";
 import { test } from "../../support/test.ts";
 
 /** A client whose scripts fail with `text` until it was sent a plain write. */

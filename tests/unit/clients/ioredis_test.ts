@@ -2,8 +2,8 @@ import { assertEquals, assertRejects } from "@std/assert";
 import { EventEmitter } from "node:events";
 
 import { acquireLock, type DistributedLock } from "@dreamer/utils/lock";
-import { prepareRelease } from "../../../src/backends/redis/release.ts";
-import { ioredis } from "../../../src/clients/ioredis.ts";
+import { prepareRelease } from "../../../src/backends/redis/scripts/release.ts";
+import { ioredis } from "../../../src/backends/redis/clients/ioredis.ts";
 import { test } from "../../support/test.ts";
 
 // Or their first time takes longer than a moment.

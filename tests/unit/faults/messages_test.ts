@@ -2,10 +2,10 @@
 import { assert, assertEquals, assertNotMatch } from "@std/assert";
 
 import { LockBackendError, once } from "@dreamer/utils/lock";
-import { RedisBackend } from "../../../src/backends/redis.ts";
+import { RedisBackend } from "../../../src/backends/redis/backend.ts";
 import { toNotification } from "../../../src/backends/postgres/queue.ts";
-import { toMessage } from "../../../src/backends/redis/queue_replies.ts";
-import type { Port } from "../../../src/clients/port.ts";
+import { toMessage } from "../../../src/backends/redis/scripts/queue_replies.ts";
+import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
 import { everything } from "../../../src/connect.ts";
 import {
   drawOwner,

@@ -1,0 +1,66 @@
+/**
+ * Port for node-redis clients with callbacks: versions 2 and 3, and legacy mode of later
+ * ones.
+ */
+
+import { command, type CommandFunction, scan } from "./command.ts";
+import type { Port } from "./adapter.ts";
+
+/** The members of a client with callbacks that are used. */
+export interface CallbackClient {
+  /** Sends one command, and calls back with an error or the reply. */
+  sendCommand(
+    command: string,
+    args: string[],
+    callback: (error: Error | null, reply?: unknown) => void,
+  ): unknown;
+}
+
+/** Members that only some of them have. */
+interface Extras {
+  /** In versions 2 and 3: whether it was closed. */
+  readonly closing?: boolean;
+  /** In versions 2 and 3. */
+  readonly options?: {
+    readonly prefix?: string | null;
+    readonly retry_unfulfilled_commands?: boolean;
+  };
+  /** In versions 2 and 3: its socket. */
+  readonly stream?: unknown;
+  /** Missing in what `legacy()` returns. */
+  on?(event: "ready", listener: () => void): unknown;
+}
+
+/** The port of a client with callbacks. Waiters poll. */
+export function callbacks(client: CallbackClient): Port {
+  const extras = client as Extras;
+  const send: CommandFunction = ([name, ...args]) =>
+    new Promise((resolve, reject) => {
+      client.sendCommand(name, args, (error, reply) => {
+        if (error) reject(plain(error));
+        else resolve(reply);
+      });
+    });
+  const keyPrefix = String(extras.options?.prefix ?? "");
+  return {
+    ...command(send),
+    keyPrefix,
+    scan: (pattern) => scan(send, pattern, keyPrefix),
+    isClosed: () => extras.closing === true,
+    ...extras.options?.retry_unfulfilled_commands &&
+      { resends: () => extras.stream },
+    ...extras.on === undefined ? {} : {
+      onReady: (fn) => void extras.on!("ready", fn),
+    },
+  };
+}
+
+/**
+ * Without an answer, the message of versions 2 and 3 begins with the command:
+ * `SET can't be processed. …`. That must not count as a reply of the server.
+ */
+function plain(error: Error): Error {
+  return error.name === "AbortError"
+    ? new Error(`No answer: ${error.message}`, { cause: error })
+    : error;
+}

@@ -1,0 +1,198 @@
+/**
+ * Port for `@db/redis`, the client of the Deno community: single servers, pools,
+ * clusters.
+ */
+
+import { slotOf, tagFor } from "./slots.ts";
+import { command, type CommandFunction, scan } from "./command.ts";
+import { keyAt, type Master, mastersOf } from "./masters.ts";
+import type { Port } from "./adapter.ts";
+
+/** The members of an `@db/redis` client that are used. */
+export interface DenoRedisClient {
+  /** Sends one command. */
+  sendCommand(
+    command: string,
+    args?: (string | number | Uint8Array)[],
+  ): Promise<unknown>;
+  /** Never called. It tells this client from others. */
+  tx(): unknown;
+}
+
+/** Members that throw in a pool and a cluster. */
+interface Connection {
+  readonly isClosed: boolean;
+  readonly isConnected: boolean;
+  connect(): Promise<void>;
+  addEventListener(
+    type: "connect" | "ready" | "close",
+    listener: () => void,
+  ): void;
+}
+
+/**
+ * The port of an `@db/redis` client. The client resends commands without an answer by
+ * itself. Subscribing would block its only connection, and there is no public way to open
+ * another, so waiters poll.
+ */
+export function denoRedis(client: DenoRedisClient): Port {
+  const send: CommandFunction = ([name, ...args]) =>
+    client.sendCommand(name, args).catch(rethrow);
+  const hidden = whyHidden(client);
+  if (hidden === undefined) {
+    return single(client as DenoRedisClient & Connection, send);
+  }
+  // The error of a cluster says "not implemented", that of a pool does not.
+  return /not implemented/i.test(hidden) ? cluster(send) : inFull(send);
+}
+
+/**
+ * Sends scripts in full. After a reconnect, the client repeats a command until its reply
+ * is not an error. So the `NOSCRIPT` of a restarted server would block it for half a
+ * minute.
+ */
+function inFull(send: CommandFunction): Port {
+  const port = command(send);
+  delete port.evalSha;
+  return port;
+}
+
+/** The error with which the client hides its connection; `undefined` if it shows it. */
+function whyHidden(client: object): string | undefined {
+  try {
+    void (client as Connection).isClosed;
+    return undefined;
+  } catch (error) {
+    return String(error);
+  }
+}
+
+/**
+ * Removes the `-` at the start of its errors, which are raw: `-NOSCRIPT No matching …`.
+ */
+function rethrow(error: unknown): never {
+  throw error instanceof Error && /^-[A-Z]/.test(error.message)
+    ? new Error(error.message.slice(1), { cause: error })
+    : error;
+}
+
+/**
+ * Watches for logins. Meanwhile the client calls itself connected, and holds nothing back: a
+ * command would get the reply to `AUTH`, or run before `SELECT`, in another database.
+ *
+ * @returns A function that returns the login under way, if there is one.
+ */
+function loginsOf(client: Connection): () => Promise<void> | undefined {
+  let login: Promise<void> | undefined;
+  let resolve = () => {};
+  const end = () => {
+    login = undefined;
+    resolve();
+  };
+  client.addEventListener("connect", () => {
+    login ??= new Promise((done) => resolve = done);
+  });
+  client.addEventListener("ready", end);
+  client.addEventListener("close", end);
+  return () => login;
+}
+
+function single(
+  client: DenoRedisClient & Connection,
+  send: CommandFunction,
+): Port {
+  let isNew = !client.isConnected && !client.isClosed;
+  let connecting: Promise<void> | undefined;
+  let connections: number | undefined;
+  let hasFailed = false;
+  const login = loginsOf(client);
+  client.addEventListener("ready", () => hasFailed = false);
+  return {
+    ...inFull(async (args) => {
+      if (isNew) {
+        // A lazy client connects with its first command, and rejects others until then.
+        if (connecting !== undefined || !client.isConnected) {
+          connecting ??= client.connect().catch(rethrow)
+            .finally(() => connecting = undefined);
+          await connecting;
+        }
+        isNew = false;
+      }
+      while (login() !== undefined) await login();
+      try {
+        return await send(args);
+      } catch (error) {
+        // It is also closed while it reconnects, but does not reject commands then.
+        hasFailed = client.isClosed;
+        throw error;
+      }
+    }),
+    resends() {
+      if (connections === undefined) {
+        // A new client has yet to connect for the first time.
+        connections = client.isConnected ? 0 : -1;
+        client.addEventListener("connect", () => void connections!++);
+      }
+      return Math.max(0, connections);
+    },
+    onReady: (fn) => client.addEventListener("ready", fn),
+    isClosed: () => hasFailed && client.isClosed,
+  };
+}
+
+/**
+ * The client uses the first argument of each command as the key that selects the master.
+ * For EVAL that is the script. So the script begins with a comment that contains a hash
+ * tag. It is the same for all slots of a master, as servers cache each text that they
+ * receive.
+ */
+function cluster(send: CommandFunction): Port {
+  let known: Promise<readonly Master[]> | undefined;
+  const evalAt = (
+    slot: number,
+    lua: string,
+    keys: readonly string[],
+    args: readonly string[],
+  ) => {
+    const script = `--{${tagFor(slot)}}\n${lua}`;
+    const count = String(keys.length);
+    return send(["EVAL", script, count, ...keys, ...args]);
+  };
+  const evalFor: Port["eval"] = async (lua, keys, args) => {
+    const slot = slotOf(keys[0]);
+    known ??= mastersOf(send).catch((error) => {
+      known = undefined;
+      throw error;
+    });
+    const master = (await known).find(({ ranges }) =>
+      ranges.some(([from, to]) => from <= slot && slot <= to)
+    );
+    return await evalAt(master?.ranges[0][0] ?? slot, lua, keys, args);
+  };
+  return {
+    isCluster: true,
+    setIfAbsent: command(send).setIfAbsent,
+    async eval(lua, keys, args) {
+      try {
+        return await evalFor(lua, keys, args);
+      } catch (error) {
+        // Only if the slot has moved: all scripts wait for the question, which always goes
+        // to the same master, and that may be down.
+        if (!/redirections/.test(String(error))) throw error;
+        known = undefined;
+        // By its own slot, to which the client is redirected: the next list may be old, too.
+        return await evalAt(slotOf(keys[0]), lua, keys, args);
+      }
+    },
+    async *scan(pattern) {
+      for (const master of await mastersOf(send)) {
+        // Without the right to that key, it asks the master that it knows.
+        await send(["PTTL", keyAt(master)]).catch(() => {});
+        const [[slot]] = master.ranges;
+        // As a script, because its first argument selects the master.
+        const lua = 'return redis.call("SCAN", unpack(ARGV))';
+        yield* scan(([, ...words]) => evalAt(slot, lua, [], words), pattern);
+      }
+    },
+  };
+}

@@ -1,0 +1,121 @@
+/** Port for Valkey GLIDE 2, for one server and for a Cluster. */
+
+import { command, scan } from "./command.ts";
+import { clustered, emptyWrite, keyAt, mastersOf } from "./masters.ts";
+import type { Port } from "./adapter.ts";
+import { whenThereIsRoom } from "./backpressure.ts";
+
+/** How many random nodes are asked for the masters, as one may have been removed. */
+const MOST_ASKED = 8;
+
+/** The members of a Valkey GLIDE client that are used. */
+export interface GlideClient {
+  /** Sends one command, given as a list of strings. */
+  customCommand(args: string[]): Promise<unknown>;
+  /** Never called. It tells this client from a batch of commands. */
+  close(errorMessage?: string): void;
+}
+
+/** Members that are only read, or that some GLIDE clients lack. */
+interface Extras {
+  readonly isClosed?: boolean;
+  readonly config?: {
+    readonly readFrom?: string;
+    readonly compression?: { readonly enabled?: boolean };
+  };
+  customCommand(
+    args: string[],
+    options: { decoder: number; route?: Route | undefined },
+  ): Promise<unknown>;
+  fcallWithRoute?: unknown;
+}
+
+/** `Decoder.Bytes`. As a string, it refuses a reply with a value that is no text. */
+const BYTES = 0;
+
+/** A SCAN that is sent to the primary, as all scripts are. */
+const SCAN_AT_PRIMARY = `return redis.call("SCAN", unpack(ARGV))`;
+
+/** A SET whose value GLIDE does not compress: scripts have to read the owner. */
+const SET_AS_IT_IS = `return redis.call("SET", KEYS[1], unpack(ARGV))`;
+
+/** Which node of a Cluster to ask. */
+type Route =
+  | "randomNode"
+  | { type: "primarySlotId"; id: number }
+  | { type: "routeByAddress"; host: string; port: number };
+
+/**
+ * The port of a GLIDE client. Its subscriptions are fixed when it is created, so waiters
+ * poll. After a lost connection, it rejects commands without an answer.
+ */
+export function glide(glideClient: GlideClient): Port {
+  const client = glideClient as unknown as Extras;
+  const send = (args: string[], route?: Route) =>
+    // By default it refuses more than 1,000 commands at once.
+    whenThereIsRoom(() => client.customCommand(args, { decoder: BYTES, route }))
+      .catch((error) => {
+        throw inServersWords(error);
+      });
+  const one: Port = {
+    ...command((args) => send(args)),
+    isClosed: () => client.isClosed ?? false,
+    // Otherwise the pages would come from several replicas, each with cursors of its own.
+    ...(client.config?.readFrom ?? "primary") !== "primary" && {
+      scan: (pattern) =>
+        scan(
+          ([, ...args]) => send(["EVAL", SCAN_AT_PRIMARY, "0", ...args]),
+          pattern,
+        ),
+    },
+  };
+  const port: Port = client.fcallWithRoute === undefined ? one : {
+    ...clustered(one, (key) => send(emptyWrite(key))),
+    async *scan(pattern) {
+      const askAny = (args: string[]) => send(args, "randomNode");
+      for (const master of await mastersOf(askAny, MOST_ASKED)) {
+        // It can't route to an address that it has not been redirected to.
+        await send(["PTTL", keyAt(master)]).catch(() => {});
+        const { host, port, ranges: [[id]] } = master;
+        // A node may not know its address, or be told to keep it to itself.
+        const node: Route = host
+          ? { type: "routeByAddress", host, port }
+          : { type: "primarySlotId", id };
+        yield* scan((args) => send(args, node), pattern);
+      }
+    },
+  };
+  if (client.config?.compression?.enabled) {
+    const { setIfAbsent } = port;
+    // `heedMinReplicas()` replaces `port.eval`, and needs its empty write to be plain.
+    port.setIfAbsent = (key, value, unit, amount) =>
+      value === ""
+        ? setIfAbsent(key, value, unit, amount)
+        : port.eval(SET_AS_IT_IS, [key], [value, unit, `${amount}`, "NX"]);
+  }
+  return port;
+}
+
+/** The server's codes for which GLIDE has other names. */
+const CODES: Readonly<Record<string, string>> = {
+  BusyLoading: "LOADING",
+  PermissionDenied: "NOPERM",
+  Response: "ERR",
+};
+
+/**
+ * Restores the server's error text. GLIDE changes it to `… signalled by the server: -
+ * NoScriptError: No matching script.`, or, if it does not know the code, to `OOM: …`. While
+ * it connects, that comes after the address.
+ */
+function inServersWords(error: unknown): unknown {
+  if (!(error instanceof Error)) return error;
+  const signalled = /signalled by the server: - (\w+?)(?:Error)?: (.*)/s
+    .exec(error.message);
+  const plain = /(?:^|error for address `.*?`: )([A-Z]+): (.*)/s
+    .exec(error.message);
+  const [, name, text] = signalled ?? plain ?? [];
+  if (name === undefined) return error;
+  const code = CODES[name] ?? name.toUpperCase();
+  return new Error(`${code} ${text}`, { cause: error });
+}

@@ -1,0 +1,110 @@
+/**
+ * What the clients of a Cluster share. They learn of a new master by a redirection or a broken
+ * connection. They get neither from one that hangs, or from a former one that they read from.
+ */
+
+import { unlessAnswered } from "../../../core/backend/timeout.ts";
+import { systemClock, within } from "../../../core/util/clock.ts";
+import { type Port, sendingBy } from "./adapter.ts";
+import { tagFor } from "./slots.ts";
+import { inText } from "./text.ts";
+
+/** A master that has slots. */
+export interface Master {
+  readonly id: string;
+  readonly host: string;
+  readonly port: number;
+  /** The first and the last slot of each of its ranges. */
+  readonly ranges: [from: number, to: number][];
+}
+
+type Slots = [
+  from: number,
+  to: number,
+  [host: string, port: number, id: string],
+][];
+
+/** A node that was removed from its Cluster, and still runs, says that there are no slots. */
+export function noSlots(): Error {
+  return new Error("CLUSTERDOWN The node knows of no slots");
+}
+
+/**
+ * Asks for the masters, by a function that sends a command to any node.
+ *
+ * @param tries How often to ask for an answer that has slots.
+ */
+export async function mastersOf(
+  send: (args: string[]) => Promise<unknown>,
+  tries: number = 1,
+): Promise<Master[]> {
+  const slots = inText(await send(["CLUSTER", "SLOTS"])) as Slots;
+  if (slots.length === 0) {
+    if (tries === 1) throw noSlots();
+    return await mastersOf(send, tries - 1);
+  }
+  const masters = new Map<string, Master>();
+  for (const [from, to, [host, port, id]] of slots) {
+    if (!masters.has(id)) {
+      masters.set(id, { id, host, port, ranges: [] });
+    }
+    masters.get(id)!.ranges.push([from, to]);
+  }
+  return [...masters.values()];
+}
+
+/**
+ * A key that redirects a client to `master`, if it does not know that one. Nobody writes to
+ * it. It is among those that the documented user may read.
+ */
+export function keyAt({ ranges: [[slot]] }: Master): string {
+  return `{${tagFor(slot)}}:lock:list`;
+}
+
+/** What Valkey 9.1 answers in the place of READONLY, at a replica in a Cluster. */
+export const NOT_LOCAL = "Attempted to access a non local key";
+
+/** The errors for a command that has had no effect, as it did not get to its master. */
+const MISDIRECTED = new RegExp(
+  `\\bREADONLY\\b|${NOT_LOCAL}|client is offline|client knows no master`,
+);
+
+/** Those of a master that is cut off from the others, and of the time limits of clients. */
+const IN_DOUBT = /\bCLUSTERDOWN\b|timed out/i;
+
+/** How long an answer may take before the master is in doubt. */
+const SILENT_MS = 1_000;
+
+/**
+ * The port of a Cluster. If the master of a key is in doubt, the client is made to look for its
+ * successor. A command that has missed its master is sent once more after that.
+ *
+ * @param lookFor Has the client find out who has a key now.
+ */
+export function clustered(
+  port: Port,
+  lookFor: (key: string) => Promise<unknown>,
+): Port {
+  let refreshing: Promise<unknown> | undefined;
+  const refresh = (key: string) =>
+    refreshing ??= within(systemClock, SILENT_MS, () => lookFor(key))
+      .catch(() => {}).finally(() => refreshing = undefined);
+  const following = sendingBy(port, (key, send) => {
+    const doubt = () => void (port.isClosed?.() || refresh(key));
+    const answer = send();
+    const now = systemClock.now();
+    const answered = unlessAnswered(systemClock, now, SILENT_MS, doubt);
+    answer.then(answered, answered);
+    return answer.catch((error) => {
+      if (MISDIRECTED.test(String(error))) return refresh(key).then(send);
+      if (IN_DOUBT.test(String(error))) doubt();
+      throw error;
+    });
+  });
+  return { ...following, isCluster: true };
+}
+
+/** A write that changes nothing. A replica redirects it to the master of `key`. */
+export function emptyWrite(key: string): string[] {
+  return ["RENAMENX", key, key];
+}

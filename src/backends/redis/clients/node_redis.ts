@@ -1,0 +1,153 @@
+/**
+ * Port for node-redis 4, 5 and 6: clients, pools, clusters and sentinels.
+ *
+ * It uses the typed commands, which all kinds have, and which add the client's key
+ * prefix. They are slow, so it sends raw commands if there is nothing to add: see
+ * `isPlain`.
+ */
+
+import { command, scan } from "./command.ts";
+import { byCluster, type Cluster } from "./node_redis/cluster.ts";
+import { type Chaining, evalAndWaitBy } from "./node_redis/replicas.ts";
+import { bySentinel, type Sentinel } from "./node_redis/sentinel.ts";
+import { type Duplicable, listening } from "./node_redis/subscriptions.ts";
+import type { Port } from "./adapter.ts";
+import { withRoom } from "./backpressure.ts";
+
+/** The members of a node-redis client that are used. */
+export interface NodeRedisClient {
+  /** Whether it was opened and not closed. */
+  readonly isOpen: boolean;
+  /** `SET`, with its options by name. */
+  set(
+    key: string,
+    value: string,
+    options: { NX: true; EX: number } | { NX: true; PX: number },
+  ): Promise<unknown>;
+  /** `EVAL`. */
+  eval(script: string, options: NodeRedisEval): Promise<unknown>;
+  /** `EVALSHA`. */
+  evalSha(sha: string, options: NodeRedisEval): Promise<unknown>;
+}
+
+/** The keys and arguments of a script for node-redis. */
+export interface NodeRedisEval {
+  /** The script's KEYS. */
+  keys: string[];
+  /** The script's ARGV. */
+  arguments: string[];
+}
+
+/** Members that some node-redis clients lack. */
+interface Extras extends Duplicable, Chaining {
+  readonly isOpen: boolean;
+  readonly options?: {
+    readonly socket?: object;
+    readonly keyPrefix?: unknown;
+    readonly commandsQueueMaxLength?: number;
+    readonly disableOfflineQueue?: boolean;
+  };
+  on(event: string, listener: () => void): unknown;
+  off(event: string, listener: () => void): unknown;
+  scan?(
+    cursor: string,
+    options: { MATCH: string; COUNT: number; TYPE: string },
+  ): Promise<{ cursor: string | number; keys: string[] }>;
+  /** Since version 6. */
+  readonly _keyPrefix?: unknown;
+  sendCommand?(words: string[]): Promise<unknown>;
+  readonly isReady?: boolean;
+}
+
+/** The port of a node-redis client. */
+export function nodeRedis(client: NodeRedisClient): Port {
+  const extras = client as unknown as Extras;
+  const port = portOf(client, extras);
+  if (isSentinel(extras)) return bySentinel(port, extras);
+  if (isCluster(extras)) {
+    return byCluster(
+      port,
+      extras,
+      (node, pattern) => scanAt(node as Extras, port.keyPrefix!, pattern),
+    );
+  }
+  const best = isPlain(extras) ? { ...port, ...byWords(extras) } : port;
+  const { commandsQueueMaxLength: most, disableOfflineQueue } =
+    extras.options ?? {};
+  if (!most) return best;
+  const isAway = () => port.disconnected!() !== undefined;
+  return disableOfflineQueue ? withRoom(best) : withRoom(best, isAway);
+}
+
+/** A client that can send raw commands. */
+type Plain = Extras & Required<Pick<Extras, "sendCommand">>;
+
+/**
+ * Whether raw commands do the same as typed ones. They do not if the client has a key
+ * prefix, or is a pool. Nor if it was made by `withCommandOptions`, as version 5
+ * ignores its options for raw commands. Version 4 may need a callback.
+ */
+function isPlain(client: Extras): client is Plain {
+  return typeof client.sendCommand === "function" &&
+    client.duplicate !== undefined && client.destroy !== undefined &&
+    client.options?.keyPrefix === undefined &&
+    !Object.hasOwn(client, "_commandOptions");
+}
+
+/** The commands of every lock, as raw commands. */
+function byWords(client: Plain): Partial<Port> {
+  const { setIfAbsent, evalSha } = command((args) => client.sendCommand(args));
+  return { setIfAbsent, evalSha: evalSha! };
+}
+
+function portOf(client: NodeRedisClient, extras: Extras): Port {
+  const keyPrefix = String(extras._keyPrefix ?? "");
+  return {
+    setIfAbsent: (key, value, unit, amount) =>
+      client.set(
+        key,
+        value,
+        unit === "EX" ? { EX: amount, NX: true } : { PX: amount, NX: true },
+      ),
+    eval: (lua, keys, args) =>
+      client.eval(lua, { keys: [...keys], arguments: [...args] }),
+    evalSha: (sha, keys, args) =>
+      client.evalSha(sha, { keys: [...keys], arguments: [...args] }),
+    evalAndWait: evalAndWaitBy(extras, keyPrefix),
+    isClosed: () => !client.isOpen,
+    disconnected: () =>
+      client.isOpen && extras.isReady === false ? "" : undefined,
+    keyPrefix,
+    // Pools, clusters and some wrappers don't tell.
+    ...extras.isReady === undefined || extras.masters || !extras.on ? {} : {
+      onReady: (fn) => void extras.on("ready", fn),
+    },
+    // Pools can't be duplicated.
+    ...extras.duplicate === undefined ? {} : {
+      listen: listening(extras, () => [extras], (client) => client),
+    },
+    scan: (pattern) => scanAt(extras, keyPrefix, pattern),
+  };
+}
+
+/** The keys of one server that match `pattern`. */
+function scanAt(
+  node: Extras,
+  keyPrefix: string,
+  pattern: string,
+): ReturnType<typeof scan> {
+  const send = async ([, from, , MATCH, , count, , TYPE]: string[]) => {
+    const options = { MATCH, COUNT: Number(count), TYPE };
+    const { cursor, keys } = await node.scan!(from, options);
+    return [cursor, keys];
+  };
+  return scan(send, pattern, keyPrefix);
+}
+
+function isCluster(client: object): client is Cluster {
+  return (client as Partial<Cluster>).masters !== undefined;
+}
+
+function isSentinel(client: object): client is Sentinel {
+  return typeof (client as Partial<Sentinel>).getMasterNode === "function";
+}

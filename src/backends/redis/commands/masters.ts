@@ -1,0 +1,43 @@
+/** The masters of a Cluster, as far as its client shows them. */
+
+import { type Port, slotPrefixOf } from "../clients/adapter.ts";
+import { slotOf } from "../clients/slots.ts";
+
+/** The slot of `key`, with the prefix that the client adds. */
+export function slotIn(port: Port, key: string): number {
+  return slotOf(slotPrefixOf(port) + key);
+}
+
+/** The address of the master of `key`, or else its slot. `undefined` outside of a Cluster. */
+export function masterOrSlotOf(
+  port: Port,
+  key: string,
+): string | number | undefined {
+  if (!port.isCluster) return undefined;
+  const slot = slotIn(port, key);
+  return port.masterOf?.(slot) ?? slot;
+}
+
+/**
+ * Notices that a master in use was replaced, for which clients have no event.
+ *
+ * @returns A function that looks whether the masters are still there, and adds that of a key.
+ */
+export function followMasters(
+  port: Port,
+  onReplaced: () => void,
+): (key: string) => void {
+  /** One slot of each, by its address. */
+  const slots = new Map<string, number>();
+  return (key) => {
+    if (port.masterOf === undefined) return;
+    for (const [master, slot] of slots) {
+      if ((port.masterOf(slot) ?? master) === master) continue;
+      slots.delete(master);
+      onReplaced();
+    }
+    const slot = slotIn(port, key);
+    const master = port.masterOf(slot);
+    if (master !== undefined) slots.set(master, slot);
+  };
+}

@@ -1,0 +1,133 @@
+/** Debounces calls on the server, by the rules in `core/debounce.ts`. */
+
+import {
+  type DebounceAnswer,
+  NEAR_MS,
+  REMEMBER_MS,
+  SOON_MS,
+} from "../../../core/backend/debouncer.ts";
+import { drawId } from "../../../core/backend/results.ts";
+import { failing } from "../commands/failure.ts";
+import type { Feature } from "../feature.ts";
+import { derivedKey } from "../commands/keys.ts";
+import { define, meaningOf, run, toNumber } from "../commands/script.ts";
+
+/** The server's time in µs. */
+const NOW = `local time = redis.call("TIME")
+local now = time[1] * 1000000 + time[2]
+`;
+
+/**
+ * The state of a burst, as in `memory/debounce.ts`. `last` and `ran` are numbers of calls,
+ * and also the server's time in µs.
+ *
+ * If the last call or run is in the future, the clock was set back by at least that much.
+ * All times are then moved back with it, or calls would wait until it has caught up.
+ */
+const BURST =
+  `${NOW}local function number(it) return string.format("%.0f", it) end
+local function keep(wait)
+  redis.call("PEXPIRE", burst, number(4 * wait / 1000 + ${REMEMBER_MS}))
+end
+local times = redis.call("HMGET", burst, "at", "ranAt", "due")
+local ahead = math.max(tonumber(times[1] or 0), tonumber(times[2] or 0)) - now
+if ahead > 0 then
+  keep(waitMs * 1000)
+  for i, field in ipairs({"at", "ranAt", "due"}) do
+    if times[i] then redis.call("HSET", burst, field, number(times[i] - ahead)) end
+  end
+end
+`;
+
+/** How many characters of the list of the last calls to keep: those of about 50. */
+const CALLS_LENGTH = 2_500;
+
+/**
+ * Gives a call its number: the same one if the client sends it twice. Over HTTP or a pool, a
+ * later call of its process may have overtaken it. Then its number is 0, and it never runs.
+ */
+const JOIN_BURST = define({
+  keys: ["burst"],
+  args: ["waitMs", "process", "count"],
+  lua: `${BURST}local had = redis.call("HMGET", burst, "last", "ran", "call")
+local calls, call = had[3] or "", process .. ":" .. count
+local before = string.match(calls, call .. " (%d+);")
+if before then return before end
+local latest = string.match(calls, process .. ":(%d+) ")
+if latest and tonumber(latest) > tonumber(count) then return 0 end
+local last, ran = tonumber(had[1] or 0), tonumber(had[2] or 0)
+local wait = waitMs * 1000
+if last <= ran then redis.call("HSET", burst, "due", number(now + 2 * wait)) end
+last = math.max(last + 1, now)
+redis.call("HSET", burst, "last", number(last), "at", number(now),
+  "wait", number(wait), "call",
+  string.sub(call .. " " .. number(last) .. ";" .. calls, 1, ${CALLS_LENGTH}))
+keep(wait)
+return number(last)`,
+  decode: toNumber,
+});
+
+/** What a call of a burst has to do. */
+const ASK_BURST = define({
+  keys: ["burst"],
+  args: ["mine", "waitMs", "nextMs"],
+  lua: `${BURST}local had = redis.call("HMGET", burst,
+  "last", "at", "wait", "ran", "by", "ranAt", "due")
+if had[5] == mine then return {1} end
+local ran = tonumber(had[4] or 0)
+local me, wait = tonumber(mine), waitMs * 1000
+if me <= ran then return {0} end
+local last, at = tonumber(had[1] or 0), tonumber(had[2] or 0)
+local lastWait = tonumber(had[3] or 0)
+local function take(upTo)
+  keep(wait)
+  redis.call("HSET", burst, "ran", number(upTo), "by", mine,
+    "ranAt", number(now), "due", number(now + wait))
+  keep(wait)
+  return {1}
+end
+local function again(at) return {2, math.ceil((at - now) / 1000)} end
+local soonest = had[6] and tonumber(had[6]) + wait or 0
+if me == last then
+  return now >= soonest and take(me) or again(soonest)
+end
+if nextMs == "0" then return {0} end
+local due = math.max(tonumber(had[7] or now), soonest)
+local over = at + lastWait
+if now >= due and now < over then return take(me) end
+local ends = math.max(over, soonest)
+local dead = ends + math.min(math.max(lastWait / 2, 250000), 5000000)
+if now >= dead then return nextMs == "" and take(math.max(last, me)) or {0} end
+local ask = now < ends and ends + ${SOON_MS}000 or dead
+if now < due and due < over then ask = due end
+if nextMs ~= "" and now + nextMs * 1000 <= ask + ${NEAR_MS}000 then
+  return {0}
+end
+return again(ask)`,
+  decode(reply): DebounceAnswer {
+    const [word, inMs] = reply as unknown[];
+    return meaningOf(word, { 0: "done", 1: "run", 2: toNumber(inMs ?? 0) });
+  },
+});
+
+/** Drawn at the first call: a Worker has no random numbers before its first request. */
+let processId: string | undefined;
+let callCount = 0;
+
+/** Debouncing calls across processes. */
+export const debouncing: Feature = (port) => ({
+  debouncer: {
+    join(key, waitMs) {
+      processId ??= drawId();
+      const args = [String(waitMs), processId, String(++callCount)] as const;
+      return run(port, JOIN_BURST, [derivedKey(port, key, "burst")], args)
+        .catch(failing("debounce", key, port));
+    },
+    ask({ key, number, waitMs, nextMs }) {
+      const next = nextMs === undefined ? "" : String(Math.ceil(nextMs));
+      const args = [number.toFixed(), String(waitMs), next] as const;
+      return run(port, ASK_BURST, [derivedKey(port, key, "burst")], args)
+        .catch(failing("debounce", key, port));
+    },
+  },
+});

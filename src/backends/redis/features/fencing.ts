@@ -1,0 +1,73 @@
+/**
+ * Fencing tokens on the server: raises them for a quorum, and checks them for
+ * `fencedSet()`.
+ */
+
+import type { Port } from "../clients/adapter.ts";
+import type { Hold, Verdict } from "../../../core/backend/backend.ts";
+import { failing } from "../commands/failure.ts";
+import type { Feature } from "../feature.ts";
+import { derivedKey } from "../commands/keys.ts";
+import { PRIMARY_ONLY } from "../scripts/primary.ts";
+import { FENCE_MS } from "../scripts/queue.ts";
+import { afterMove } from "../commands/retries.ts";
+import { define, isDone, run, toVerdict } from "../commands/script.ts";
+
+/**
+ * Writes unless a greater token was seen. Value and token have the same expiry: if the
+ * token expired first, an old holder could write again.
+ */
+const WRITE = define({
+  keys: ["target", "seen"],
+  args: ["value", "token", "ttlMs"],
+  lua: `local newest = tonumber(redis.call("GET", seen) or 0)
+if tonumber(token) < newest then return 0 end
+if ttlMs == "" then
+  redis.call("SET", target, value)
+  redis.call("SET", seen, token)
+else
+  redis.call("SET", target, value, "PX", ttlMs)
+  redis.call("SET", seen, token, "PX", ttlMs)
+end
+return 1`,
+  decode: isDone,
+});
+
+/**
+ * Makes the last token at least `token` if `owner` still has the lock. One script, as the
+ * next owner could otherwise draw its token in between.
+ */
+const RAISE = define({
+  keys: ["lock", "fence"],
+  args: ["owner", "token"],
+  lua: `local holder = redis.call("GET", lock)
+if holder ~= owner then
+${PRIMARY_ONLY}return holder and -1 or 0 end
+local last = tonumber(redis.call("GET", fence) or 0)
+token = string.format("%.0f", math.max(last, tonumber(token)))
+redis.call("SET", fence, token, "PX", ${FENCE_MS})
+return 1`,
+  decode: toVerdict,
+});
+
+/** Writes that are refused if a later holder has written before. */
+export const fencedWrites: Feature = (port) => ({
+  writeFenced({ key, value, fencingToken, ttlMs }) {
+    const keys = [key, derivedKey(port, key, "seen")] as const;
+    const args = [value, String(fencingToken), String(ttlMs ?? "")] as const;
+    return afterMove(() =>
+      run(port, WRITE, keys, args).catch(failing("write", key, port))
+    );
+  },
+});
+
+/** Has a server of a quorum remember `token`, which another one has drawn. */
+export function raiseToken(
+  port: Port,
+  { key, owner }: Hold,
+  token: number,
+): Promise<Verdict> {
+  const keys = [key, derivedKey(port, key, "fence")] as const;
+  return run(port, RAISE, keys, [owner, String(token)])
+    .catch(failing("fence", key, port));
+}

@@ -1,0 +1,369 @@
+/** Inspects and lists locks, and releases them by force. */
+
+import type { Port } from "../clients/adapter.ts";
+import {
+  type Backend,
+  type Entry,
+  type Hold,
+  MOST_SHOWN,
+} from "../../../core/backend/backend.ts";
+import { isReleased } from "../../../core/backend/claim.ts";
+import {
+  drewToken,
+  OWNER_LENGTH,
+  permitsOf,
+} from "../../../core/common/owners.ts";
+import { LockBackendError } from "../../../core/common/errors.ts";
+import { leaseIn } from "../../../core/common/owner_lease.ts";
+import { fromRecord, HEAD_LENGTH } from "../../../core/backend/results.ts";
+import { answered, answeredEach } from "../../../core/backend/timeout.ts";
+import { failing, failure } from "../commands/failure.ts";
+import type { Feature } from "../feature.ts";
+import { derivedKey, isDerived, keysOf } from "../commands/keys.ts";
+import { INDEX, readIndex } from "../scripts/queue_index.ts";
+import { PRIMARY_ONLY } from "../scripts/primary.ts";
+import { toMs } from "../scripts/queue_replies.ts";
+import { NOTIFY, SEVERAL } from "../scripts/queue.ts";
+import { afterMove } from "../commands/retries.ts";
+import { connectionsOf } from "../commands/reconnects.ts";
+import {
+  define,
+  isDone,
+  run,
+  toLeftMs,
+  toNumber,
+  UnexpectedReply,
+} from "../commands/script.ts";
+import { sendAcrossShards } from "../commands/split.ts";
+import { noteProgress } from "../commands/progress.ts";
+
+/**
+ * Puts a character before the owners in a list, which are `step` apart. One that a caller or
+ * another library chose may be JSON, which Upstash's client would parse.
+ */
+const MARK = `local function mark(list, step)
+  for i = 1, #list, step do list[i] = "=" .. list[i] end
+  return list
+end
+`;
+
+/**
+ * For each lock its holders, what is left of the lease, the last fencing token, the waiters,
+ * the start of the record of a result, and since when it is held; or the error of a key that
+ * is no lock. The owner is marked, also in the notes. Those of waiters and of several holders
+ * are never JSON.
+ *
+ * Keys: lock, queue, fence, holders, result and notes of each.
+ */
+const INSPECT = define({
+  args: [],
+  lua: `${MARK}local answers = {}
+-- Another program may have data of its own in a key beside the lock.
+local function read(otherwise, ...)
+  local reply = redis.pcall(...)
+  if type(reply) == "table" and reply.err then return otherwise end
+  return reply
+end
+local time = redis.call("TIME")
+local nowMs = time[1] * 1000 + math.floor(time[2] / 1000)
+for i = 1, #KEYS, 6 do
+  local lock, queue, fence = KEYS[i], KEYS[i + 1], KEYS[i + 2]
+  local holders, result, notes = KEYS[i + 3], KEYS[i + 4], KEYS[i + 5]
+  local owner = redis.pcall("GET", lock)
+  if type(owner) == "table" then answers[#answers + 1] = "!" .. owner.err
+  else
+    local inside = {}
+    if owner == "${SEVERAL}" then
+      inside = read({}, "ZRANGEBYSCORE", holders, "(" .. nowMs, "+inf",
+        "WITHSCORES", "LIMIT", 0, ${MOST_SHOWN})
+    end
+    answers[#answers + 1] = {
+      owner and "=" .. owner, redis.call("PTTL", lock), read(false, "GET", fence),
+      time[1], time[2], read(0, "ZCARD", queue),
+      read({}, "ZRANGE", queue, 0, ${MOST_SHOWN - 1}, "WITHSCORES"),
+      redis.call("EXISTS", result) == 1 and
+        read(false, "GETRANGE", result, 0, ${HEAD_LENGTH - 1}),
+      redis.call("PTTL", result), inside,
+      owner and mark(read({}, "HGETALL", notes), 2)
+    }
+  end
+end
+return answers`,
+  decode: (reply) =>
+    (reply as unknown[]).map((answer) =>
+      Array.isArray(answer) ? toEntry(answer) : new Error(behind("!", answer))
+    ),
+});
+
+/** The rest of a text that begins with `mark`. */
+function behind(mark: string, reply: unknown): string {
+  const text = String(reply);
+  if (!text.startsWith(mark)) throw new UnexpectedReply();
+  return text.slice(mark.length);
+}
+
+function toEntry(answer: readonly unknown[]): Entry {
+  // A missing value is null, or undefined with some wrappers of clients.
+  const [holder, leftMs, token, seconds, micros, waiting, ...more] = answer
+    .map((it) => it ?? null);
+  const [members, record, recordMs, inside, notes] = more;
+  const result = record
+    ? fromRecord(String(record), toNumber(recordMs))
+    : undefined;
+  const left = toLeftMs(leftMs);
+  const now = toMs(String(seconds), String(micros));
+  const since = (drawn: unknown) => now - toNumber(drawn) / 1000;
+  const found = holder === null ? undefined : behind("=", holder);
+  const fencingToken = Number(token ?? NaN) || undefined;
+  const noted = new Map(pairsOf(notes || []));
+  /** A lock that was extended has a note. Before that, its lease tells. */
+  const heldMs = (owner: string, leftMs: number) => {
+    const at = noted.get(`=${owner}`);
+    const leaseMs = leaseIn(owner)?.leaseMs ?? -Infinity;
+    const ms = at === undefined ? leaseMs - leftMs : now - toNumber(at);
+    return ms >= 0 ? ms : undefined;
+  };
+  // A token is the time at which it was drawn, unless the clock was set back since.
+  const drawnMs = found !== undefined && drewToken(found) && fencingToken
+    ? since(fencingToken)
+    : -1;
+  const holders = found === SEVERAL
+    ? pairsOf(inside).map(([owner, ends]) => {
+      const leftMs = Math.max(0, toNumber(ends) - Math.floor(now));
+      return { owner, leftMs, heldMs: heldMs(owner, leftMs) };
+    })
+    : found !== undefined && permitsOf(found) > 0
+    ? [{ owner: found, leftMs: left, heldMs: heldMs(found, left) }]
+    : undefined;
+  return {
+    owner: holders === undefined ? found : holders[0]?.owner,
+    holders,
+    leftMs: Number.isFinite(left) ? left : undefined,
+    fencingToken,
+    // With several holders, the last token may be that of an earlier one.
+    heldMs: holders !== undefined || found === undefined
+      ? undefined
+      : drawnMs >= 0
+      ? drawnMs
+      : heldMs(found, left),
+    waiting: toNumber(waiting),
+    line: pairsOf(members).map(([member, ticket]) => ({
+      owner: member.replace(/^\d+ \d+ /, ""),
+      waitedMs: Math.max(0, since(ticket)),
+    })),
+    resultMs: result?.keptMs || undefined,
+  };
+}
+
+/**
+ * The pairs of member and score in a reply. They are a flat list, or nested if the client
+ * uses RESP3 outside of scripts only.
+ */
+function pairsOf(reply: unknown): [member: string, score: unknown][] {
+  return (reply as unknown[]).flatMap((member, i, all) =>
+    i % 2 === 1 ? [] : [[String(member), all[i + 1]]]
+  );
+}
+
+/**
+ * The owners of all holders, after a 1 that tells an empty list from a missing answer.
+ * GET fails if the value is not a string, and so not a lock.
+ */
+const OWNERS = define({
+  keys: ["lock", "holders"],
+  args: [],
+  lua: `${MARK}local holder = redis.call("GET", lock)
+if holder == "${SEVERAL}" then
+  return {1, mark(redis.call("ZRANGE", holders, 0, -1), 1)}
+end
+if not holder then
+${PRIMARY_ONLY}end
+return {1, mark({holder or nil}, 1)}`,
+  decode(reply) {
+    const [isAnswer, owners] = reply as unknown[];
+    if (!isDone(isAnswer)) throw new UnexpectedReply();
+    return [owners ?? []].flat().map((owner) => behind("=", owner));
+  },
+});
+
+/**
+ * Which of the keys this library may have set: the position of each, from 1. Only one
+ * character of each value is read, as other programs may keep large ones.
+ */
+const OURS = define({
+  args: [],
+  lua: `local found, call, at = {}, redis.pcall, "${OWNER_LENGTH - 1}"
+for i = 1, #KEYS do
+  if call("GETRANGE", KEYS[i], at, at) == "@" then found[#found + 1] = i end
+end
+return found`,
+  decode: (reply) => (reply as unknown[]).map(toNumber),
+});
+
+/** Notifies a process that its lock was released by force. */
+const TELL = define({
+  keys: ["lock"],
+  args: ["inbox", "owner"],
+  lua: `${NOTIFY}notify(inbox, "end " .. owner)`,
+  decode: () => {},
+});
+
+/** Looking into locks, and releasing them by force. */
+export const inspection: Feature = (port, backend) => ({
+  async inspect(key) {
+    const [answer] = await inspectAll(port, [key]);
+    if (answer instanceof Error) throw answer;
+    return answer;
+  },
+  inspectAll: (keys) => inspectAll(port, keys),
+  queued: () => readIndex(port).catch(failing("list", INDEX, port)),
+  scan: port.scan && (async function* (pattern) {
+    for await (const keys of scan(backend, port, pattern, true)) yield* keys;
+  }),
+  scanPages: port.scan &&
+    ((pattern, isForeignIncluded) =>
+      scan(backend, port, pattern, isForeignIncluded)),
+  forceRelease: (key, isMeant) => forceRelease(port, backend, key, isMeant),
+  forceReleaseOwner: (hold) => forceReleaseOwner(port, backend, hold),
+});
+
+/** The state of each key, or the error for one that is no lock. */
+function inspectAll(
+  port: Port,
+  keys: readonly string[],
+): Promise<readonly (Entry | LockBackendError)[]> {
+  const send = (some: readonly string[]) => inspectTogether(port, some);
+  return sendAcrossShards(port, keys, { send });
+}
+
+async function inspectTogether(
+  port: Port,
+  keys: readonly string[],
+): Promise<readonly (Entry | LockBackendError)[]> {
+  const all = keys.flatMap((key) => [
+    ...keysOf(port, key),
+    derivedKey(port, key, "result"),
+    derivedKey(port, key, "since"),
+  ]);
+  const answers = await afterMove(() =>
+    run(port, INSPECT, all, []).then((answers) => {
+      if (answers.length !== keys.length) throw new UnexpectedReply();
+      return answers;
+    }).catch(failing("inspect", keys[0], port))
+  );
+  return answers.map((answer, i) =>
+    answer instanceof Error ? failure("inspect", keys[i], answer, port) : answer
+  );
+}
+
+/** The keys that match a pattern, without those that belong to a lock. */
+async function* scan(
+  backend: Backend,
+  port: Port,
+  pattern: string,
+  isForeignIncluded: boolean,
+): AsyncGenerator<readonly string[]> {
+  try {
+    const pages = scanUnbroken(port, pattern);
+    for await (const page of answeredEach(backend, "list", pattern, pages)) {
+      noteProgress(port);
+      const keys = page.filter((key) => !isDerived(key));
+      yield isForeignIncluded || keys.length === 0
+        ? keys
+        : await answered(backend, "list", pattern, findOurs(port, keys));
+    }
+  } catch (cause) {
+    if (cause instanceof LockBackendError) throw cause;
+    throw failure("list", pattern, cause, port);
+  }
+}
+
+/** How often a search begins again: with idle connections closed, it might never end. */
+const MOST_RESTARTS = 2;
+
+/** Begins again after a reconnect: a cursor means nothing to another server, or a restarted one. */
+async function* scanUnbroken(
+  port: Port,
+  pattern: string,
+): AsyncGenerator<readonly string[]> {
+  const connection = () => port.onReady && connectionsOf(port);
+  scans: for (let i = 0; i < MOST_RESTARTS; i++) {
+    let first: number | undefined;
+    for await (const page of port.scan!(pattern)) {
+      first ??= connection();
+      if (first !== connection()) continue scans;
+      yield page;
+    }
+    return;
+  }
+  yield* port.scan!(pattern);
+}
+
+/** How many keys one command looks at, so that others get their turn. */
+const MOST_KEYS = 500;
+
+/** Those of `keys` that this library may have set. */
+async function findOurs(port: Port, keys: string[]): Promise<string[]> {
+  const send = async (some: readonly string[]) =>
+    (await run(port, OURS, some, [])).map((at) => some[at - 1]);
+  const parts: Promise<readonly string[]>[] = [];
+  for (let i = 0; i < keys.length; i += MOST_KEYS) {
+    parts.push(sendAcrossShards(port, keys.slice(i, i + MOST_KEYS), { send }));
+  }
+  return (await Promise.all(parts)).flat();
+}
+
+/** How many holders are released at the same time. */
+const MOST_AT_ONCE = 200;
+/** What a client makes of bytes that are not UTF-8. */
+const UNDECODED = "\ufffd";
+
+/**
+ * Releases the lock of each current holder, by its owner. So if the client sends the
+ * command again, it does not release the lock of the next holder.
+ */
+async function forceRelease(
+  port: Port,
+  backend: Backend,
+  key: string,
+  isMeant: (owner: string) => boolean = () => true,
+): Promise<boolean> {
+  const [lock, , , holders] = keysOf(port, key);
+  const readOwners = () =>
+    afterMove(() =>
+      run(port, OWNERS, [lock, holders], [])
+        .catch(failing("release", key, port))
+    );
+  const owners = await readOwners();
+  const meant = owners.filter(isMeant);
+  if (meant.length > 0) noteProgress(port);
+  const release = async (owner: string) => {
+    const isFreed = await forceReleaseOwner(port, backend, { key, owner });
+    if (isFreed || !owner.includes(UNDECODED)) return;
+    // Text can have that character, too, and its holder may have been faster.
+    if (!(await readOwners()).includes(owner)) return;
+    const why = "its value is not text, so delete the key by hand";
+    throw new LockBackendError(key, `Cannot release "${key}": ${why}`);
+  };
+  for (let i = 0; i < meant.length; i += MOST_AT_ONCE) {
+    await Promise.all(meant.slice(i, i + MOST_AT_ONCE).map(release));
+  }
+  return owners.length > 0;
+}
+
+/** Releases the lock as its owner would, and tells its process. */
+async function forceReleaseOwner(
+  port: Port,
+  backend: Backend,
+  hold: Hold,
+): Promise<boolean> {
+  const { key, owner } = hold;
+  const verdict = await backend.release(hold);
+  const inbox = /^[0-9a-f]{32}@([0-9a-f]+\*?)/.exec(owner)?.[1];
+  // Other holders learn of it by their next renewal.
+  if (inbox !== undefined) {
+    noteProgress(port);
+    await run(port, TELL, [key], [inbox, owner]).catch(() => {});
+  }
+  return isReleased(verdict);
+}

@@ -1,0 +1,87 @@
+/**
+ * Keeps a command that shortens a lease from undoing a later extension.
+ *
+ * Such a command applies only while the lease has the end that was read before. It may
+ * arrive late, or again. So that end is remembered, and no later command leaves the lease
+ * with it.
+ */
+
+import type { Port } from "../clients/adapter.ts";
+import type { Hold } from "../../../core/backend/backend.ts";
+import { holdName } from "../../../core/common/map_key.ts";
+
+/** Two ends count as the same if they differ by no more, as time passes during a script. */
+export const SAME_MS = 2;
+/** How far a lease stays from a former end. */
+const APART_MS = 2 * SAME_MS;
+/** How many holds to remember, and how many ends of each. */
+const MOST_HOLDS = 10_000;
+const MOST_ENDS = 32;
+
+/** `apart` makes `ttl` longer where it would end at one of `ends`, as `Shortenings.apart()`. */
+export const APART = `local function apart(ttl, ends)
+  local time = redis.call("TIME")
+  local now = time[1] * 1000 + math.floor(time[2] / 1000)
+  for former in string.gmatch(ends, "%d+") do
+    if math.abs(now + ttl - former) < ${APART_MS} then ttl = former + ${APART_MS} - now end
+  end
+  return ttl
+end
+`;
+
+/** The changes to the lease of one hold. */
+export class Shortenings {
+  #changes = 0;
+  /** By the server's clock, the newest last. */
+  #formerEnds: readonly number[] = [];
+
+  /** The ends that a command was sent to shorten, ascending. */
+  get formerEnds(): number[] {
+    return [...this.#formerEnds].sort((a, b) => a - b);
+  }
+
+  /**
+   * A change begins, or a new hold of the same owner.
+   *
+   * @returns Tells whether it is still the last. Otherwise it must not shorten the lease.
+   */
+  begin(): () => boolean {
+    const change = ++this.#changes;
+    return () => change === this.#changes;
+  }
+
+  /** A command is about to shorten the lease if it ends at `endsAt`. */
+  add(endsAt: number): void {
+    this.#formerEnds = [...this.#formerEnds, endsAt].slice(-MOST_ENDS);
+  }
+
+  /** `endsAt`, or a few milliseconds later if it is a former end. */
+  apart(endsAt: number): number {
+    return this.formerEnds.reduce(
+      (at, former) => Math.abs(at - former) < APART_MS ? former + APART_MS : at,
+      endsAt,
+    );
+  }
+}
+
+/** By owner and key, the last used last. */
+const all = new WeakMap<Port, Map<string, Shortenings>>();
+
+/** Those of `hold`, if there were any. */
+export function findShortenings(
+  port: Port,
+  { key, owner }: Hold,
+): Shortenings | undefined {
+  return all.get(port)?.get(holdName(owner, key));
+}
+
+/** Those of `hold`, which is about to have one. */
+export function shorteningsOf(port: Port, { key, owner }: Hold): Shortenings {
+  const holds = all.get(port) ?? new Map<string, Shortenings>();
+  const shortenings = holds.get(holdName(owner, key)) ?? new Shortenings();
+  holds.delete(holdName(owner, key));
+  all.set(port, holds.set(holdName(owner, key), shortenings));
+  const [oldest] = holds.keys();
+  if (holds.size > MOST_HOLDS) holds.delete(oldest);
+  return shortenings;
+}

@@ -1,0 +1,111 @@
+/**
+ * Notes on the server since when a lock is held, for inspection. Before a lock is extended,
+ * that follows from its lease. So only locks that are extended need a note, and the others
+ * cost nothing more.
+ */
+
+import { mayBeDouble, type Port } from "../clients/adapter.ts";
+import { systemClock } from "../../../core/util/clock.ts";
+import type { Claim, Hold } from "../../../core/backend/backend.ts";
+import { leaseIn } from "../../../core/common/owner_lease.ts";
+import { holdName } from "../../../core/common/map_key.ts";
+import { perObject } from "../../../core/util/per_object.ts";
+import { derivedKey } from "../commands/keys.ts";
+import { SEVERAL } from "./queue.ts";
+import { define, run } from "../commands/script.ts";
+
+/** How long a note lasts, should nobody remove it. It is renewed after half of that. */
+const NOTE_MS = 3_600_000;
+
+/**
+ * A lock that is extended before that by the lease that its owner carries costs nothing
+ * more: its time is off by as much.
+ */
+const SHORT_MS = 1_000;
+
+/**
+ * Notes the start of each hold, by the server's clock, or removes the note.
+ *
+ * Keys: each lock, and its notes. Arguments: for each the owner, and for how many
+ * milliseconds it has held the lock; empty to remove the note.
+ */
+const NOTE = define({
+  lua: `local time = redis.call("TIME")
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+for i = 1, #KEYS, 2 do
+  local lock, notes, owner, heldMs = KEYS[i], KEYS[i + 1], ARGV[i], ARGV[i + 1]
+  local holder = heldMs ~= "" and redis.call("GET", lock)
+  if not holder then redis.call("HDEL", notes, owner)
+  elseif holder == owner or holder == "${SEVERAL}" then
+    -- Who died or passed the lock on has left a note.
+    if holder == owner then redis.call("DEL", notes) end
+    redis.call("HSET", notes, owner, string.format("%.0f", now - heldMs))
+    redis.call("PEXPIRE", notes, ${NOTE_MS})
+  end
+end
+return 1`,
+  decode: () => {},
+});
+
+/** The notes about the locks of one client. */
+export class HoldNotes {
+  readonly #port: Port;
+  /** When each hold was noted, in that order. Locks that were lost stay for an hour. */
+  readonly #noted = new Map<string, number>();
+
+  constructor(port: Port) {
+    this.#port = port;
+  }
+
+  /** Notes the holds of `claims`, which were extended, unless that was done lately. */
+  add(claims: readonly (Hold & Partial<Claim>)[]): void {
+    const now = systemClock.now();
+    const missing = claims.filter((claim) => {
+      const notedAt = this.#noted.get(nameOf(claim)) ?? -Infinity;
+      const { heldMs = 0, owner, ttlMs } = claim;
+      const leaseMs = leaseIn(owner)?.leaseMs;
+      const isOther = leaseMs !== undefined && ttlMs !== leaseMs;
+      const isNeeded = heldMs > SHORT_MS || heldMs > 0 && isOther;
+      return isNeeded && now - notedAt > NOTE_MS / 2;
+    });
+    if (missing.length === 0) return;
+    for (const [name, notedAt] of this.#noted) {
+      if (now - notedAt < NOTE_MS) break;
+      this.#noted.delete(name);
+    }
+    for (const claim of missing) {
+      this.#noted.delete(nameOf(claim));
+      this.#noted.set(nameOf(claim), now);
+    }
+    this.#send(missing.map((claim) => [claim, claim.heldMs!.toFixed()]));
+  }
+
+  /** Removes the note about a hold that is about to be released. */
+  remove(hold: Hold): void {
+    if (this.#noted.size > 0 && this.#noted.delete(nameOf(hold))) {
+      this.#send([[hold, ""]]);
+    }
+  }
+
+  /** Without waiting for the answer: a missing note does no harm. */
+  #send(notes: readonly (readonly [Hold, string])[]): void {
+    const groups = this.#port.isCluster ? notes.map((note) => [note]) : [notes];
+    for (const group of groups) {
+      const keys = group.flatMap(([{ key }]) => [
+        key,
+        derivedKey(this.#port, key, "since"),
+      ]);
+      const args = group.flatMap(([{ owner }, heldMs]) => [owner, heldMs]);
+      run(this.#port, NOTE, keys, args).catch(() => {});
+    }
+  }
+}
+
+/** The notes of a client; `undefined` if it may be a test double. */
+export const notesOf = perObject((port: Port) =>
+  mayBeDouble(port) ? undefined : new HoldNotes(port)
+);
+
+function nameOf({ key, owner }: Hold): string {
+  return holdName(owner, key);
+}
