@@ -9,25 +9,11 @@
 import type { Port } from "../clients/adapter.ts";
 import type { Hold } from "../../../core/backend/backend.ts";
 import { holdName } from "../../../core/common/map_key.ts";
+import { APART_MS } from "../scripts/leases.ts";
 
-/** Two ends count as the same if they differ by no more, as time passes during a script. */
-export const SAME_MS = 2;
-/** How far a lease stays from a former end. */
-const APART_MS = 2 * SAME_MS;
 /** How many holds to remember, and how many ends of each. */
 const MOST_HOLDS = 10_000;
 const MOST_ENDS = 32;
-
-/** `apart` makes `ttl` longer where it would end at one of `ends`, as `Shortenings.apart()`. */
-export const APART = `local function apart(ttl, ends)
-  local time = redis.call("TIME")
-  local now = time[1] * 1000 + math.floor(time[2] / 1000)
-  for former in string.gmatch(ends, "%d+") do
-    if math.abs(now + ttl - former) < ${APART_MS} then ttl = former + ${APART_MS} - now end
-  end
-  return ttl
-end
-`;
 
 /** The changes to the lease of one hold. */
 export class Shortenings {

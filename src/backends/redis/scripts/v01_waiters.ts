@@ -1,0 +1,119 @@
+/** The scripts with which a quorum's server serves waiters of version 0.1: see `features/`. */
+
+import type {
+  Claim,
+  Grant,
+  Hold,
+  Refusal,
+  Verdict,
+} from "../../../core/backend/backend.ts";
+import type { Port } from "../clients/adapter.ts";
+import { failing } from "../commands/failure.ts";
+import { derivedKey, keysOf } from "../commands/keys.ts";
+import {
+  define,
+  isDone,
+  meaningOf,
+  run,
+  toLeftMs,
+  toNumber,
+  VERDICTS,
+} from "../commands/script.ts";
+import { refusal } from "./acquire.ts";
+import { PRIMARY_ONLY } from "./primary.ts";
+import { FENCE_MS, NOTIFY, QUEUE_MS } from "./queue.ts";
+
+/** How long the lock is reserved: enough for a message and an attempt. */
+const RESERVED_MS = 200;
+
+/**
+ * The watcher for the process that has the turn. The star replaces its inbox: version 0.1
+ * reserves the lock for such a watcher although it has no subscriber. The process is not
+ * notified, but polls.
+ */
+const TURN = "* turn";
+/** The owner of a lock that is reserved for that watcher. */
+export const RESERVED = `next ${TURN}`;
+
+/**
+ * Acquires the lock if it is free, or reserved for the turn. Otherwise adds the watcher
+ * for the turn. If the client sends it twice, the second one finds its own owner.
+ */
+const ACQUIRE = define({
+  keys: ["lock", "fence", "watch"],
+  args: ["owner", "ttlMs", "isFenced"],
+  lua: `local holder = redis.call("GET", lock)
+local time = redis.call("TIME")
+local now = time[1] * 1000000 + time[2]
+if holder and holder ~= owner and holder ~= "${RESERVED}" then
+  redis.call("ZADD", watch, "NX", string.format("%.0f", now), "${TURN}")
+  redis.call("PEXPIRE", watch, ${QUEUE_MS})
+  return {0, redis.call("PTTL", lock)}
+end
+redis.call("ZREM", watch, "${TURN}")
+if holder ~= owner or redis.call("PTTL", lock) < tonumber(ttlMs) then
+  redis.call("SET", lock, owner, "PX", ttlMs)
+end
+if isFenced == "" then return {1} end
+local last = redis.call("GET", fence)
+if holder == owner and last then return {1, last} end
+local token = math.max((tonumber(last) or 0) + 1, now)
+token = string.format("%.0f", token)
+redis.call("SET", fence, token, "PX", ${FENCE_MS})
+return {1, token}`,
+  decode(reply): Grant | Refusal {
+    const [granted, number] = reply as unknown[];
+    if (!isDone(granted)) return refusal(toLeftMs(number));
+    const fencingToken = number === undefined ? undefined : toNumber(number);
+    return { granted: true, fencingToken };
+  },
+});
+
+/**
+ * Releases the lock of a quorum's member, and reserves it for the first watcher that can
+ * be notified. `wanted`: the lock has waiters that use this server alone.
+ */
+const RELEASE = define({
+  keys: ["lock", "queue", "watch"],
+  args: ["owner"],
+  lua: `if owner == "${RESERVED}" then redis.call("ZREM", watch, "${TURN}") end
+local holder = redis.call("GET", lock)
+if holder ~= owner then
+${PRIMARY_ONLY}return holder and -1 or 0 end
+if redis.call("EXISTS", queue, watch) == 0 then
+  return redis.call("DEL", lock)
+end
+if redis.call("EXISTS", queue) == 1 then return 2 end
+${NOTIFY}while true do
+  local watcher = redis.call("ZPOPMIN", watch)[1]
+  if not watcher then return redis.call("DEL", lock) end
+  redis.call("SET", lock, "next " .. watcher, "PX", ${RESERVED_MS})
+  local inbox, name = string.match(watcher, "^(%S+) (.*)$")
+  if watcher == "${TURN}" or notify(inbox, "free " .. name) ~= 0 then
+    return 1
+  end
+end`,
+  decode: (reply) => meaningOf(reply, { ...VERDICTS, 2: "wanted" } as const),
+});
+
+/** One attempt by the process that has the turn. */
+export function acquireInTurn(
+  port: Port,
+  { key, owner, ttlMs }: Claim,
+  isFenced: boolean,
+): Promise<Grant | Refusal> {
+  const [lock, , fence] = keysOf(port, key);
+  const keys = [lock, fence, derivedKey(port, key, "watch")] as const;
+  const args = [owner, String(ttlMs), isFenced ? "1" : ""] as const;
+  return run(port, ACQUIRE, keys, args);
+}
+
+/** Releases the lock, and notifies its first watcher. */
+export function releaseToWatcher(
+  port: Port,
+  { key, owner }: Hold,
+): Promise<Verdict | "wanted"> {
+  const [lock, queue] = keysOf(port, key);
+  const keys = [lock, queue, derivedKey(port, key, "watch")] as const;
+  return run(port, RELEASE, keys, [owner]).catch(failing("release", key, port));
+}
