@@ -1,9 +1,9 @@
 /** Writes a value unless a later holder of the lock has written before. */
 
 import { fencedWrites } from "./backends/redis/features/fencing.ts";
-import { able, ONE_SERVER } from "./core/backend/capability.ts";
+import { ONE_SERVER, requireMember } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
-import { answered } from "./core/backend/timeout.ts";
+import { withReplyLimit } from "./core/backend/timeout.ts";
 import {
   checkKey,
   checkOptions,
@@ -72,12 +72,17 @@ export async function fencedSet(
   }
   checkOptions(action, options, new Set(["ttl", "ttlMs"]));
   const ttlMs = readTtlOptions(action, options);
-  const backend = able(
+  const backend = requireMember(
     connect(on, "on", fencedWrites),
     "writeFenced",
     action,
     ONE_SERVER,
   );
   const write = { key, value, fencingToken, ttlMs };
-  return await answered(backend, "write", key, backend.writeFenced(write));
+  return await withReplyLimit(
+    backend,
+    "write",
+    key,
+    backend.writeFenced(write),
+  );
 }

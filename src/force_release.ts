@@ -1,13 +1,13 @@
 /** Releases a lock, whoever holds it. */
 
 import { inspection } from "./backends/redis/features/inspect.ts";
-import { able } from "./core/backend/capability.ts";
+import { requireMember } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import type { Backend, Entry } from "./core/backend/backend.ts";
 import { isReleased } from "./core/backend/claim.ts";
-import { answered } from "./core/backend/timeout.ts";
+import { withReplyLimit } from "./core/backend/timeout.ts";
 import { checkKey, checkOptions, wrongType } from "./core/common/checks.ts";
-import { idOf } from "./core/common/public_id.ts";
+import { publicIdOf } from "./core/common/public_id.ts";
 import { inspectable, INSPECTED } from "./inspect.ts";
 
 /** Options of {@linkcode forceRelease}. */
@@ -77,12 +77,12 @@ export async function forceRelease(
     wrongType(action, "id must be a string", id);
   }
   const found = connect(on, "on", inspection);
-  const backend = able(found, "forceRelease", action, INSPECTED);
+  const backend = requireMember(found, "forceRelease", action, INSPECTED);
   let isOver = false;
   const releasing = id === undefined
     ? backend.forceRelease(key, () => !isOver)
     : releaseById(backend, key, id);
-  return await answered(backend, "release", key, releasing).finally(() =>
+  return await withReplyLimit(backend, "release", key, releasing).finally(() =>
     isOver = true
   );
 }
@@ -95,7 +95,7 @@ async function releaseById(
   const { owner, holders } = await entryOf(backend, key);
   const owners = holders?.map((holder) => holder.owner) ?? [owner];
   for (const owner of owners) {
-    if (owner === undefined || await idOf(owner) !== id) continue;
+    if (owner === undefined || await publicIdOf(owner) !== id) continue;
     return backend.forceReleaseOwner !== undefined
       ? await backend.forceReleaseOwner({ key, owner })
       : isReleased(await backend.release({ key, owner }));

@@ -2,10 +2,10 @@
 
 import { glob } from "./backends/shared/glob.ts";
 import { inspection } from "./backends/redis/features/inspect.ts";
-import { able, ONE_SERVER } from "./core/backend/capability.ts";
+import { ONE_SERVER, requireMember } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import { pagesOf } from "./core/backend/scan.ts";
-import { answered } from "./core/backend/timeout.ts";
+import { withReplyLimit } from "./core/backend/timeout.ts";
 import {
   checkBoolean,
   checkOptions,
@@ -76,14 +76,29 @@ export async function* listLocks(
   const found = connect(on, "on", inspection);
   const isWanted = ({ isForeign }: LockInfo) => foreign || !isForeign;
   if (waiting) {
-    const backend = able(found, "queued", `${action} with waiters`, ONE_SERVER);
+    const backend = requireMember(
+      found,
+      "queued",
+      `${action} with waiters`,
+      ONE_SERVER,
+    );
     const matching = glob(pattern);
-    const all = await answered(backend, "list", pattern, backend.queued());
+    const all = await withReplyLimit(
+      backend,
+      "list",
+      pattern,
+      backend.queued(),
+    );
     const keys = all.filter((key) => matching.test(key));
     const infos = await inspectAll(inspectable(backend, action), keys);
     return yield* infos.filter((info) => info.waiting && isWanted(info));
   }
-  const backend = able(found, "scan", action, "a client that can SCAN");
+  const backend = requireMember(
+    found,
+    "scan",
+    action,
+    "a client that can SCAN",
+  );
   const inspected = inspectable(found, action);
   const seen = new Set<string>();
   for await (const page of pagesOf(backend, pattern, foreign)) {

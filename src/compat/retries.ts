@@ -14,7 +14,7 @@ import { runCall } from "../core/attempt/call.ts";
 import { CallStart } from "../core/attempt/disconnects.ts";
 import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";
 import type { DistributedLock } from "../distributed_lock.ts";
-import { ACQUIRING, takeOn } from "../lock/acquire.ts";
+import { acquireOn, ACQUIRING } from "../lock/acquire.ts";
 
 /** In a wait of this length, it does not matter how long the first reply takes. */
 const LONG_WAIT_MS = 5_000;
@@ -37,7 +37,7 @@ export async function acquireWithRetries(
   const given = readOptions("acquire a lock", options, false);
   const settings = { ...given, driftFactor, start };
   const { waitMs, ttlMs } = settings;
-  if (waitMs === 0) return await takeOn(backend, keys, settings);
+  if (waitMs === 0) return await acquireOn(backend, keys, settings);
   // A long wait soon gives up on an attempt that may be lost, because the queue repeats its own.
   const limitMs = waitMs >= LONG_WAIT_MS && backend.servers === undefined
     ? HEARTBEAT_MS
@@ -57,5 +57,5 @@ export async function acquireWithRetries(
       isTransient(error) || start.isCut(error) || isLost;
     if (!shouldWait) throw error;
   }
-  return await takeOn(backend, keys, settings);
+  return await acquireOn(backend, keys, settings);
 }

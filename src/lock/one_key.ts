@@ -1,14 +1,14 @@
 /** Acquires the lock on one key, or waits for it; and the result if it stays taken. */
 
-import { acquire, claimFor } from "../core/attempt/attempt.ts";
+import { attempt, claimFor } from "../core/attempt/attempt.ts";
 import type { Backend, Refusal } from "../core/backend/backend.ts";
 import { responseMs } from "../core/backend/timeout.ts";
-import { withdrawn } from "../core/backend/clean_ups.ts";
+import { awaitCleanUps } from "../core/backend/clean_ups.ts";
 import { shortKey } from "../core/common/checks.ts";
 import { LockNotAcquiredError, toRetryAfterMs } from "../core/common/errors.ts";
-import { LockDriver } from "../core/hold/hold_driver.ts";
+import { HoldDriver } from "../core/hold/hold_driver.ts";
 import type { Settings } from "../core/common/settings.ts";
-import { usageOf } from "../core/hold/registry.ts";
+import { registryOf } from "../core/hold/registry.ts";
 import { reporting } from "../core/attempt/report.ts";
 import type { WaitOptions } from "../core/wait/caller_queues.ts";
 import { wait } from "../core/wait/wait.ts";
@@ -17,28 +17,28 @@ import { wait } from "../core/wait/wait.ts";
  * Makes one attempt to acquire the lock on `key`, or waits for it, and reports the outcome
  * before any other event of the lock.
  *
- * @param settle Turns the held lock, or the refusal, into the result.
+ * @param toResult Turns the held lock, or the refusal, into the result.
  */
 export function acquireOrWait<T>(
   backend: Backend,
   key: string,
   settings: Settings & WaitOptions,
-  settle: (answer: LockDriver | Refusal) => T,
+  toResult: (answer: HoldDriver | Refusal) => T,
 ): Promise<T> {
   const { ttlMs, waitMs, label } = settings;
   const wanted = { key, ttlMs };
-  const told = reporting(backend, key, settings, settle);
+  const told = reporting(backend, key, settings, toResult);
   if (waitMs === 0) {
     const claim = claimFor(wanted, label, settings);
-    return acquire(backend, claim, settings, told, responseMs(backend, ttlMs));
+    return attempt(backend, claim, settings, told, responseMs(backend, ttlMs));
   }
   return wait(backend, wanted, settings, settings).then(
     (answer) =>
-      answer instanceof LockDriver
+      answer instanceof HoldDriver
         ? told(answer)
-        : withdrawn(backend).then(() => told(answer)),
+        : awaitCleanUps(backend).then(() => told(answer)),
     async (error) => {
-      await withdrawn(backend);
+      await awaitCleanUps(backend);
       throw error;
     },
   );
@@ -72,7 +72,7 @@ export function notAcquired(
     errorMessage ?? "Operation in progress, please try again later",
     toRetryAfterMs(retryAfterMs),
     place,
-    usageOf(backend).holds(key),
+    registryOf(backend).holds(key),
     cause,
   );
 }

@@ -6,7 +6,7 @@ import { assertEquals, assertRejects } from "@std/assert";
 
 import { acquireLock, LockBackendError, withLock } from "@dreamer/utils/lock";
 import { RedisBackend } from "../../src/backends/redis/backend.ts";
-import type { Port } from "../../src/backends/redis/clients/adapter.ts";
+import type { RedisAdapter } from "../../src/backends/redis/clients/adapter.ts";
 import { clients } from "../support/clients.ts";
 import { claimOf, direct } from "../support/direct.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
@@ -47,7 +47,7 @@ for (const { name, open } of clients) {
 }
 
 /** Redis 7 without what tells its scripts that it is no older one. */
-function oldServer(sent: string[]): Partial<Port> {
+function oldServer(sent: string[]): Partial<RedisAdapter> {
   return {
     setIfAbsent(key, value, unit, amount) {
       sent.push(`SET ${key}`);
@@ -172,7 +172,7 @@ for (const first of ["rename", "shorten"] as const) {
 }
 
 test("an old server is not sent one more guard for each backend of a client", async () => {
-  const port = oldServer([]) as Port;
+  const port = oldServer([]) as RedisAdapter;
   for (let i = 0; i < 200; i++) {
     const backend = new RedisBackend(port);
     const claim = claimOf("many backends");

@@ -4,7 +4,7 @@ import { assert, assertEquals } from "@std/assert";
 import { acquireLock, DistributedLock, withLock } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { Database } from "../../src/backends/postgres/database.ts";
-import { portOf } from "../../src/backends/postgres/clients/detect.ts";
+import { adapterOf } from "../../src/backends/postgres/clients/detect.ts";
 import {
   intercepted,
   type OpenPostgres,
@@ -151,7 +151,7 @@ for (const kind of [postgresJs, postgresJs4, pglite]) {
       await using lock = await acquireLock(postgres(db.client), "it's \\0");
       const held = { key: lock.key, owner: lock.owner };
       const all = [{ ...held, key: "free" }, held, { ...held, owner: "other" }];
-      const database = new Database(portOf(db.client), () => {});
+      const database = new Database(adapterOf(db.client), () => {});
       assertEquals(await database.flush(all), [held]);
     }
     await timersEnd();

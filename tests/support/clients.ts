@@ -19,7 +19,7 @@ import type {
 import { Probe } from "../../src/backends/redis/probes/probe.ts";
 import { commandFunction } from "../../src/backends/redis/clients/command.ts";
 import { minimal } from "../../src/backends/redis/clients/minimal.ts";
-import type { Port } from "../../src/backends/redis/clients/adapter.ts";
+import type { RedisAdapter } from "../../src/backends/redis/clients/adapter.ts";
 import {
   connect as connectDenoRedis,
   type ConnectOptions,
@@ -427,7 +427,7 @@ function opened(client: LockTarget, end: () => unknown): OpenClient {
  */
 async function proven(
   it: OpenClient,
-  port: Port,
+  port: RedisAdapter,
   { connect = true }: OpenOptions = {},
 ): Promise<OpenClient> {
   if (connect) await new Probe(port).prove("first").catch(() => {});

@@ -1,6 +1,6 @@
 /** A backend without a client: each command goes straight to a server. */
 import { RedisBackend } from "../../src/backends/redis/backend.ts";
-import type { Port } from "../../src/backends/redis/clients/adapter.ts";
+import type { RedisAdapter } from "../../src/backends/redis/clients/adapter.ts";
 import { everything } from "../../src/connect.ts";
 import type { Backend, Claim } from "../../src/core/backend/backend.ts";
 import { drawOwner } from "../../src/core/common/owners.ts";
@@ -12,7 +12,7 @@ export type Whole = { [Name in keyof Backend]-?: NonNullable<Backend[Name]> };
 /** The locks at `server`, with `changes` to the port. */
 export function direct(
   server: RedisServer,
-  changes: Partial<Port> = {},
+  changes: Partial<RedisAdapter> = {},
 ): Whole {
   const backend = new RedisBackend({
     setIfAbsent: (key, value, unit, amount) =>

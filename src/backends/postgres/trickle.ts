@@ -1,7 +1,7 @@
 /** Hands background statements to a pool little by little, so that renewals get in between. */
 
 import { systemClock, within } from "../../core/util/clock.ts";
-import type { Usage } from "../../core/hold/registry.ts";
+import type { Registry } from "../../core/hold/registry.ts";
 
 /** How many may be under way. Withdrawals for one key take about a millisecond each. */
 const MOST = 100;
@@ -12,12 +12,12 @@ const SILENT_MS = 1_000;
 
 /** The background statements of one client, which are sent in their order. */
 export class Trickle {
-  readonly #usage: Pick<Usage, "holdsAny" | "isClosed">;
+  readonly #registry: Pick<Registry, "holdsAny" | "isClosed">;
   readonly #waiting: (() => void)[] = [];
   #underWay = 0;
 
-  constructor(usage: Pick<Usage, "holdsAny" | "isClosed">) {
-    this.#usage = usage;
+  constructor(registry: Pick<Registry, "holdsAny" | "isClosed">) {
+    this.#registry = registry;
   }
 
   /** The result of `statement`, which is called at once if there is room. */
@@ -39,7 +39,7 @@ export class Trickle {
   /** A client that is about to be closed finishes only what it was given by then. */
   get #maySendAll(): boolean {
     const isFew = this.#underWay + this.#waiting.length <= MOST_IF_IDLE;
-    return (isFew || this.#usage.isClosed) && !this.#usage.holdsAny();
+    return (isFew || this.#registry.isClosed) && !this.#registry.holdsAny();
   }
 
   #sendNext(): void {

@@ -12,7 +12,7 @@ import {
   type Standing,
   type Verdict,
 } from "../../core/backend/backend.ts";
-import { withdrawn } from "../../core/backend/clean_ups.ts";
+import { awaitCleanUps } from "../../core/backend/clean_ups.ts";
 import type { Clock } from "../../core/util/clock.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
 import type { LockEvent } from "../../core/common/events.ts";
@@ -62,10 +62,10 @@ type Extended = readonly ExtensionAnswer[];
 const CLEAN_UP_MS = 30_000;
 
 /** It has an optional member if all its servers have what that needs. */
-export interface RedlockBackend extends Partial<Backend> {}
+export interface QuorumBackend extends Partial<Backend> {}
 
 /** Locks on a majority of `members`, whatever these are. */
-export class RedlockBackend implements Backend {
+export class QuorumBackend implements Backend {
   readonly name = "redlock";
   readonly clock: Clock;
   readonly isLocal: boolean;
@@ -118,7 +118,7 @@ export class RedlockBackend implements Backend {
 
   copy(clock: Clock): Backend {
     const members = this.servers.map((it) => it.copy?.(clock) ?? it);
-    return new RedlockBackend(members, this);
+    return new QuorumBackend(members, this);
   }
 
   shardOf(key: string): string {
@@ -172,7 +172,7 @@ export class RedlockBackend implements Backend {
     return askAll(this, "acquire", claim.key, question, claim.ttlMs)
       .then(async (answer) => {
         // The process may end right after it.
-        if (!answer.granted) await withdrawn(this);
+        if (!answer.granted) await awaitCleanUps(this);
         return answer;
       });
   }

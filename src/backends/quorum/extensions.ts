@@ -6,7 +6,7 @@
 import type { Backend, Claim } from "../../core/backend/backend.ts";
 import { hasNoReply, LockBackendError } from "../../core/common/errors.ts";
 import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
-import { holdName } from "../../core/common/map_key.ts";
+import { mapKeyOf } from "../../core/common/map_key.ts";
 
 /** The extensions of each member that may shorten a lease, until they are answered. */
 const shortening = new WeakMap<Backend, Set<Claim>>();
@@ -30,7 +30,7 @@ export async function extendAt(
   const unanswered = shortening.get(member) ?? new Set();
   shortening.set(member, unanswered);
   const earlier = new Set(
-    [...unanswered].map(({ key, owner }) => holdName(owner, key)),
+    [...unanswered].map(({ key, owner }) => mapKeyOf(owner, key)),
   );
   if (!atLeast) claims.forEach((claim) => unanswered.add(claim));
   const [oldest] = unanswered;
@@ -38,7 +38,7 @@ export async function extendAt(
   return (await member.extend(claims, atLeast)).map((answer, i) => {
     const { key, owner } = claims[i];
     if (!hasNoReply(answer)) unanswered.delete(claims[i]);
-    if (answer !== "done" || !earlier.has(holdName(owner, key))) return answer;
+    if (answer !== "done" || !earlier.has(mapKeyOf(owner, key))) return answer;
     const why = "a shorter lease may still be under way";
     return new LockBackendError(key, `Cannot extend "${key}": ${why}`);
   });

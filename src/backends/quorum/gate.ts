@@ -5,7 +5,7 @@
  */
 
 import { reasonOf, unlessAborted } from "../../core/util/aborts.ts";
-import { acquire, claimFor } from "../../core/attempt/attempt.ts";
+import { attempt, claimFor } from "../../core/attempt/attempt.ts";
 import type { Refusal, Wanted } from "../../core/backend/backend.ts";
 import { responseMs } from "../../core/backend/timeout.ts";
 import { holdUp } from "../../core/backend/clean_ups.ts";
@@ -16,13 +16,13 @@ import {
   isTransient,
 } from "../../core/common/errors.ts";
 import {
-  type HandOff,
-  LockDriver,
+  HoldDriver,
+  type QueueReturn,
   type Terms,
 } from "../../core/hold/hold_driver.ts";
 import type { WaitOptions } from "../../core/wait/caller_queues.ts";
 import { driverOf } from "../../core/wait/queue_driver.ts";
-import { usageOf } from "../../core/hold/registry.ts";
+import { registryOf } from "../../core/hold/registry.ts";
 import { waitBy } from "../../core/wait/wait.ts";
 import {
   answeredInTime,
@@ -64,11 +64,11 @@ export const turnOf = (key: string): string => `${key}:turn`;
 /** Has all who wait on `quorum` take turns on one of its servers. */
 export function takeTurns(quorum: Quorum): void {
   waitBy(quorum, (wanted, terms, options) => {
-    const usage = usageOf(quorum);
+    const registry = registryOf(quorum);
     // So that releaseAll() waits until the turn is given back.
-    usage.beginAttempt();
+    registry.beginAttempt();
     return waitForTurn(quorum, wanted, terms, options)
-      .finally(() => usage.endAttempt());
+      .finally(() => registry.endAttempt());
   });
 }
 
@@ -81,14 +81,14 @@ async function waitForTurn(
   wanted: Wanted,
   terms: Terms,
   options: WaitOptions,
-): Promise<LockDriver | Refusal> {
+): Promise<HoldDriver | Refusal> {
   const { clock } = quorum;
   const until = clock.now() + options.waitMs;
   const leftMs = () => Math.max(0, until - clock.now());
-  const wasJustThere = usageOf(quorum).wasJustThere(clock.now());
+  const wasJustThere = registryOf(quorum).wasJustThere(clock.now());
   for (let hasFailed = false;; hasFailed = true) {
     const rest = hasFailed ? { ...options, waitMs: leftMs() } : options;
-    const taken = await takeTurn(quorum, wanted, terms, rest);
+    const taken = await acquireTurn(quorum, wanted, terms, rest);
     const { turn, refusal } = taken;
     try {
       // Without the turn it asks once, as only the quorum knows whether the lock is taken.
@@ -96,8 +96,8 @@ async function waitForTurn(
       const wasAnswered = wasJustThere || taken.wasQueued || hasFailed;
       const asking = { label: options.label, waitMs, wasAnswered };
       const answer = await askAgain(quorum, wanted, terms, asking);
-      if (answer instanceof LockDriver) {
-        answer.setHandOff(handOffOf(quorum, turn));
+      if (answer instanceof HoldDriver) {
+        answer.setQueueReturn(queueReturnOf(quorum, turn));
         return answer;
       }
       await releaseTurn(turn);
@@ -112,7 +112,10 @@ async function waitForTurn(
 }
 
 /** Gives `turn` back at the end of the lock on `quorum`. */
-function handOffOf(quorum: Quorum, turn: LockDriver | undefined): HandOff {
+function queueReturnOf(
+  quorum: Quorum,
+  turn: HoldDriver | undefined,
+): QueueReturn {
   return {
     endsAt: turn && Infinity,
     async release(_, claim) {
@@ -125,9 +128,9 @@ function handOffOf(quorum: Quorum, turn: LockDriver | undefined): HandOff {
     },
     detach() {
       // So that releaseAll() waits for it.
-      const usage = usageOf(quorum);
-      usage.beginAttempt();
-      void releaseTurn(turn).finally(() => usage.endAttempt());
+      const registry = registryOf(quorum);
+      registry.beginAttempt();
+      void releaseTurn(turn).finally(() => registry.endAttempt());
     },
   };
 }
@@ -136,12 +139,12 @@ function handOffOf(quorum: Quorum, turn: LockDriver | undefined): HandOff {
  * The turn on the first server that answers; none where no server does. And whether it was
  * waited for in a queue.
  */
-async function takeTurn(
+async function acquireTurn(
   quorum: Quorum,
   { key, ttlMs }: Wanted,
   terms: Terms,
   options: WaitOptions,
-): Promise<{ turn?: LockDriver; refusal?: Refusal; wasQueued: boolean }> {
+): Promise<{ turn?: HoldDriver; refusal?: Refusal; wasQueued: boolean }> {
   const turn = { key: turnOf(key), ttlMs: Math.min(ttlMs, TURN_MS) };
   const { signal } = terms;
   const turnTerms = { ...TURN_TERMS, signal };
@@ -171,24 +174,24 @@ async function takeTurn(
       }
       const claim = claimFor(turn, options.label, turnTerms);
       if (!queue.isSubscribed) {
-        const attempt = acquire(server, claim, turnTerms, (answer) => answer);
-        const answer = await inTime(attempt)
+        const trying = attempt(server, claim, turnTerms, (answer) => answer);
+        const answer = await inTime(trying)
           .catch((error) => {
             // Granted all the same, it would keep the others waiting.
-            attempt.then(
-              (late) => void (late instanceof LockDriver && releaseTurn(late)),
+            trying.then(
+              (late) => void (late instanceof HoldDriver && releaseTurn(late)),
               () => {},
             );
             throw error;
           });
-        if (answer instanceof LockDriver) return { turn: answer, wasQueued };
+        if (answer instanceof HoldDriver) return { turn: answer, wasQueued };
       }
       wasQueued = true;
       const rest = { ...options, waitMs: leftMs(), answerMs };
       const wait = (signal: AbortSignal) =>
         driverOf(server, queue).wait(turn, { ...turnTerms, signal }, rest);
       const answer = await whilePresent(server, claim, silentMs, signal, wait);
-      if (answer instanceof LockDriver) return { turn: answer, wasQueued };
+      if (answer instanceof HoldDriver) return { turn: answer, wasQueued };
       return { refusal: answer, wasQueued };
     } catch (error) {
       if (signal?.aborted) throw reasonOf(signal);
@@ -216,7 +219,7 @@ async function askAgain(
   wanted: Wanted,
   terms: Terms,
   { label, waitMs, wasAnswered }: Asking,
-): Promise<LockDriver | Refusal | undefined> {
+): Promise<HoldDriver | Refusal | undefined> {
   const { clock } = quorum;
   const until = clock.now() + waitMs;
   let last: Refusal | undefined;
@@ -228,8 +231,8 @@ async function askAgain(
       const hasTurn = pauseMs > SOON_MS;
       const claim = { ...claimFor(wanted, label, terms), hasTurn };
       try {
-        const answer = await acquire(quorum, claim, terms, (answer) => answer);
-        if (answer instanceof LockDriver) return answer;
+        const answer = await attempt(quorum, claim, terms, (answer) => answer);
+        if (answer instanceof HoldDriver) return answer;
         last = answer;
       } catch (error) {
         // Who has had an answer waits for the servers to come back, too.
@@ -256,7 +259,7 @@ async function askAgain(
 }
 
 /** Gives the turn to the next who waits for it: done, or no answer in time. */
-async function releaseTurn(turn: LockDriver | undefined): Promise<void> {
+async function releaseTurn(turn: HoldDriver | undefined): Promise<void> {
   if (turn === undefined) return;
   const { backend, claim } = turn;
   const isSilent = wasSilent(backend);

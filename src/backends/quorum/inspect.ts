@@ -3,7 +3,7 @@
 import type { Backend, Entry } from "../../core/backend/backend.ts";
 import { type LockBackendError, toFailure } from "../../core/common/errors.ts";
 import { pagesOf } from "../../core/backend/scan.ts";
-import { usageOf } from "../../core/hold/registry.ts";
+import { registryOf } from "../../core/hold/registry.ts";
 import {
   askAll,
   count,
@@ -133,13 +133,13 @@ export function forceRelease(
  * `releaseAll()` waits for these.
  */
 export async function freeTurn(quorum: Quorum, key: string): Promise<void> {
-  const usage = usageOf(quorum);
+  const registry = registryOf(quorum);
   await askAll(quorum, "free", key, {
     ask(member) {
-      usage.beginAttempt();
+      registry.beginAttempt();
       return member.forceRelease!(turnOf(key));
     },
-    onAnswer: () => usage.endAttempt(),
+    onAnswer: () => registry.endAttempt(),
     decide(heard) {
       const done = count(heard, (answer) => answer !== undefined);
       return done >= majorityOf(heard.length) || undefined;

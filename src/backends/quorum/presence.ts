@@ -62,13 +62,13 @@ export async function answeredInTime<T>(
   const clock = clockOf(server);
   // A backlog of commands for turns delays the votes of this server, too.
   attempt.then(() => noteAnswer(server), () => {});
-  let callOff = () => {};
+  let cancel = () => {};
   const silence = new Promise<never>((_, reject) => {
     const giveUp = () => reject(noAnswer(server, "wait for", key, limitMs));
-    callOff = whenLate(clock, () => {
+    cancel = whenLate(clock, () => {
       // Only once: a server that falls behind goes on answering earlier questions.
       const leftMs = leftToAnswerMs(server, limitMs);
-      if (leftMs > 0) callOff = whenLate(clock, giveUp, leftMs);
+      if (leftMs > 0) cancel = whenLate(clock, giveUp, leftMs);
       else giveUp();
     }, limitMs);
   });
@@ -78,7 +78,7 @@ export async function answeredInTime<T>(
     noteFailure(server, error);
     throw error;
   } finally {
-    callOff();
+    cancel();
   }
 }
 
@@ -96,10 +96,10 @@ interface Caller {
  */
 const watchOf = perObject((server: Backend) => {
   const callers = new Set<Caller>();
-  let callOff = () => {};
+  let cancel = () => {};
   const lookLater = () => {
-    callOff();
-    callOff = clockOf(server).setTimer(() => void look(), PAUSE_MS);
+    cancel();
+    cancel = clockOf(server).setTimer(() => void look(), PAUSE_MS);
   };
   const look = async () => {
     const [{ hold, limitMs }] = callers;
@@ -116,7 +116,7 @@ const watchOf = perObject((server: Backend) => {
     if (callers.add(caller).size === 1) lookLater();
     return () => {
       callers.delete(caller);
-      if (callers.size === 0) callOff();
+      if (callers.size === 0) cancel();
     };
   };
 });

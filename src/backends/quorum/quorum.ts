@@ -108,7 +108,7 @@ export function askAll<Answer, Result>(
   return new Promise((resolve, reject) => {
     const heard: Outcome<Answer>[] = members.map(() => undefined);
     let isOver = false;
-    let callOff: (() => void) | undefined;
+    let cancel: (() => void) | undefined;
     const note = (answer: Answer | LockBackendError, index: number) => {
       if (isOver || heard[index] !== undefined) return;
       heard[index] = answer;
@@ -120,7 +120,7 @@ export function askAll<Answer, Result>(
         reject(error);
       }
       isOver = true;
-      callOff?.();
+      cancel?.();
     };
     const answered = (answer: Answer | LockBackendError, index: number) => {
       question.onAnswer?.(answer, index);
@@ -143,17 +143,17 @@ export function askAll<Answer, Result>(
         else note(noAnswer(member, action, key, limitMs), index);
       }
       if (!isOver && nextMs < Infinity) {
-        callOff = whenLate(clock, giveUp, nextMs);
+        cancel = whenLate(clock, giveUp, nextMs);
       }
     };
     const halfway = () => {
       const passedMs = clock.now() - askedAt;
       // The clients of a process that was blocked may have sent the question just now.
       const wasBlocked = passedMs > limitMs / 2 + STALL_MS;
-      callOff = whenLate(clock, giveUp, limitMs - (wasBlocked ? 0 : passedMs));
+      cancel = whenLate(clock, giveUp, limitMs - (wasBlocked ? 0 : passedMs));
     };
     // One timer for all, as they are asked at the same moment.
-    if (limitMs < Infinity) callOff = clock.setTimer(halfway, limitMs / 2);
+    if (limitMs < Infinity) cancel = clock.setTimer(halfway, limitMs / 2);
     members.forEach((member, index) => {
       callAsync(() => question.ask(member, index)).then((answer) => {
         noteAnswer(member);

@@ -9,7 +9,7 @@ import type {
   Verdict,
 } from "../../core/backend/backend.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
-import { holdName } from "../../core/common/map_key.ts";
+import { mapKeyOf } from "../../core/common/map_key.ts";
 import { isFailure } from "./quorum.ts";
 
 /** The votes that are still to come for one owner and key. */
@@ -48,7 +48,7 @@ export class Votes {
 
   /** Expects so many more answers for the owner and key of `hold`. */
   expect({ key, owner }: Hold, answers: number): OpenVotes {
-    const name = holdName(owner, key);
+    const name = mapKeyOf(owner, key);
     const votes = this.#open.get(name) ?? { open: 0, isWanted: true };
     this.#open.set(name, votes);
     votes.open += answers;
@@ -65,7 +65,7 @@ export class Votes {
 
   /** Counts one answer that has come. */
   settle({ key, owner }: Hold, votes: OpenVotes): void {
-    if (--votes.open === 0) this.#open.delete(holdName(owner, key));
+    if (--votes.open === 0) this.#open.delete(mapKeyOf(owner, key));
   }
 
   /** Takes the answer of a server to `claim`, and gives back a late vote. */
@@ -95,7 +95,7 @@ export class Votes {
 
   /** Gives back what is granted for `hold` from here on. */
   refuse({ key, owner }: Hold, release?: OpenRelease): void {
-    const votes = this.#open.get(holdName(owner, key));
+    const votes = this.#open.get(mapKeyOf(owner, key));
     if (votes === undefined) return;
     votes.isWanted = false;
     votes.release = release;

@@ -68,7 +68,7 @@ export class CleanUps {
    * Stops a clean-up. A try that is under way may be executed after a command that is sent
    * now, so the caller has to wait for the returned promise.
    */
-  callOff(name: string): Promise<void> | undefined {
+  cancel(name: string): Promise<void> | undefined {
     const cleanUp = this.#open.get(name);
     if (cleanUp !== undefined) this.#end(cleanUp);
     return cleanUp?.answered;
@@ -86,11 +86,11 @@ export class CleanUps {
     }
     return new Promise((resolve) => {
       const end = () => {
-        callOff();
+        cancel();
         this.#onDone.delete(end);
         resolve();
       };
-      const callOff = limitMs === Infinity
+      const cancel = limitMs === Infinity
         ? () => {}
         : whenLate(systemClock, end, limitMs);
       this.#onDone.add(end);

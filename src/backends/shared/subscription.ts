@@ -45,9 +45,9 @@ export type Message =
   /** That owner, or all, should ask how their requests stand. */
   | { readonly type: "resync"; readonly owner?: string };
 
-/** The channel of one process on the server behind `port`. The queues of servers extend it. */
+/** The channel of one process on the server behind `adapter`. The queues of servers extend it. */
 export class Subscription {
-  readonly #port: Subscriber;
+  readonly #adapter: Subscriber;
   readonly #toMessage: (text: string) => Message | undefined;
   readonly #onReconnected: () => void;
   readonly #hasStar: boolean;
@@ -61,7 +61,7 @@ export class Subscription {
   #backAt = -Infinity;
   #close: (() => void) | undefined;
   /** Present while steps are counted. */
-  #callOffSteps: (() => void) | undefined;
+  #cancelSteps: (() => void) | undefined;
   /** Resolves when it is subscribed, or will not be for a while. */
   #opened: { promise: Promise<void>; resolve: () => void } | undefined;
   /** Why the server has refused the last connection, if it has. */
@@ -74,16 +74,16 @@ export class Subscription {
    * @param onReconnected Called when the subscription is restored, maybe at another server.
    */
   constructor(
-    port: Subscriber,
+    adapter: Subscriber,
     toMessage: (text: string) => Message | undefined,
     hasStar = false,
     onReconnected: () => void = () => {},
   ) {
     this.#onReconnected = onReconnected;
-    this.#port = port;
+    this.#adapter = adapter;
     this.#toMessage = toMessage;
     this.#hasStar = hasStar;
-    this.#watch = new SubscriptionWatch(this, port.isCluster ?? false);
+    this.#watch = new SubscriptionWatch(this, adapter.isCluster ?? false);
   }
 
   /**
@@ -102,7 +102,7 @@ export class Subscription {
 
   /** By this name the server notifies the process. `undefined` if it can't. */
   get inbox(): string | undefined {
-    const isAway = this.#port.listen === undefined ||
+    const isAway = this.#adapter.listen === undefined ||
       this.#state === "disconnected" ||
       this.#state === "closed" && this.#isGivenUp;
     return isAway ? undefined : this.#name;
@@ -132,10 +132,10 @@ export class Subscription {
     const isNew = this.#listener !== listener;
     this.#listener = listener;
     if (this.#opened !== undefined) return this.#opened.promise;
-    if (this.#port.listen === undefined && isNew) {
+    if (this.#adapter.listen === undefined && isNew) {
       listener.onDisconnected(new Error("The client can't SUBSCRIBE"));
     }
-    if (this.#port.listen === undefined || this.#isGivenUp) {
+    if (this.#adapter.listen === undefined || this.#isGivenUp) {
       return Promise.resolve();
     }
     let resolve = () => {};
@@ -250,7 +250,7 @@ export class Subscription {
           (this.#state === "connecting" ? new Error(NOT_OPENED) : undefined);
         // Most connections are restored at once. One that is lost again and again must not
         // keep the process from polling.
-        const isCounted = this.#callOffSteps !== undefined;
+        const isCounted = this.#cancelSteps !== undefined;
         if (!isCounted && this.#state !== "disconnected") {
           this.#afterSteps("The connection is lost");
         }
@@ -266,7 +266,7 @@ export class Subscription {
       close();
     };
     try {
-      close = this.#port.listen!(CHANNEL + this.#name, listener);
+      close = this.#adapter.listen!(CHANNEL + this.#name, listener);
       // It may have failed meanwhile.
       if (!isCurrent) close();
     } catch (reason) {
@@ -300,8 +300,8 @@ export class Subscription {
   }
 
   #endSteps(): void {
-    this.#callOffSteps?.();
-    this.#callOffSteps = undefined;
+    this.#cancelSteps?.();
+    this.#cancelSteps = undefined;
   }
 
   /** Reports that it is disconnected, unless it is ready after all steps. */
@@ -310,10 +310,10 @@ export class Subscription {
     let steps = 0;
     const next = () => {
       if (++steps <= limit) {
-        this.#callOffSteps = systemClock.setTimer(next, STEP_MS);
+        this.#cancelSteps = systemClock.setTimer(next, STEP_MS);
         return;
       }
-      this.#callOffSteps = undefined;
+      this.#cancelSteps = undefined;
       this.#state = "disconnected";
       this.#disconnectedAt = systemClock.now();
       this.#opened?.resolve();

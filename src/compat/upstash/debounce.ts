@@ -19,7 +19,7 @@ import {
 } from "../../core/backend/backend.ts";
 import { pause } from "../../core/util/clock.ts";
 import { perObject } from "../../core/util/per_object.ts";
-import { answered } from "../../core/backend/timeout.ts";
+import { withReplyLimit } from "../../core/backend/timeout.ts";
 
 /** A waiting call of this process, with the time when it asks. */
 interface WaitingCall {
@@ -55,13 +55,13 @@ export async function debounce(
   ours.add(call);
   try {
     const joined = debouncer.join(key, waitMs);
-    const number = await answered(backend, "debounce", key, joined);
+    const number = await withReplyLimit(backend, "debounce", key, joined);
     for (let inMs = waitMs;;) {
       call.asksAt = clock.now() + inMs;
       await pause(clock, inMs);
       const nextMs = nextIn(ours, call, clock.now());
       const asked = debouncer.ask({ key, number, waitMs, nextMs });
-      const answer = await answered(backend, "debounce", key, asked);
+      const answer = await withReplyLimit(backend, "debounce", key, asked);
       if (answer === "done") return;
       if (answer === "run") break;
       inMs = answer;

@@ -14,7 +14,7 @@ import {
 import { Aborter, onAbort, reasonOf } from "../util/aborts.ts";
 import { firstOf, type Keys, type Settings } from "../common/settings.ts";
 import { CallStart } from "./disconnects.ts";
-import { type OpenCall, usageOf } from "../hold/registry.ts";
+import { type OpenCall, registryOf } from "../hold/registry.ts";
 
 /** The steps of a call. They clean up when `settings.signal` aborts, and reject with its reason. */
 export interface Steps<T> {
@@ -50,8 +50,8 @@ export function runCall<T>(
     const { signal, waitMs } = given;
     if (signal?.aborted) throw reasonOf(signal);
     const call = new Call(firstOf(keys));
-    const usage = usageOf(backend);
-    usage.join(call);
+    const registry = registryOf(backend);
+    registry.join(call);
     const ignoreSignal = signal &&
       onAbort(signal, () => call.abort(reasonOf(signal)));
     const clock = clockOf(backend);
@@ -66,13 +66,13 @@ export function runCall<T>(
         call.abort(error);
       });
     const finish = <Outcome>(
-      settle: (it: Outcome) => void,
+      toResult: (it: Outcome) => void,
       outcome: Outcome,
     ) => {
       ignoreSignal?.();
       if (deadline !== undefined) deadlines.answered(deadline);
-      settle(outcome);
-      return usage.leave(call);
+      toResult(outcome);
+      return registry.leave(call);
     };
     const { label = backend.label, start = new CallStart(backend, now) } =
       given;

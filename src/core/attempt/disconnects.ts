@@ -3,7 +3,7 @@
 import { type Backend, clockOf } from "../backend/backend.ts";
 import { isConnected } from "../backend/timeout.ts";
 import { hasNoReply, isLasting, saysCut } from "../common/errors.ts";
-import { usageOf } from "../hold/registry.ts";
+import { registryOf } from "../hold/registry.ts";
 
 /** The beginning of a call that may wait. All of its steps have the same. */
 export class CallStart {
@@ -30,6 +30,6 @@ export class CallStart {
     this.#wasCut ||= saysCut(error) ||
       this.#wasConnected && !isConnected(backend);
     return hasNoReply(error) && !isLasting(error) && !backend.isClosed?.() &&
-      (this.#wasCut || usageOf(backend).wasJustThere(this.at));
+      (this.#wasCut || registryOf(backend).wasJustThere(this.at));
   }
 }

@@ -54,7 +54,7 @@ export class Throttle {
    */
   #roundTripMs = Infinity;
   #isFilling = false;
-  #callOffProbe: (() => void) | undefined;
+  #cancelProbe: (() => void) | undefined;
 
   constructor(backend: Backend) {
     this.#backend = backend;
@@ -116,7 +116,7 @@ export class Throttle {
       const leave = () => {
         this.#waiting.delete(admit);
         this.#planProbe();
-        callOff();
+        cancel();
         ignore?.();
       };
       const admit = () => {
@@ -128,7 +128,7 @@ export class Throttle {
         reject(error);
       };
       const ignore = signal && onAbort(signal, () => fail(reasonOf(signal)));
-      const callOff = unlessAnswered(clock, deferredAt, limitMs, () => {
+      const cancel = unlessAnswered(clock, deferredAt, limitMs, () => {
         const why = "it has not answered earlier commands yet";
         fail(noAnswer(backend, "acquire", key, limitMs, why));
       });
@@ -159,10 +159,10 @@ export class Throttle {
   #planProbe(): void {
     if (this.#waiting.size > 0) {
       const clock = clockOf(this.#backend);
-      this.#callOffProbe ??= clock.setTimer(this.#probe, DELAY_MS, true);
+      this.#cancelProbe ??= clock.setTimer(this.#probe, DELAY_MS, true);
     } else {
-      this.#callOffProbe?.();
-      this.#callOffProbe = undefined;
+      this.#cancelProbe?.();
+      this.#cancelProbe = undefined;
     }
   }
 
@@ -171,7 +171,7 @@ export class Throttle {
    * answer makes room for the others. If the client was closed, all are, and fail.
    */
   readonly #probe = (): void => {
-    this.#callOffProbe = undefined;
+    this.#cancelProbe = undefined;
     this.#admit(this.#backend.isClosed?.() ? Infinity : 1);
   };
 }

@@ -7,7 +7,7 @@ import { wrongType } from "../common/checks.ts";
 export const ONE_SERVER = "one server, and no quorum";
 
 /** A backend that has `Member`. */
-export type Able<Member extends keyof Backend> =
+export type BackendWith<Member extends keyof Backend> =
   & Backend
   & { [name in Member]: NonNullable<Backend[name]> };
 
@@ -17,14 +17,14 @@ export type Able<Member extends keyof Backend> =
  * @param what Which targets have it, for the message.
  * @throws {TypeError} `backend` does not have it.
  */
-export function able<Member extends keyof Backend>(
+export function requireMember<Member extends keyof Backend>(
   backend: Backend,
   member: Member,
   action: string,
   what: string,
-): Able<Member> {
+): BackendWith<Member> {
   if (backend[member] === undefined) {
     wrongType(action, `\`on\` must be ${what}`, backend, backend.name);
   }
-  return backend as Able<Member>;
+  return backend as BackendWith<Member>;
 }

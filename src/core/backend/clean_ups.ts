@@ -11,7 +11,7 @@ export const HOLD_UP_MS = 100;
  * Its process may end right after it, and node-redis sends a command only in the next turn
  * of the event loop.
  */
-export async function withdrawn(backend: Backend): Promise<void> {
+export async function awaitCleanUps(backend: Backend): Promise<void> {
   const { discarded } = backend;
   if (discarded === undefined || backend.isClosed?.()) return;
   await holdUp(clockOf(backend), async () => {

@@ -7,7 +7,7 @@ const DIGITS = 12;
  * A short hash of the owner: different for each hold, and no secret. `undefined` where there
  * is no hash function, as in Jest's jsdom.
  */
-export async function idOf(owner: string): Promise<string | undefined> {
+export async function publicIdOf(owner: string): Promise<string | undefined> {
   if (globalThis.TextEncoder === undefined || crypto.subtle === undefined) {
     return undefined;
   }

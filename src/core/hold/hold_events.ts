@@ -26,7 +26,7 @@ export interface Inquiry {
 }
 
 /** What happened. */
-export type HeldLockEvent =
+export type HoldEvent =
   /** Time went by. `isShared`: other locks of the client are renewed now. */
   | { readonly type: "tick"; readonly isShared?: boolean }
   | { readonly type: "extend"; readonly extension: Extension }
@@ -59,7 +59,7 @@ export type HeldLockEvent =
   };
 
 /** What to do. */
-export type HeldLockEffect =
+export type HoldEffect =
   | { readonly type: "extend"; readonly extension: Extension }
   | { readonly type: "ask"; readonly question: Inquiry }
   /** Abort the signal, and tell observers. */

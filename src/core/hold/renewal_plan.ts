@@ -34,7 +34,7 @@ export function endOf({ lease, terms }: RenewalPlan): number {
 }
 
 /** By this, retries and time limits grow with the lease. */
-export function thirdOfLeaseMs({ lease, ttlMs }: RenewalPlan): number {
+export function retryUnitMs({ lease, ttlMs }: RenewalPlan): number {
   return Math.min(lease.ms, ttlMs) / 3;
 }
 

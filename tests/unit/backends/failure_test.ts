@@ -2,7 +2,7 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { failure } from "../../../src/backends/redis/commands/failure.ts";
-import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
+import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
 import { isTransient } from "../../../src/core/common/errors.ts";
 import { test } from "../../support/test.ts";
 
@@ -51,7 +51,7 @@ const wordings: [server: string, text: string, reply: string | undefined][] = [
 ];
 
 /** Only asked for the state of its client. */
-const NO_PORT = {} as Port;
+const NO_PORT = {} as RedisAdapter;
 
 test("the code of a failed fetch() is found", () => {
   const refused = Object.assign(new Error(), { code: "ECONNREFUSED" });
@@ -67,7 +67,7 @@ test("a node of a Cluster to which all others point is away", () => {
     "Last error: ReplyError: MOVED 5259 127.0.0.1:23284";
   const { message, reply } = failure("acquire", "k", new Error(text), {
     isCluster: true,
-  } as Port);
+  } as RedisAdapter);
   const why =
     "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)";
   assertEquals([message, reply], [`Cannot acquire "k": ${why}`, "MOVED"]);
@@ -100,14 +100,14 @@ test("an error of Upstash without a word of Redis is not called no answer", () =
   const cause = new Error("Too Many Requests");
   cause.name = "UpstashError";
   assertEquals(
-    failure("acquire", "k", cause, {} as Port).message,
+    failure("acquire", "k", cause, {} as RedisAdapter).message,
     'Cannot acquire "k": the service answered with an error: see the cause',
   );
 });
 
 test("a forbidden database is not told as a forbidden key", () => {
   const cause = new Error("NOPERM No permissions to access database");
-  const { message } = failure("acquire", "k", cause, {} as Port);
+  const { message } = failure("acquire", "k", cause, {} as RedisAdapter);
   assert(message.includes("may not use this database"), message);
 });
 
@@ -133,7 +133,7 @@ test("a full server, and a client of Bun that gave up, are explained", () => {
   const cause = Object.assign(new Error(), {
     code: "ERR_REDIS_CONNECTION_CLOSED",
   });
-  const closed = { isClosed: () => true } as Port;
+  const closed = { isClosed: () => true } as RedisAdapter;
   assert(failure("acquire", "k", cause, closed).message.includes("maxRetries"));
 });
 

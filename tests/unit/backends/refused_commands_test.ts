@@ -3,7 +3,7 @@ import { assertEquals, assertStringIncludes } from "@std/assert";
 
 import { failure } from "../../../src/backends/redis/commands/failure.ts";
 import { shorten } from "../../../src/backends/redis/leases.ts";
-import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
+import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
 import { test } from "../../support/test.ts";
 
 /** As Redis 7.0.15, Redis 8.8 and Valkey 9.1 answer. */
@@ -24,7 +24,12 @@ const NO_TIME = [
 
 for (const text of NO_KEY) {
   test(`the keys are named after "${text}"`, () => {
-    const { message } = failure("acquire", "k", new Error(text), {} as Port);
+    const { message } = failure(
+      "acquire",
+      "k",
+      new Error(text),
+      {} as RedisAdapter,
+    );
     assertStringIncludes(message, 'needs the right to "k" and "{k}:*"');
   });
 }
@@ -32,7 +37,7 @@ for (const text of NO_KEY) {
 for (const text of NO_TIME) {
   test(`a lease is shortened without TIME after "${text}"`, async () => {
     const sent: (readonly string[])[] = [];
-    const port: Port = {
+    const port: RedisAdapter = {
       setIfAbsent: () => Promise.reject(new Error("Not used")),
       eval: (_lua, _keys, args) =>
         sent.push(args) === 1

@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import { Probe } from "../../../src/backends/redis/probes/probe.ts";
-import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
+import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
 import { test } from "../../support/test.ts";
 
 const NOT_FROM_SCRIPTS =
@@ -77,7 +77,7 @@ const cases: [what: string, answer: unknown, plain: string, waiting: string][] =
 
 for (const [what, answer, ...expected] of cases) {
   test(`rights: ${what}`, async () => {
-    const port: Port = {
+    const port: RedisAdapter = {
       setIfAbsent: () => Promise.resolve("OK"),
       eval: () =>
         answer instanceof Error
@@ -98,7 +98,7 @@ for (const [what, answer, ...expected] of cases) {
 test("rights: who comes in the same moment asks once, and for a key of their own only after a no", async () => {
   let isForbidden = true;
   const asked: string[] = [];
-  const port: Port = {
+  const port: RedisAdapter = {
     setIfAbsent: () => Promise.resolve("OK"),
     eval(_lua, [key]) {
       asked.push(key);

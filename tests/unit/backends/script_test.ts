@@ -6,7 +6,7 @@ import {
   run,
   toVerdict,
 } from "../../../src/backends/redis/commands/script.ts";
-import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
+import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
 import { test } from "../../support/test.ts";
 
 const SCRIPT = define({
@@ -25,7 +25,7 @@ test("what may have been done is not sent again in full", async () => {
     // By now the server has seen it: it does this, and the answer is lost.
     () => Promise.reject(new Error("Socket closed unexpectedly")),
   ];
-  const port: Port = {
+  const port: RedisAdapter = {
     setIfAbsent: () => Promise.reject(new Error("not asked for")),
     eval(_lua, [key]) {
       sent.push(`in full ${key}`);
@@ -46,7 +46,7 @@ test("what may have been done is not sent again in full", async () => {
 
 test("a script whose bringer has no answer is brought by the next", async () => {
   const brought: string[] = [];
-  const port: Port = {
+  const port: RedisAdapter = {
     setIfAbsent: () => Promise.reject(new Error("not asked for")),
     // By requests of their own, of which one is lost.
     eval(_lua, [key]) {

@@ -5,7 +5,7 @@ import { LockBackendError, once } from "@dreamer/utils/lock";
 import { RedisBackend } from "../../../src/backends/redis/backend.ts";
 import { toNotification } from "../../../src/backends/postgres/queue.ts";
 import { toMessage } from "../../../src/backends/redis/scripts/queue_replies.ts";
-import type { Port } from "../../../src/backends/redis/clients/adapter.ts";
+import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
 import { everything } from "../../../src/connect.ts";
 import {
   drawOwner,
@@ -182,7 +182,7 @@ const REPLIES: readonly [name: string, ask: Operation, replies: unknown[]][] = [
 /** A backend whose server gives this reply, and is itself afterwards. */
 async function backendThat(reply: unknown): Promise<RedisBackend> {
   let isAsked = false;
-  const port: Port = {
+  const port: RedisAdapter = {
     setIfAbsent: () => Promise.resolve("OK"),
     eval(lua) {
       if (isAsked) {

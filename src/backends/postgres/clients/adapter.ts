@@ -3,7 +3,7 @@
 import type { Listener } from "../../shared/connections.ts";
 
 /** A PostgreSQL client. */
-export interface PostgresPort {
+export interface PostgresAdapter {
   /** Sends a statement with one text parameter, and returns its one text value. */
   call(sql: string, argument: string): Promise<string | null>;
   /**

@@ -3,10 +3,10 @@
 import { kindOf, wrongType } from "../../../core/common/checks.ts";
 import { type PgPool, pgPool } from "./pg.ts";
 import { type PgLite, pgLite } from "./pglite.ts";
-import type { PostgresPort } from "./adapter.ts";
+import type { PostgresAdapter } from "./adapter.ts";
 import { type SqlFunction, sqlFunction } from "./sql_function.ts";
 
-export type { PgLite, PgPool, PostgresPort, SqlFunction };
+export type { PgLite, PgPool, PostgresAdapter, SqlFunction };
 
 /** A PostgreSQL client: a `Pool` of `pg`, postgres.js, `Bun.sql` or PGlite. */
 export type PostgresClient = PgPool | SqlFunction | PgLite;
@@ -16,7 +16,7 @@ export type PostgresClient = PgPool | SqlFunction | PgLite;
  *
  * @throws {TypeError} It is none, a single connection or a transaction, or too old.
  */
-export function portOf(client: PostgresClient): PostgresPort {
+export function adapterOf(client: PostgresClient): PostgresAdapter {
   const all = Object(client) as Record<string, unknown>;
   const has = (...names: string[]) =>
     names.every((name) => typeof all[name] === "function");

@@ -9,7 +9,7 @@ import {
   ignore,
   lastOf,
   noFreeConnection,
-  type PostgresPort,
+  type PostgresAdapter,
   valueOf,
 } from "./adapter.ts";
 
@@ -93,7 +93,7 @@ const sentAt = new WeakMap<object, number>();
 const SLOW_MS = 500;
 
 /** The port for a `Pool` of `pg`. */
-export function pgPool(client: PgPool): PostgresPort {
+export function pgPool(client: PgPool): PostgresAdapter {
   const pool = client as unknown as Internals;
   return {
     call: async (sql, argument) => valueOf(await query(pool, sql, [argument])),

@@ -1,6 +1,6 @@
 /** PGlite: PostgreSQL in this process. */
 
-import { ignore, lastOf, type PostgresPort, valueOf } from "./adapter.ts";
+import { ignore, lastOf, type PostgresAdapter, valueOf } from "./adapter.ts";
 
 /** A database of PGlite. */
 export interface PgLite {
@@ -18,7 +18,7 @@ export interface PgLite {
 }
 
 /** The port for a database of PGlite. */
-export function pgLite(client: PgLite): PostgresPort {
+export function pgLite(client: PgLite): PostgresAdapter {
   return {
     call: async (sql, argument) => valueOf(await client.query(sql, [argument])),
     run: async (sql) => lastOf(await client.exec(sql)),

@@ -1,7 +1,7 @@
 /** Sends what a client refuses because too many of its commands wait for an answer. */
 
 import { pause, systemClock } from "../../../core/util/clock.ts";
-import { type Port, sendingBy } from "./adapter.ts";
+import { type RedisAdapter, sendingBy } from "./adapter.ts";
 
 /** The errors of Valkey GLIDE and node-redis. If it is connected, the command was not sent. */
 const IS_FULL = /maximum inflight requests|The queue is full/i;
@@ -12,8 +12,11 @@ const PAUSE_FIRST_MS = 5;
 const PAUSE_LAST_MS = 100;
 
 /** A port whose commands for locks wait until there is room. */
-export function withRoom(port: Port, isAway?: () => boolean): Port {
-  return sendingBy(port, (_, send) => whenThereIsRoom(send, isAway));
+export function withBackpressure(
+  adapter: RedisAdapter,
+  isAway?: () => boolean,
+): RedisAdapter {
+  return sendingBy(adapter, (_, send) => whenThereIsRoom(send, isAway));
 }
 
 /**

@@ -6,7 +6,7 @@ import {
   keepListening,
   track,
 } from "../../shared/connections.ts";
-import type { Port } from "./adapter.ts";
+import type { RedisAdapter } from "./adapter.ts";
 
 /** The members of Bun's `RedisClient` that are used. */
 export interface BunClient {
@@ -37,7 +37,7 @@ const ignore = () => {};
  * The port of a Bun client. After a lost connection, it rejects commands without an
  * answer, from Bun 1.4 on.
  */
-export function bun(client: BunClient): Port {
+export function bun(client: BunClient): RedisAdapter {
   let hasFailed = false;
   /** Whether it has had no connection since its last answer. */
   let wasAway = false;

@@ -4,7 +4,7 @@
  */
 
 import { command, type CommandFunction, scan } from "./command.ts";
-import type { Port } from "./adapter.ts";
+import type { RedisAdapter } from "./adapter.ts";
 
 /** The members of a client with callbacks that are used. */
 export interface CallbackClient {
@@ -32,7 +32,7 @@ interface Extras {
 }
 
 /** The port of a client with callbacks. Waiters poll. */
-export function callbacks(client: CallbackClient): Port {
+export function callbacks(client: CallbackClient): RedisAdapter {
   const extras = client as Extras;
   const send: CommandFunction = ([name, ...args]) =>
     new Promise((resolve, reject) => {

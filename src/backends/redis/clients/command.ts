@@ -4,7 +4,7 @@
  */
 
 import { isWrongType, wrongType } from "../../../core/common/checks.ts";
-import type { Port } from "./adapter.ts";
+import type { RedisAdapter } from "./adapter.ts";
 import { inText } from "./text.ts";
 
 /**
@@ -30,7 +30,7 @@ import { inText } from "./text.ts";
 export type CommandFunction = (args: string[]) => Promise<unknown>;
 
 /** The port of a method that sends commands. */
-export function command(send: CommandFunction): Port {
+export function command(send: CommandFunction): RedisAdapter {
   return {
     setIfAbsent: (key, value, unit, amount) =>
       send(["SET", key, value, unit, String(amount), "NX"]),
@@ -43,7 +43,7 @@ export function command(send: CommandFunction): Port {
 }
 
 /** The same for a function of the user, which may throw instead of rejecting. */
-export function commandFunction(send: CommandFunction): Port {
+export function commandFunction(send: CommandFunction): RedisAdapter {
   const sendOrTell = async (args: string[]) => {
     try {
       return await send(args);

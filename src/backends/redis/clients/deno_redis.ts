@@ -6,7 +6,7 @@
 import { slotOf, tagFor } from "./slots.ts";
 import { command, type CommandFunction, scan } from "./command.ts";
 import { keyAt, type Master, mastersOf } from "./masters.ts";
-import type { Port } from "./adapter.ts";
+import type { RedisAdapter } from "./adapter.ts";
 
 /** The members of an `@db/redis` client that are used. */
 export interface DenoRedisClient {
@@ -35,7 +35,7 @@ interface Connection {
  * itself. Subscribing would block its only connection, and there is no public way to open
  * another, so waiters poll.
  */
-export function denoRedis(client: DenoRedisClient): Port {
+export function denoRedis(client: DenoRedisClient): RedisAdapter {
   const send: CommandFunction = ([name, ...args]) =>
     client.sendCommand(name, args).catch(rethrow);
   const hidden = whyHidden(client);
@@ -51,10 +51,10 @@ export function denoRedis(client: DenoRedisClient): Port {
  * is not an error. So the `NOSCRIPT` of a restarted server would block it for half a
  * minute.
  */
-function inFull(send: CommandFunction): Port {
-  const port = command(send);
-  delete port.evalSha;
-  return port;
+function inFull(send: CommandFunction): RedisAdapter {
+  const adapter = command(send);
+  delete adapter.evalSha;
+  return adapter;
 }
 
 /** The error with which the client hides its connection; `undefined` if it shows it. */
@@ -100,7 +100,7 @@ function loginsOf(client: Connection): () => Promise<void> | undefined {
 function single(
   client: DenoRedisClient & Connection,
   send: CommandFunction,
-): Port {
+): RedisAdapter {
   let isNew = !client.isConnected && !client.isClosed;
   let connecting: Promise<void> | undefined;
   let connections: number | undefined;
@@ -146,7 +146,7 @@ function single(
  * tag. It is the same for all slots of a master, as servers cache each text that they
  * receive.
  */
-function cluster(send: CommandFunction): Port {
+function cluster(send: CommandFunction): RedisAdapter {
   let known: Promise<readonly Master[]> | undefined;
   const evalAt = (
     slot: number,
@@ -158,7 +158,7 @@ function cluster(send: CommandFunction): Port {
     const count = String(keys.length);
     return send(["EVAL", script, count, ...keys, ...args]);
   };
-  const evalFor: Port["eval"] = async (lua, keys, args) => {
+  const evalFor: RedisAdapter["eval"] = async (lua, keys, args) => {
     const slot = slotOf(keys[0]);
     known ??= mastersOf(send).catch((error) => {
       known = undefined;

@@ -2,7 +2,7 @@
 
 import { command, scan } from "./command.ts";
 import { clustered, emptyWrite, keyAt, mastersOf } from "./masters.ts";
-import type { Port } from "./adapter.ts";
+import type { RedisAdapter } from "./adapter.ts";
 import { whenThereIsRoom } from "./backpressure.ts";
 
 /** How many random nodes are asked for the masters, as one may have been removed. */
@@ -49,7 +49,7 @@ type Route =
  * The port of a GLIDE client. Its subscriptions are fixed when it is created, so waiters
  * poll. After a lost connection, it rejects commands without an answer.
  */
-export function glide(glideClient: GlideClient): Port {
+export function glide(glideClient: GlideClient): RedisAdapter {
   const client = glideClient as unknown as Extras;
   const send = (args: string[], route?: Route) =>
     // By default it refuses more than 1,000 commands at once.
@@ -57,7 +57,7 @@ export function glide(glideClient: GlideClient): Port {
       .catch((error) => {
         throw inServersWords(error);
       });
-  const one: Port = {
+  const one: RedisAdapter = {
     ...command((args) => send(args)),
     isClosed: () => client.isClosed ?? false,
     // Otherwise the pages would come from several replicas, each with cursors of its own.
@@ -69,7 +69,7 @@ export function glide(glideClient: GlideClient): Port {
         ),
     },
   };
-  const port: Port = client.fcallWithRoute === undefined ? one : {
+  const adapter: RedisAdapter = client.fcallWithRoute === undefined ? one : {
     ...clustered(one, (key) => send(emptyWrite(key))),
     async *scan(pattern) {
       const askAny = (args: string[]) => send(args, "randomNode");
@@ -86,14 +86,14 @@ export function glide(glideClient: GlideClient): Port {
     },
   };
   if (client.config?.compression?.enabled) {
-    const { setIfAbsent } = port;
+    const { setIfAbsent } = adapter;
     // `heedMinReplicas()` replaces `port.eval`, and needs its empty write to be plain.
-    port.setIfAbsent = (key, value, unit, amount) =>
+    adapter.setIfAbsent = (key, value, unit, amount) =>
       value === ""
         ? setIfAbsent(key, value, unit, amount)
-        : port.eval(SET_AS_IT_IS, [key], [value, unit, `${amount}`, "NX"]);
+        : adapter.eval(SET_AS_IT_IS, [key], [value, unit, `${amount}`, "NX"]);
   }
-  return port;
+  return adapter;
 }
 
 /** The server's codes for which GLIDE has other names. */

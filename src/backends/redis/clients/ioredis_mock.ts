@@ -2,7 +2,7 @@
 
 import { scan } from "./command.ts";
 import type { MinimalClient } from "./minimal.ts";
-import type { Port } from "./adapter.ts";
+import type { RedisAdapter } from "./adapter.ts";
 
 /** The members of an `ioredis-mock` client that are used. */
 export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
@@ -20,7 +20,7 @@ interface Commands {
  * The port of an `ioredis-mock` client. Waiters poll, as its clock may run backwards, and
  * it does not delete empty queues.
  */
-export function ioredisMock(client: IoredisMockClient): Port {
+export function ioredisMock(client: IoredisMockClient): RedisAdapter {
   const commands = client as unknown as Commands;
   const prefix = String(commands.options?.keyPrefix ?? "");
   return {

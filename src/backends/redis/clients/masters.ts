@@ -5,7 +5,7 @@
 
 import { unlessAnswered } from "../../../core/backend/timeout.ts";
 import { systemClock, within } from "../../../core/util/clock.ts";
-import { type Port, sendingBy } from "./adapter.ts";
+import { type RedisAdapter, sendingBy } from "./adapter.ts";
 import { tagFor } from "./slots.ts";
 import { inText } from "./text.ts";
 
@@ -82,15 +82,15 @@ const SILENT_MS = 1_000;
  * @param lookFor Has the client find out who has a key now.
  */
 export function clustered(
-  port: Port,
+  adapter: RedisAdapter,
   lookFor: (key: string) => Promise<unknown>,
-): Port {
+): RedisAdapter {
   let refreshing: Promise<unknown> | undefined;
   const refresh = (key: string) =>
     refreshing ??= within(systemClock, SILENT_MS, () => lookFor(key))
       .catch(() => {}).finally(() => refreshing = undefined);
-  const following = sendingBy(port, (key, send) => {
-    const doubt = () => void (port.isClosed?.() || refresh(key));
+  const following = sendingBy(adapter, (key, send) => {
+    const doubt = () => void (adapter.isClosed?.() || refresh(key));
     const answer = send();
     const now = systemClock.now();
     const answered = unlessAnswered(systemClock, now, SILENT_MS, doubt);

@@ -3,7 +3,7 @@
  * as a wrapper of a client, or a test double.
  */
 
-import type { Port } from "./adapter.ts";
+import type { RedisAdapter } from "./adapter.ts";
 
 /** The members that every client needs. */
 export interface MinimalClient {
@@ -20,7 +20,7 @@ export interface MinimalClient {
 }
 
 /** The port of an object with only these members. */
-export function minimal(client: MinimalClient): Port {
+export function minimal(client: MinimalClient): RedisAdapter {
   return {
     // Async, as a test double may throw instead of rejecting, or return without a
     // promise.

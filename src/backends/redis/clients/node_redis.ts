@@ -11,8 +11,8 @@ import { byCluster, type Cluster } from "./node_redis/cluster.ts";
 import { type Chaining, evalAndWaitBy } from "./node_redis/replicas.ts";
 import { bySentinel, type Sentinel } from "./node_redis/sentinel.ts";
 import { type Duplicable, listening } from "./node_redis/subscriptions.ts";
-import type { Port } from "./adapter.ts";
-import { withRoom } from "./backpressure.ts";
+import type { RedisAdapter } from "./adapter.ts";
+import { withBackpressure } from "./backpressure.ts";
 
 /** The members of a node-redis client that are used. */
 export interface NodeRedisClient {
@@ -60,23 +60,25 @@ interface Extras extends Duplicable, Chaining {
 }
 
 /** The port of a node-redis client. */
-export function nodeRedis(client: NodeRedisClient): Port {
+export function nodeRedis(client: NodeRedisClient): RedisAdapter {
   const extras = client as unknown as Extras;
-  const port = portOf(client, extras);
-  if (isSentinel(extras)) return bySentinel(port, extras);
+  const adapter = adapterOf(client, extras);
+  if (isSentinel(extras)) return bySentinel(adapter, extras);
   if (isCluster(extras)) {
     return byCluster(
-      port,
+      adapter,
       extras,
-      (node, pattern) => scanAt(node as Extras, port.keyPrefix!, pattern),
+      (node, pattern) => scanAt(node as Extras, adapter.keyPrefix!, pattern),
     );
   }
-  const best = isPlain(extras) ? { ...port, ...byWords(extras) } : port;
+  const best = isPlain(extras) ? { ...adapter, ...byWords(extras) } : adapter;
   const { commandsQueueMaxLength: most, disableOfflineQueue } =
     extras.options ?? {};
   if (!most) return best;
-  const isAway = () => port.disconnected!() !== undefined;
-  return disableOfflineQueue ? withRoom(best) : withRoom(best, isAway);
+  const isAway = () => adapter.disconnected!() !== undefined;
+  return disableOfflineQueue
+    ? withBackpressure(best)
+    : withBackpressure(best, isAway);
 }
 
 /** A client that can send raw commands. */
@@ -95,12 +97,12 @@ function isPlain(client: Extras): client is Plain {
 }
 
 /** The commands of every lock, as raw commands. */
-function byWords(client: Plain): Partial<Port> {
+function byWords(client: Plain): Partial<RedisAdapter> {
   const { setIfAbsent, evalSha } = command((args) => client.sendCommand(args));
   return { setIfAbsent, evalSha: evalSha! };
 }
 
-function portOf(client: NodeRedisClient, extras: Extras): Port {
+function adapterOf(client: NodeRedisClient, extras: Extras): RedisAdapter {
   const keyPrefix = String(extras._keyPrefix ?? "");
   return {
     setIfAbsent: (key, value, unit, amount) =>

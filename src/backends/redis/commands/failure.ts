@@ -1,7 +1,7 @@
 /** Turns the errors of Redis and its clients into `LockBackendError`s. */
 
 import { NOT_LOCAL } from "../clients/masters.ts";
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { disconnection } from "../../../core/backend/timeout.ts";
 import { isWrongType } from "../../../core/common/checks.ts";
 import { derivedKey } from "./keys.ts";
@@ -84,20 +84,20 @@ function replyOf(cause: unknown): string | undefined {
  * The `LockBackendError` for a failure of the client or server. It does not repeat the
  * text of `cause`, which may contain secrets.
  *
- * @param port The port that was used.
+ * @param redis The port that was used.
  * @throws {TypeError} `cause`, if the caller passed something else than a client.
  */
 export function failure(
   action: string,
   key: string,
   cause: unknown,
-  port: Port,
+  redis: RedisAdapter,
 ): LockBackendError {
   if (isWrongType(cause)) throw cause;
   const reply = replyOf(cause);
   // Clients that follow redirections have errors of their own for them.
   const wasRedirected = REDIRECTED.test(String(cause));
-  const isMisled = reply === "MOVED" && !port.isCluster && !wasRedirected;
+  const isMisled = reply === "MOVED" && !redis.isCluster && !wasRedirected;
   if (isMisled) {
     const what = "the server is one node of a Cluster (MOVED); " +
       "use the Cluster client of your library";
@@ -114,17 +114,17 @@ export function failure(
     : reply === "MOVED" && wasRedirected
     ? "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)"
     : reply === "WRONGTYPE"
-    ? `the server answered WRONGTYPE; ${heldData(action, key, port)}`
+    ? `the server answered WRONGTYPE; ${heldData(action, key, redis)}`
     : reply === "OOM"
     ? "Redis is out of memory (OOM)"
     : reply !== undefined
-    ? `the server answered ${reply}${missingRight(key, cause, port)}`
+    ? `the server answered ${reply}${missingRight(key, cause, redis)}`
     : name === "UpstashError"
     ? "the service answered with an error: see the cause"
     : name === "UnexpectedReply"
     ? "the client's answer is not that of a script; it changes answers, or " +
-      heldData(action, key, port)
-    : whyNoReply(cause, port);
+      heldData(action, key, redis)
+    : whyNoReply(cause, redis);
   const message = `Cannot ${action} "${key}": ${what}`;
   const error = new LockBackendError(key, message, cause, reply);
   // Bun's client takes it for a refused login, and stays closed.
@@ -144,18 +144,18 @@ const OF_NETWORK =
   /timed? ?out|conn|\bE(?:HOST|NET|NOTFOUND|NOENT|AI_|PIPE)|socket|stream|fetch|network|max ?retries|offline|closed|abort|no answer|slots|terminated/i;
 
 /** Explains an error that is no reply of the server. */
-function whyNoReply(cause: unknown, port: Port): string {
+function whyNoReply(cause: unknown, redis: RedisAdapter): string {
   const { name, constructor } = Object(cause) as Partial<Error>;
   // The errors of node-redis have classes, but no `name`.
   const kind = codeIn(cause) ?? (name === "Error" ? constructor?.name : name);
   const hint = typeof kind === "string" && kind !== "Error" ? ` (${kind})` : "";
-  if (port.isClosed?.()) {
+  if (redis.isClosed?.()) {
     const advice = kind === "ERR_REDIS_CONNECTION_CLOSED"
       ? "; Bun's client also closes after maxRetries failed reconnects, so raise that option"
       : "";
     return `the client is closed${hint}${advice}`;
   }
-  const state = disconnection(port);
+  const state = disconnection(redis);
   return state !== "" || OF_NETWORK.test(`${kind} ${String(cause)}`)
     ? `no answer from the server${hint}${state}`
     : `the client has failed${hint}: see the cause of this error`;
@@ -171,8 +171,8 @@ function codeIn(error: unknown, depth = 4): string | undefined {
 }
 
 /** The keys of a lock that other programs must not use. */
-function heldData(action: string, key: string, port: Port): string {
-  return `"${key}" or one of "${derivedKey(port, key, "*")}" ` +
+function heldData(action: string, key: string, redis: RedisAdapter): string {
+  return `"${key}" or one of "${derivedKey(redis, key, "*")}" ` +
     "holds other data than a lock" +
     // A list asks for many locks at once, and names the first of them.
     (action === "inspect" ? ", or a key of a lock that is listed with it" : "");
@@ -182,15 +182,15 @@ function heldData(action: string, key: string, port: Port): string {
 function missingRight(
   key: string,
   cause: unknown,
-  port: Port,
+  redis: RedisAdapter,
 ): string {
   const text = String(cause);
   if (/no permissions to access database/i.test(text)) {
     return "; its user may not use this database";
   }
   if (/no permissions to access|can't access at least one/i.test(text)) {
-    const { keyPrefix = "" } = port;
-    const [own, others] = [key, derivedKey(port, key, "*")]
+    const { keyPrefix = "" } = redis;
+    const [own, others] = [key, derivedKey(redis, key, "*")]
       .map((name) => `"${keyPrefix}${name}"`);
     return `; its user needs the right to ${own} and ${others}`;
   }
@@ -213,10 +213,10 @@ export function unknownCommand(cause: unknown): string {
 export function failing(
   action: string,
   key: string,
-  port: Port,
+  redis: RedisAdapter,
 ): (cause: unknown) => never {
   return (cause) => {
-    throw failure(action, key, cause, port);
+    throw failure(action, key, cause, redis);
   };
 }
 
@@ -249,10 +249,10 @@ export function isAboutSlots({ reply, cause }: LockBackendError): boolean {
  * or the reply may be about a repeated command.
  */
 export function mayBeDone(
-  port: Port,
+  redis: RedisAdapter,
   { reply, cause }: LockBackendError,
   epoch: unknown,
 ): boolean {
-  return reply === undefined || epoch !== port.resends?.() ||
+  return reply === undefined || epoch !== redis.resends?.() ||
     REDIRECTED.test(String(cause));
 }

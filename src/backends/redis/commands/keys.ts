@@ -1,6 +1,6 @@
 /** The names of the keys that belong to a lock. */
 
-import { type Port, slotPrefixOf } from "../clients/adapter.ts";
+import { type RedisAdapter, slotPrefixOf } from "../clients/adapter.ts";
 import { slotOf, tagFor, tagOf } from "../clients/slots.ts";
 
 /**
@@ -22,14 +22,14 @@ export type Derived =
 
 /** The keys of a lock, its queue, its fencing counter and its holders. */
 export function keysOf(
-  port: Port,
+  redis: RedisAdapter,
   key: string,
 ): [lock: string, queue: string, fence: string, holders: string] {
   return [
     key,
-    derivedKey(port, key, "line"),
-    derivedKey(port, key, "fence"),
-    derivedKey(port, key, "holders"),
+    derivedKey(redis, key, "line"),
+    derivedKey(redis, key, "fence"),
+    derivedKey(redis, key, "holders"),
   ];
 }
 
@@ -39,11 +39,11 @@ export function keysOf(
  * does not exist. A moving slot then refuses the whole script.
  */
 export function keysAtRest<Keys extends readonly string[]>(
-  port: Port,
+  redis: RedisAdapter,
   keys: Keys,
 ): Keys {
-  if (!port.isCluster) return keys;
-  const all: readonly string[] = [...keys, derivedKey(port, keys[0], "check")];
+  if (!redis.isCluster) return keys;
+  const all: readonly string[] = [...keys, derivedKey(redis, keys[0], "check")];
   return all as Keys;
 }
 
@@ -58,11 +58,11 @@ export function keysAtRest<Keys extends readonly string[]>(
  * one.
  */
 export function derivedKey(
-  port: Port,
+  redis: RedisAdapter,
   key: string,
   what: Derived | "*",
 ): string {
-  const slotPrefix = slotPrefixOf(port);
+  const slotPrefix = slotPrefixOf(redis);
   if (slotPrefix) {
     // The prefix that the client adds counts for the slot as well.
     const whole = slotPrefix + key;

@@ -1,21 +1,21 @@
 /** The masters of a Cluster, as far as its client shows them. */
 
-import { type Port, slotPrefixOf } from "../clients/adapter.ts";
+import { type RedisAdapter, slotPrefixOf } from "../clients/adapter.ts";
 import { slotOf } from "../clients/slots.ts";
 
 /** The slot of `key`, with the prefix that the client adds. */
-export function slotIn(port: Port, key: string): number {
-  return slotOf(slotPrefixOf(port) + key);
+export function slotIn(redis: RedisAdapter, key: string): number {
+  return slotOf(slotPrefixOf(redis) + key);
 }
 
 /** The address of the master of `key`, or else its slot. `undefined` outside of a Cluster. */
 export function masterOrSlotOf(
-  port: Port,
+  redis: RedisAdapter,
   key: string,
 ): string | number | undefined {
-  if (!port.isCluster) return undefined;
-  const slot = slotIn(port, key);
-  return port.masterOf?.(slot) ?? slot;
+  if (!redis.isCluster) return undefined;
+  const slot = slotIn(redis, key);
+  return redis.masterOf?.(slot) ?? slot;
 }
 
 /**
@@ -24,20 +24,20 @@ export function masterOrSlotOf(
  * @returns A function that looks whether the masters are still there, and adds that of a key.
  */
 export function followMasters(
-  port: Port,
+  redis: RedisAdapter,
   onReplaced: () => void,
 ): (key: string) => void {
   /** One slot of each, by its address. */
   const slots = new Map<string, number>();
   return (key) => {
-    if (port.masterOf === undefined) return;
+    if (redis.masterOf === undefined) return;
     for (const [master, slot] of slots) {
-      if ((port.masterOf(slot) ?? master) === master) continue;
+      if ((redis.masterOf(slot) ?? master) === master) continue;
       slots.delete(master);
       onReplaced();
     }
-    const slot = slotIn(port, key);
-    const master = port.masterOf(slot);
+    const slot = slotIn(redis, key);
+    const master = redis.masterOf(slot);
     if (master !== undefined) slots.set(master, slot);
   };
 }

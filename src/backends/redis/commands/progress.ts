@@ -3,17 +3,17 @@
  * server is up, although the operation has not finished.
  */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 
-const repliedAt = new WeakMap<Port, number>();
+const repliedAt = new WeakMap<RedisAdapter, number>();
 
 /** Records a reply that leads to another command. */
-export function noteProgress(port: Port): void {
-  repliedAt.set(port, systemClock.now());
+export function noteProgress(redis: RedisAdapter): void {
+  repliedAt.set(redis, systemClock.now());
 }
 
 /** When the last such reply arrived, by the system's monotonic clock. */
-export function lastProgress(port: Port): number | undefined {
-  return repliedAt.get(port);
+export function lastProgress(redis: RedisAdapter): number | undefined {
+  return repliedAt.get(redis);
 }

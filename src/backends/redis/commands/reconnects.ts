@@ -1,25 +1,28 @@
 /** Tells of the new connections of a client, with one listener for all that want to know. */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { perObject } from "../../../core/util/per_object.ts";
 
-const reconnectsOf = perObject((port: Port) => {
+const reconnectsOf = perObject((redis: RedisAdapter) => {
   const reconnects = { count: 0, listeners: new Set<() => void>() };
-  port.onReady?.(() => {
+  redis.onReady?.(() => {
     reconnects.count++;
     for (const listener of [...reconnects.listeners]) listener();
   });
   return reconnects;
 });
 
-/** A number that grows with each connection of `port`, if it has `onReady`. */
-export function connectionsOf(port: Port): number {
-  return reconnectsOf(port).count;
+/** A number that grows with each connection of `redis`, if it has `onReady`. */
+export function connectionsOf(redis: RedisAdapter): number {
+  return reconnectsOf(redis).count;
 }
 
 /** Calls `listener` for each such connection. Returns a function that ends that. */
-export function onReconnect(port: Port, listener: () => void): () => void {
-  const { listeners } = reconnectsOf(port);
+export function onReconnect(
+  redis: RedisAdapter,
+  listener: () => void,
+): () => void {
+  const { listeners } = reconnectsOf(redis);
   listeners.add(listener);
   return () => void listeners.delete(listener);
 }

@@ -1,6 +1,6 @@
 /** Defines Lua scripts, and runs them by their hash. */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
 import type { Verdict } from "../../../core/backend/backend.ts";
 import { systemClock, within } from "../../../core/util/clock.ts";
@@ -111,12 +111,12 @@ export const toLeftMs = (reply: unknown): number => {
  * restarted or told to forget its scripts, the full text is sent.
  */
 export function run<Result, Keys extends Names, Args extends Names>(
-  port: Port,
+  redis: RedisAdapter,
   script: Script<Result, Keys, Args>,
   keys: Values<Keys>,
   args: Values<Args>,
 ): Promise<Result> {
-  return runThen(port, script, keys, args, (result) => result, rethrow);
+  return runThen(redis, script, keys, args, (result) => result, rethrow);
 }
 
 /** Throws `cause`. */
@@ -129,7 +129,7 @@ export function rethrow(cause: unknown): never {
  * it.
  */
 export function runThen<Result, Keys extends Names, Args extends Names, Then>(
-  port: Port,
+  redis: RedisAdapter,
   script: Script<Result, Keys, Args>,
   keys: Values<Keys>,
   args: Values<Args>,
@@ -146,30 +146,32 @@ export function runThen<Result, Keys extends Names, Args extends Names, Then>(
     return then(result);
   };
   const { sha, lua } = script;
-  if (port.evalSha === undefined) {
-    return callAsync(() => port.eval(lua, keys, args)).then(decoded, fail);
+  if (redis.evalSha === undefined) {
+    return callAsync(() => redis.eval(lua, keys, args)).then(decoded, fail);
   }
   if (sha === undefined) {
     return prepare(script).then(() =>
-      runThen(port, script, keys, args, then, fail)
+      runThen(redis, script, keys, args, then, fail)
     );
   }
-  const reply = callAsync(() => port.evalSha!(sha, keys, args, lua));
+  const reply = callAsync(() => redis.evalSha!(sha, keys, args, lua));
   return reply.then(decoded, (error) => {
     if (!isUnknown(error)) return fail(error);
-    noteProgress(port);
-    return load(port, script, keys, args).then(decoded, fail);
+    noteProgress(redis);
+    return load(redis, script, keys, args).then(decoded, fail);
   });
 }
 
 /** The same with the full text, whether the server knows the script or not. */
 export function runInFull<Result, Keys extends Names, Args extends Names>(
-  port: Port,
+  redis: RedisAdapter,
   script: Script<Result, Keys, Args>,
   keys: Values<Keys>,
   args: Values<Args>,
 ): Promise<Result> {
-  return callAsync(() => port.eval(script.lua, keys, args)).then(script.decode);
+  return callAsync(() => redis.eval(script.lua, keys, args)).then(
+    script.decode,
+  );
 }
 
 /** Whether the server does not know the script. */
@@ -179,7 +181,7 @@ function isUnknown(error: unknown): boolean {
 
 /** A script whose full text is being sent. */
 interface Loading {
-  readonly port: Port;
+  readonly redis: RedisAdapter;
   readonly since: number;
   /** Resolves when the server has answered, or takes too long. */
   readonly done: Promise<void>;
@@ -192,18 +194,18 @@ const LOADING_MS = 100;
 
 /** Sends the full text of a script that the server does not know. */
 function load(
-  port: Port,
+  redis: RedisAdapter,
   script: Source,
   keys: readonly string[],
   args: readonly string[],
 ): Promise<unknown> {
-  const evalInFull = () => callAsync(() => port.eval(script.lua, keys, args));
+  const evalInFull = () => callAsync(() => redis.eval(script.lua, keys, args));
   // Thousands of calls may get this error at once, so only one sends the text. The others
   // wait, but not for long, as that request may be lost.
   const other = loading.get(script);
-  if (other?.port === port && systemClock.now() - other.since < LOADING_MS) {
+  if (other?.redis === redis && systemClock.now() - other.since < LOADING_MS) {
     return other.done
-      .then(() => port.evalSha!(script.sha!, keys, args, script.lua))
+      .then(() => redis.evalSha!(script.sha!, keys, args, script.lua))
       .catch((error) => {
         if (!isUnknown(error)) throw error;
         return evalInFull();
@@ -214,7 +216,7 @@ function load(
     if (loading.get(script) === own) loading.delete(script);
   });
   const done = within(systemClock, LOADING_MS, () => answered).catch(() => {});
-  const own: Loading = { port, since: systemClock.now(), done };
+  const own: Loading = { redis, since: systemClock.now(), done };
   loading.set(script, own);
   return reply;
 }

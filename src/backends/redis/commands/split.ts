@@ -1,15 +1,15 @@
 /** Splits a command for several keys if the server refuses those keys together. */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { LockBackendError } from "../../../core/common/errors.ts";
 import { failure, isAboutSlots, isAboutSome } from "./failure.ts";
 
 /** The clients that turned out to have a proxy and several shards behind them. */
-const sharded = new WeakSet<Port>();
+const sharded = new WeakSet<RedisAdapter>();
 
 /** Whether one command may use only keys with the same hash tag. */
-export function isSharded(port: Port): boolean {
-  return port.isCluster === true || sharded.has(port);
+export function isSharded(redis: RedisAdapter): boolean {
+  return redis.isCluster === true || sharded.has(redis);
 }
 
 /** A command with one result for each of several items. */
@@ -24,33 +24,33 @@ export interface Batch<Item, Result> {
  * tries each half, until each item has a result of its own.
  */
 export function sendTogether<Item, Result>(
-  port: Port,
+  redis: RedisAdapter,
   items: readonly Item[],
   batch: Batch<Item, Result>,
 ): Promise<readonly Result[]> {
   return batch.send(items).catch(async (cause) => {
     const error = cause instanceof LockBackendError
       ? cause
-      : failure("use", "", cause, port);
+      : failure("use", "", cause, redis);
     const isDivisible = error.reply === "WRONGTYPE" || isAboutSome(error);
     if (items.length <= 1 || !isDivisible) {
       return batch.fail?.(items, cause) ?? Promise.reject(cause);
     }
-    if (isAboutSlots(error)) sharded.add(port);
+    if (isAboutSlots(error)) sharded.add(redis);
     const half = items.length >> 1;
     const halves = [items.slice(0, half), items.slice(half)]
-      .map((some) => sendTogether(port, some, batch));
+      .map((some) => sendTogether(redis, some, batch));
     return (await Promise.all(halves)).flat() as Result[];
   });
 }
 
 /** The same for keys that may be on different shards: there, each gets a command of its own. */
 export async function sendAcrossShards<Item, Result>(
-  port: Port,
+  redis: RedisAdapter,
   items: readonly Item[],
   batch: Batch<Item, Result>,
 ): Promise<readonly Result[]> {
-  if (!isSharded(port)) return await sendTogether(port, items, batch);
-  const each = items.map((item) => sendTogether(port, [item], batch));
+  if (!isSharded(redis)) return await sendTogether(redis, items, batch);
+  const each = items.map((item) => sendTogether(redis, [item], batch));
   return (await Promise.all(each)).flat() as Result[];
 }

@@ -115,19 +115,19 @@ let processId: string | undefined;
 let callCount = 0;
 
 /** Debouncing calls across processes. */
-export const debouncing: Feature = (port) => ({
+export const debouncing: Feature = (redis) => ({
   debouncer: {
     join(key, waitMs) {
       processId ??= drawId();
       const args = [String(waitMs), processId, String(++callCount)] as const;
-      return run(port, JOIN_BURST, [derivedKey(port, key, "burst")], args)
-        .catch(failing("debounce", key, port));
+      return run(redis, JOIN_BURST, [derivedKey(redis, key, "burst")], args)
+        .catch(failing("debounce", key, redis));
     },
     ask({ key, number, waitMs, nextMs }) {
       const next = nextMs === undefined ? "" : String(Math.ceil(nextMs));
       const args = [number.toFixed(), String(waitMs), next] as const;
-      return run(port, ASK_BURST, [derivedKey(port, key, "burst")], args)
-        .catch(failing("debounce", key, port));
+      return run(redis, ASK_BURST, [derivedKey(redis, key, "burst")], args)
+        .catch(failing("debounce", key, redis));
     },
   },
 });

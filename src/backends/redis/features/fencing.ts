@@ -3,7 +3,7 @@
  * `fencedSet()`.
  */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import type { Hold, Verdict } from "../../../core/backend/backend.ts";
 import { failing } from "../commands/failure.ts";
 import type { Feature } from "../feature.ts";
@@ -51,23 +51,23 @@ return 1`,
 });
 
 /** Writes that are refused if a later holder has written before. */
-export const fencedWrites: Feature = (port) => ({
+export const fencedWrites: Feature = (redis) => ({
   writeFenced({ key, value, fencingToken, ttlMs }) {
-    const keys = [key, derivedKey(port, key, "seen")] as const;
+    const keys = [key, derivedKey(redis, key, "seen")] as const;
     const args = [value, String(fencingToken), String(ttlMs ?? "")] as const;
     return afterMove(() =>
-      run(port, WRITE, keys, args).catch(failing("write", key, port))
+      run(redis, WRITE, keys, args).catch(failing("write", key, redis))
     );
   },
 });
 
 /** Has a server of a quorum remember `token`, which another one has drawn. */
 export function raiseToken(
-  port: Port,
+  redis: RedisAdapter,
   { key, owner }: Hold,
   token: number,
 ): Promise<Verdict> {
-  const keys = [key, derivedKey(port, key, "fence")] as const;
-  return run(port, RAISE, keys, [owner, String(token)])
-    .catch(failing("fence", key, port));
+  const keys = [key, derivedKey(redis, key, "fence")] as const;
+  return run(redis, RAISE, keys, [owner, String(token)])
+    .catch(failing("fence", key, redis));
 }

@@ -1,6 +1,6 @@
 /** Inspects and lists locks, and releases them by force. */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import {
   type Backend,
   type Entry,
@@ -16,7 +16,10 @@ import {
 import { LockBackendError } from "../../../core/common/errors.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { fromRecord, HEAD_LENGTH } from "../../../core/backend/results.ts";
-import { answered, answeredEach } from "../../../core/backend/timeout.ts";
+import {
+  eachWithReplyLimit,
+  withReplyLimit,
+} from "../../../core/backend/timeout.ts";
 import { failing, failure } from "../commands/failure.ts";
 import type { Feature } from "../feature.ts";
 import { derivedKey, isDerived, keysOf } from "../commands/keys.ts";
@@ -209,72 +212,76 @@ const TELL = define({
 });
 
 /** Looking into locks, and releasing them by force. */
-export const inspection: Feature = (port, backend) => ({
+export const inspection: Feature = (redis, backend) => ({
   async inspect(key) {
-    const [answer] = await inspectAll(port, [key]);
+    const [answer] = await inspectAll(redis, [key]);
     if (answer instanceof Error) throw answer;
     return answer;
   },
-  inspectAll: (keys) => inspectAll(port, keys),
-  queued: () => readIndex(port).catch(failing("list", INDEX, port)),
-  scan: port.scan && (async function* (pattern) {
-    for await (const keys of scan(backend, port, pattern, true)) yield* keys;
+  inspectAll: (keys) => inspectAll(redis, keys),
+  queued: () => readIndex(redis).catch(failing("list", INDEX, redis)),
+  scan: redis.scan && (async function* (pattern) {
+    for await (const keys of scan(backend, redis, pattern, true)) yield* keys;
   }),
-  scanPages: port.scan &&
+  scanPages: redis.scan &&
     ((pattern, isForeignIncluded) =>
-      scan(backend, port, pattern, isForeignIncluded)),
-  forceRelease: (key, isMeant) => forceRelease(port, backend, key, isMeant),
-  forceReleaseOwner: (hold) => forceReleaseOwner(port, backend, hold),
+      scan(backend, redis, pattern, isForeignIncluded)),
+  forceRelease: (key, isMeant) => forceRelease(redis, backend, key, isMeant),
+  forceReleaseOwner: (hold) => forceReleaseOwner(redis, backend, hold),
 });
 
 /** The state of each key, or the error for one that is no lock. */
 function inspectAll(
-  port: Port,
+  redis: RedisAdapter,
   keys: readonly string[],
 ): Promise<readonly (Entry | LockBackendError)[]> {
-  const send = (some: readonly string[]) => inspectTogether(port, some);
-  return sendAcrossShards(port, keys, { send });
+  const send = (some: readonly string[]) => inspectTogether(redis, some);
+  return sendAcrossShards(redis, keys, { send });
 }
 
 async function inspectTogether(
-  port: Port,
+  redis: RedisAdapter,
   keys: readonly string[],
 ): Promise<readonly (Entry | LockBackendError)[]> {
   const all = keys.flatMap((key) => [
-    ...keysOf(port, key),
-    derivedKey(port, key, "result"),
-    derivedKey(port, key, "since"),
+    ...keysOf(redis, key),
+    derivedKey(redis, key, "result"),
+    derivedKey(redis, key, "since"),
   ]);
   const answers = await afterMove(() =>
-    run(port, INSPECT, all, []).then((answers) => {
+    run(redis, INSPECT, all, []).then((answers) => {
       if (answers.length !== keys.length) throw new UnexpectedReply();
       return answers;
-    }).catch(failing("inspect", keys[0], port))
+    }).catch(failing("inspect", keys[0], redis))
   );
   return answers.map((answer, i) =>
-    answer instanceof Error ? failure("inspect", keys[i], answer, port) : answer
+    answer instanceof Error
+      ? failure("inspect", keys[i], answer, redis)
+      : answer
   );
 }
 
 /** The keys that match a pattern, without those that belong to a lock. */
 async function* scan(
   backend: Backend,
-  port: Port,
+  redis: RedisAdapter,
   pattern: string,
   isForeignIncluded: boolean,
 ): AsyncGenerator<readonly string[]> {
   try {
-    const pages = scanUnbroken(port, pattern);
-    for await (const page of answeredEach(backend, "list", pattern, pages)) {
-      noteProgress(port);
+    const pages = scanUnbroken(redis, pattern);
+    for await (
+      const page of eachWithReplyLimit(backend, "list", pattern, pages)
+    ) {
+      noteProgress(redis);
       const keys = page.filter((key) => !isDerived(key));
       yield isForeignIncluded || keys.length === 0
         ? keys
-        : await answered(backend, "list", pattern, findOurs(port, keys));
+        : await withReplyLimit(backend, "list", pattern, findOurs(redis, keys));
     }
   } catch (cause) {
     if (cause instanceof LockBackendError) throw cause;
-    throw failure("list", pattern, cause, port);
+    throw failure("list", pattern, cause, redis);
   }
 }
 
@@ -283,32 +290,35 @@ const MOST_RESTARTS = 2;
 
 /** Begins again after a reconnect: a cursor means nothing to another server, or a restarted one. */
 async function* scanUnbroken(
-  port: Port,
+  redis: RedisAdapter,
   pattern: string,
 ): AsyncGenerator<readonly string[]> {
-  const connection = () => port.onReady && connectionsOf(port);
+  const connection = () => redis.onReady && connectionsOf(redis);
   scans: for (let i = 0; i < MOST_RESTARTS; i++) {
     let first: number | undefined;
-    for await (const page of port.scan!(pattern)) {
+    for await (const page of redis.scan!(pattern)) {
       first ??= connection();
       if (first !== connection()) continue scans;
       yield page;
     }
     return;
   }
-  yield* port.scan!(pattern);
+  yield* redis.scan!(pattern);
 }
 
 /** How many keys one command looks at, so that others get their turn. */
 const MOST_KEYS = 500;
 
 /** Those of `keys` that this library may have set. */
-async function findOurs(port: Port, keys: string[]): Promise<string[]> {
+async function findOurs(
+  redis: RedisAdapter,
+  keys: string[],
+): Promise<string[]> {
   const send = async (some: readonly string[]) =>
-    (await run(port, OURS, some, [])).map((at) => some[at - 1]);
+    (await run(redis, OURS, some, [])).map((at) => some[at - 1]);
   const parts: Promise<readonly string[]>[] = [];
   for (let i = 0; i < keys.length; i += MOST_KEYS) {
-    parts.push(sendAcrossShards(port, keys.slice(i, i + MOST_KEYS), { send }));
+    parts.push(sendAcrossShards(redis, keys.slice(i, i + MOST_KEYS), { send }));
   }
   return (await Promise.all(parts)).flat();
 }
@@ -323,22 +333,22 @@ const UNDECODED = "\ufffd";
  * command again, it does not release the lock of the next holder.
  */
 async function forceRelease(
-  port: Port,
+  redis: RedisAdapter,
   backend: Backend,
   key: string,
   isMeant: (owner: string) => boolean = () => true,
 ): Promise<boolean> {
-  const [lock, , , holders] = keysOf(port, key);
+  const [lock, , , holders] = keysOf(redis, key);
   const readOwners = () =>
     afterMove(() =>
-      run(port, OWNERS, [lock, holders], [])
-        .catch(failing("release", key, port))
+      run(redis, OWNERS, [lock, holders], [])
+        .catch(failing("release", key, redis))
     );
   const owners = await readOwners();
   const meant = owners.filter(isMeant);
-  if (meant.length > 0) noteProgress(port);
+  if (meant.length > 0) noteProgress(redis);
   const release = async (owner: string) => {
-    const isFreed = await forceReleaseOwner(port, backend, { key, owner });
+    const isFreed = await forceReleaseOwner(redis, backend, { key, owner });
     if (isFreed || !owner.includes(UNDECODED)) return;
     // Text can have that character, too, and its holder may have been faster.
     if (!(await readOwners()).includes(owner)) return;
@@ -353,7 +363,7 @@ async function forceRelease(
 
 /** Releases the lock as its owner would, and tells its process. */
 async function forceReleaseOwner(
-  port: Port,
+  redis: RedisAdapter,
   backend: Backend,
   hold: Hold,
 ): Promise<boolean> {
@@ -362,8 +372,8 @@ async function forceReleaseOwner(
   const inbox = /^[0-9a-f]{32}@([0-9a-f]+\*?)/.exec(owner)?.[1];
   // Other holders learn of it by their next renewal.
   if (inbox !== undefined) {
-    noteProgress(port);
-    await run(port, TELL, [key], [inbox, owner]).catch(() => {});
+    noteProgress(redis);
+    await run(redis, TELL, [key], [inbox, owner]).catch(() => {});
   }
   return isReleased(verdict);
 }

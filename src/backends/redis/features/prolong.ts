@@ -6,11 +6,11 @@ import { setLeft } from "../leases.ts";
 import { notesOf } from "../scripts/held_since.ts";
 
 /** Leases that can be prolonged: see `Backend.prolong()`. */
-export const prolonging: Feature = (port) => ({
+export const prolonging: Feature = (redis) => ({
   prolong(hold, byMs) {
-    notesOf(port)?.add([hold]);
-    return setLeft(port, hold, { byMs }).catch(
-      failing("extend", hold.key, port),
+    notesOf(redis)?.add([hold]);
+    return setLeft(redis, hold, { byMs }).catch(
+      failing("extend", hold.key, redis),
     );
   },
 });

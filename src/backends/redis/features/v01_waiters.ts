@@ -20,22 +20,22 @@ import {
 import { raiseToken } from "./fencing.ts";
 
 /** What a server of a quorum does besides. */
-export const membership: Feature = (port, backend) => {
+export const membership: Feature = (redis, backend) => {
   const raiseFence = (hold: Hold, token: number) =>
-    raiseToken(port, hold, token);
+    raiseToken(redis, hold, token);
   // There are no watchers where there is no queue.
-  if (mayBeDouble(port)) return { raiseFence };
+  if (mayBeDouble(redis)) return { raiseFence };
   return {
     raiseFence,
     acquireInTurn,
     async releaseAsMember(hold) {
-      const end = leftoversOf(port).beginRelease(hold);
-      const verdict = await releaseToWatcher(port, hold);
+      const end = leftoversOf(redis).beginRelease(hold);
+      const verdict = await releaseToWatcher(redis, hold);
       return verdict === "wanted" ? await backend.release(hold) : end(verdict);
     },
     endTurn(key) {
       // If that fails, the reservation for the turn expires in a moment.
-      releaseToWatcher(port, { key, owner: RESERVED }).catch(() => {});
+      releaseToWatcher(redis, { key, owner: RESERVED }).catch(() => {});
     },
   };
 };

@@ -9,7 +9,7 @@
  * script.
  */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 import { derivedKey } from "../commands/keys.ts";
@@ -40,7 +40,7 @@ const NOT_RUN = "min-replicas-to-write";
 const guardedScripts = new Map<string, Source>();
 
 /** The backends of one client share its port, and each would add another guard. */
-const heeding = new WeakSet<Port>();
+const heeding = new WeakSet<RedisAdapter>();
 
 /** A script that runs `lua` unless the server may want replicas. */
 function guarded(lua: string): Source {
@@ -55,27 +55,27 @@ function guarded(lua: string): Source {
 }
 
 /**
- * Makes the scripts of `port` fail as plain writes do while replicas are missing.
+ * Makes the scripts of `redis` fail as plain writes do while replicas are missing.
  *
  * @param mayBeSet Whether that is known already, so that no script has to find out.
  */
-export function heedMinReplicas(port: Port, mayBeSet: boolean): void {
-  if (heeding.has(port)) return;
-  heeding.add(port);
-  const { eval: evalInFull, evalSha } = port;
+export function heedMinReplicas(redis: RedisAdapter, mayBeSet: boolean): void {
+  if (heeding.has(redis)) return;
+  heeding.add(redis);
+  const { eval: evalInFull, evalSha } = redis;
   /** In a Cluster, each master has its own replicas. */
   const acceptedAt = new Map<unknown, number>();
   const writeAhead = async (key: string) => {
     const now = systemClock.now();
     try {
-      await port.setIfAbsent(derivedKey(port, key, "check"), "", "PX", 1);
+      await redis.setIfAbsent(derivedKey(redis, key, "check"), "", "PX", 1);
     } catch (error) {
       if (/NOREPLICAS/.test(String(error))) throw error;
       // The script needs less memory and fewer rights, and meets all other errors itself.
       if (!/\b(OOM|NOPERM)\b/.test(String(error))) return;
       await evalInFull(REQUIRE_A_REPLICA, [key], []);
     }
-    acceptedAt.set(masterOrSlotOf(port, key), now);
+    acceptedAt.set(masterOrSlotOf(redis, key), now);
   };
   const run = async (
     script: Source,
@@ -93,11 +93,11 @@ export function heedMinReplicas(port: Port, mayBeSet: boolean): void {
       if (inText(reply) !== NOT_RUN) return reply;
       mayBeSet = true;
     }
-    const at = acceptedAt.get(masterOrSlotOf(port, keys[0])) ?? -Infinity;
+    const at = acceptedAt.get(masterOrSlotOf(redis, keys[0])) ?? -Infinity;
     if (systemClock.now() - at >= COUNTED_MS) await writeAhead(keys[0]);
     return await send(script);
   };
-  port.eval = (lua, keys, args) => run({ lua, sha: undefined }, keys, args);
+  redis.eval = (lua, keys, args) => run({ lua, sha: undefined }, keys, args);
   if (evalSha === undefined) return;
-  port.evalSha = (sha, keys, args, lua) => run({ lua, sha }, keys, args);
+  redis.evalSha = (sha, keys, args, lua) => run({ lua, sha }, keys, args);
 }

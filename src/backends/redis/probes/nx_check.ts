@@ -5,7 +5,7 @@
  * granted through it.
  */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
 import { drawOwner } from "../../../core/common/owners.ts";
 import { derivedKey } from "../commands/keys.ts";
@@ -24,17 +24,17 @@ export type Proof =
 /** How long the key lasts that it is tried on, should nobody delete it. */
 const TRIAL_MS = 5_000;
 
-/** Tries the client behind `port` on a key beside `key`. */
-export function checkNx(port: Port, key: string): Promise<Proof> {
-  return attempt(port, key).catch((cause) => {
+/** Tries the client behind `redis` on a key beside `key`. */
+export function checkNx(redis: RedisAdapter, key: string): Promise<Proof> {
+  return attempt(redis, key).catch((cause) => {
     if (!String(cause).includes("NOPERM")) throw cause;
     // Its user may have the right to just this lock, and to the keys that belong to it.
-    return attempt(port, derivedKey(port, key, "check"));
+    return attempt(redis, derivedKey(redis, key, "check"));
   });
 }
 
 async function attempt(
-  port: Port,
+  redis: RedisAdapter,
   key: string,
   isLast = false,
 ): Promise<Proof> {
@@ -42,8 +42,8 @@ async function attempt(
   const trial = `${key}:{${drawOwner()}}:seen`;
   const owner = drawOwner();
   const set = async (owner: string) => {
-    const reply = await port.setIfAbsent(trial, owner, "PX", TRIAL_MS);
-    noteProgress(port);
+    const reply = await redis.setIfAbsent(trial, owner, "PX", TRIAL_MS);
+    noteProgress(redis);
     return reply;
   };
   const first = await set(owner);
@@ -53,28 +53,28 @@ async function attempt(
   }
   // A client that sent it twice tells of the second time only.
   const isOurs = inText(first) === "OK" ||
-    first === null && await holderOf(port, trial) === owner;
+    first === null && await holderOf(redis, trial) === owner;
   if (!isOurs) return { reply: first };
   const second = await set(drawOwner());
-  const leftMs = await remove(port, trial, owner);
+  const leftMs = await remove(redis, trial, owner);
   if (second !== null && second !== undefined) {
     // The key may have expired in between, or the server may have lost it.
-    if (!isLast) return await attempt(port, key, true);
+    if (!isLast) return await attempt(redis, key, true);
     return { fault: "it sets a key that exists in spite of NX" };
   }
   if (leftMs === -1) return { fault: "it sets a key without its expiry" };
   return { proven: true };
 }
 
-async function holderOf(port: Port, key: string): Promise<string> {
-  const holder = await (port.unverified?.get?.(key) ??
-    port.eval(`return redis.call("GET", KEYS[1])`, [key], []));
+async function holderOf(redis: RedisAdapter, key: string): Promise<string> {
+  const holder = await (redis.unverified?.get?.(key) ??
+    redis.eval(`return redis.call("GET", KEYS[1])`, [key], []));
   return String(inText(holder));
 }
 
 /** Deletes the key; what was left of it in ms, -1 if it had no expiry. */
 async function remove(
-  port: Port,
+  redis: RedisAdapter,
   key: string,
   owner: string,
 ): Promise<unknown> {
@@ -83,12 +83,12 @@ redis.call("DEL", KEYS[1])
 return left`;
   try {
     // With its owner, as a double may take any script for the release.
-    return await port.eval(lua, [key], [owner]);
+    return await redis.eval(lua, [key], [owner]);
   } catch (error) {
     // One that knows no other script than ours keeps its keys in memory.
-    if (port.unverified?.del === undefined) throw error;
+    if (redis.unverified?.del === undefined) throw error;
     return undefined;
   } finally {
-    await port.unverified?.del?.(key);
+    await redis.unverified?.del?.(key);
   }
 }

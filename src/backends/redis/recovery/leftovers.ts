@@ -11,11 +11,11 @@
  * What is left in any other way ends with its lease.
  */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
 import { HOLD_UP_MS } from "../../../core/backend/clean_ups.ts";
 import { systemClock, within } from "../../../core/util/clock.ts";
-import { holdName } from "../../../core/common/map_key.ts";
+import { mapKeyOf } from "../../../core/common/map_key.ts";
 import { drewToken, hasInbox, permitsOf } from "../../../core/common/owners.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { perObject } from "../../../core/util/per_object.ts";
@@ -60,7 +60,7 @@ return found`,
 
 /** What one client may have left on its server. */
 export class Leftovers {
-  readonly #port: Port;
+  readonly #redis: RedisAdapter;
   readonly #cleanUps: CleanUps;
   readonly #missed = new MissedReleases();
   readonly #follow: (key: string) => void;
@@ -70,17 +70,17 @@ export class Leftovers {
   /** Whether the server was sent the text of `RELEASE_TO_NEXT`. */
   #hasSentText = false;
 
-  constructor(port: Port) {
-    this.#port = port;
+  constructor(redis: RedisAdapter) {
+    this.#redis = redis;
     this.#cleanUps = new CleanUps(() => this.#isClosed);
-    this.#follow = followMasters(port, () => this.search());
-    this.#notes = notesOf(port);
-    onReconnect(port, () => this.search());
+    this.#follow = followMasters(redis, () => this.search());
+    this.#notes = notesOf(redis);
+    onReconnect(redis, () => this.search());
   }
 
   /** After its QUIT, a client would only report that the connection has ended. */
   get #isClosed(): boolean {
-    return this.#port.isClosed?.() ?? false;
+    return this.#redis.isClosed?.() ?? false;
   }
 
   /**
@@ -94,7 +94,7 @@ export class Leftovers {
     for (const hold of holds) if (hold.isChosen) this.#missed.reuse(hold);
     if (this.#cleanUps.isEmpty) return undefined;
     const underWay = holds.flatMap(({ key, owner }) =>
-      this.#cleanUps.callOff(holdName(owner, key)) ?? []
+      this.#cleanUps.cancel(mapKeyOf(owner, key)) ?? []
     );
     return underWay.length > 0 ? Promise.all(underWay) : undefined;
   }
@@ -105,13 +105,13 @@ export class Leftovers {
    */
   beginRelease(hold: Hold): EndRelease {
     this.#notes?.remove(hold);
-    const epoch = this.#port.resends?.();
+    const epoch = this.#redis.resends?.();
     return (verdict) => {
       this.end(hold, verdict !== "done");
       if (verdict === "done") return verdict;
       this.withdraw(hold);
       // If the client has sent it twice, the first copy may have freed the lock.
-      return epoch === this.#port.resends?.() ? verdict : "unclear";
+      return epoch === this.#redis.resends?.() ? verdict : "unclear";
     };
   }
 
@@ -173,12 +173,12 @@ export class Leftovers {
    */
   async #lookFor(due: Claim[]): Promise<void> {
     // One script can't look at the keys of several slots.
-    const atOnce = this.#port.isCluster ? 1 : AT_ONCE;
+    const atOnce = this.#redis.isCluster ? 1 : AT_ONCE;
     while (due.length > 0 && !this.#isClosed) {
       const some = due.splice(0, atOnce);
       const forMs = Math.max(...some.map(({ ttlMs }) => ttlMs));
       await this.#cleanUps.add(`search ${due.length}`, forMs, async () => {
-        const found = await find(this.#port, some);
+        const found = await find(this.#redis, some);
         for (const hold of found) await this.#takeOutAgain(hold);
       });
     }
@@ -199,7 +199,7 @@ export class Leftovers {
     const { key, owner, ttlMs } = claim;
     // A request may be granted for as long as its queue lasts.
     const forMs = member === "" ? ttlMs : ttlMs + QUEUE_MS;
-    return this.#cleanUps.add(holdName(owner, key), forMs, async () => {
+    return this.#cleanUps.add(mapKeyOf(owner, key), forMs, async () => {
       await this.#send(claim, member);
       if (asking === undefined) return;
       // An answer after that leads to another clean-up.
@@ -214,29 +214,31 @@ export class Leftovers {
    */
   async #send(hold: Hold, member: string): Promise<void> {
     if (this.#isClosed) return;
-    const port = this.#port;
+    const redis = this.#redis;
     const { key, owner } = hold;
     const isAlone = member === "" && permitsOf(owner) === 0;
-    if (isAlone && await releaseInFull(port, hold) !== "wanted") return;
+    if (isAlone && await releaseInFull(redis, hold) !== "wanted") return;
     const send = this.#hasSentText ? run : runInFull;
     this.#hasSentText = true;
-    const keys = keysAtRest(port, keysOf(port, key));
-    await send(port, RELEASE_TO_NEXT, keys, [owner, "", "", member]);
+    const keys = keysAtRest(redis, keysOf(redis, key));
+    await send(redis, RELEASE_TO_NEXT, keys, [owner, "", "", member]);
   }
 }
 
 /** Those of `holds` that the server still has; all, if it does not take their keys together. */
 async function find(
-  port: Port,
+  redis: RedisAdapter,
   holds: readonly Claim[],
 ): Promise<readonly Claim[]> {
-  const keys = holds.flatMap(({ key }) => [key, derivedKey(port, key, "line")]);
+  const keys = holds.flatMap((
+    { key },
+  ) => [key, derivedKey(redis, key, "line")]);
   const args = holds.flatMap((hold) => [hold.owner, memberFor(hold)]);
   try {
-    const found = await run(port, FIND, keys, args);
+    const found = await run(redis, FIND, keys, args);
     return holds.filter((_, i) => found.includes(i));
   } catch (cause) {
-    const error = failure("release", keys[0], cause, port);
+    const error = failure("release", keys[0], cause, redis);
     if (isAboutSome(error) || error.reply === "WRONGTYPE") return holds;
     throw error;
   }
@@ -250,5 +252,7 @@ function memberFor({ key, owner }: Hold): string {
   return memberOf({ key, owner, ttlMs: lease.leaseMs, fencing });
 }
 
-/** Those of the client behind `port`, which all its backends share. */
-export const leftoversOf = perObject((port: Port) => new Leftovers(port));
+/** Those of the client behind `redis`, which all its backends share. */
+export const leftoversOf = perObject((redis: RedisAdapter) =>
+  new Leftovers(redis)
+);

@@ -8,7 +8,7 @@
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
 import { systemClock } from "../../../core/util/clock.ts";
-import { holdName } from "../../../core/common/map_key.ts";
+import { mapKeyOf } from "../../../core/common/map_key.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 
 /**
@@ -41,9 +41,9 @@ export class MissedReleases {
     const at = systemClock.now();
     this.#last[this.#count++ % MOST] = { key, owner, ttlMs, at };
     if (this.#former.size === 0) return undefined;
-    const former = this.#former.get(holdName(owner, key));
+    const former = this.#former.get(mapKeyOf(owner, key));
     if (former === undefined) return undefined;
-    this.#former.delete(holdName(owner, key));
+    this.#former.delete(mapKeyOf(owner, key));
     const claim = { key, owner: former, ttlMs };
     this.add(claim);
     return claim;
@@ -56,13 +56,13 @@ export class MissedReleases {
   rename(hold: Hold, owner: string): void {
     const [oldest] = this.#former.keys();
     if (this.#former.size >= MOST) this.#former.delete(oldest);
-    this.#former.set(holdName(owner, hold.key), hold.owner);
+    this.#former.set(mapKeyOf(owner, hold.key), hold.owner);
   }
 
   /** A caller asks for a lock with an owner of its choice, which may be one that was drawn. */
   reuse({ key, owner }: Hold): void {
     if (leaseIn(owner) === undefined || this.#reused.size >= MOST) return;
-    this.#reused.add(holdName(owner, key));
+    this.#reused.add(mapKeyOf(owner, key));
   }
 
   /**
@@ -72,7 +72,7 @@ export class MissedReleases {
   toRepeat({ key, owner, ttlMs = 0 }: Ended): Claim | undefined {
     const lease = leaseIn(owner);
     const mayBeReused = this.#reused.size >= MOST ||
-      this.#reused.has(holdName(owner, key));
+      this.#reused.has(mapKeyOf(owner, key));
     if (lease === undefined || mayBeReused) return undefined;
     return { key, owner, ttlMs: Math.max(ttlMs, lease.leaseMs) };
   }

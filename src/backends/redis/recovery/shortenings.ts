@@ -6,9 +6,9 @@
  * with it.
  */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import type { Hold } from "../../../core/backend/backend.ts";
-import { holdName } from "../../../core/common/map_key.ts";
+import { mapKeyOf } from "../../../core/common/map_key.ts";
 import { APART_MS } from "../scripts/leases.ts";
 
 /** How many holds to remember, and how many ends of each. */
@@ -51,22 +51,25 @@ export class Shortenings {
 }
 
 /** By owner and key, the last used last. */
-const all = new WeakMap<Port, Map<string, Shortenings>>();
+const all = new WeakMap<RedisAdapter, Map<string, Shortenings>>();
 
 /** Those of `hold`, if there were any. */
 export function findShortenings(
-  port: Port,
+  redis: RedisAdapter,
   { key, owner }: Hold,
 ): Shortenings | undefined {
-  return all.get(port)?.get(holdName(owner, key));
+  return all.get(redis)?.get(mapKeyOf(owner, key));
 }
 
 /** Those of `hold`, which is about to have one. */
-export function shorteningsOf(port: Port, { key, owner }: Hold): Shortenings {
-  const holds = all.get(port) ?? new Map<string, Shortenings>();
-  const shortenings = holds.get(holdName(owner, key)) ?? new Shortenings();
-  holds.delete(holdName(owner, key));
-  all.set(port, holds.set(holdName(owner, key), shortenings));
+export function shorteningsOf(
+  redis: RedisAdapter,
+  { key, owner }: Hold,
+): Shortenings {
+  const holds = all.get(redis) ?? new Map<string, Shortenings>();
+  const shortenings = holds.get(mapKeyOf(owner, key)) ?? new Shortenings();
+  holds.delete(mapKeyOf(owner, key));
+  all.set(redis, holds.set(mapKeyOf(owner, key), shortenings));
   const [oldest] = holds.keys();
   if (holds.size > MOST_HOLDS) holds.delete(oldest);
   return shortenings;

@@ -4,11 +4,11 @@
  * cost nothing more.
  */
 
-import { mayBeDouble, type Port } from "../clients/adapter.ts";
+import { mayBeDouble, type RedisAdapter } from "../clients/adapter.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
-import { holdName } from "../../../core/common/map_key.ts";
+import { mapKeyOf } from "../../../core/common/map_key.ts";
 import { perObject } from "../../../core/util/per_object.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { SEVERAL } from "./queue.ts";
@@ -49,12 +49,12 @@ return 1`,
 
 /** The notes about the locks of one client. */
 export class HoldNotes {
-  readonly #port: Port;
+  readonly #redis: RedisAdapter;
   /** When each hold was noted, in that order. Locks that were lost stay for an hour. */
   readonly #noted = new Map<string, number>();
 
-  constructor(port: Port) {
-    this.#port = port;
+  constructor(redis: RedisAdapter) {
+    this.#redis = redis;
   }
 
   /** Notes the holds of `claims`, which were extended, unless that was done lately. */
@@ -89,23 +89,25 @@ export class HoldNotes {
 
   /** Without waiting for the answer: a missing note does no harm. */
   #send(notes: readonly (readonly [Hold, string])[]): void {
-    const groups = this.#port.isCluster ? notes.map((note) => [note]) : [notes];
+    const groups = this.#redis.isCluster
+      ? notes.map((note) => [note])
+      : [notes];
     for (const group of groups) {
       const keys = group.flatMap(([{ key }]) => [
         key,
-        derivedKey(this.#port, key, "since"),
+        derivedKey(this.#redis, key, "since"),
       ]);
       const args = group.flatMap(([{ owner }, heldMs]) => [owner, heldMs]);
-      run(this.#port, NOTE, keys, args).catch(() => {});
+      run(this.#redis, NOTE, keys, args).catch(() => {});
     }
   }
 }
 
 /** The notes of a client; `undefined` if it may be a test double. */
-export const notesOf = perObject((port: Port) =>
-  mayBeDouble(port) ? undefined : new HoldNotes(port)
+export const notesOf = perObject((redis: RedisAdapter) =>
+  mayBeDouble(redis) ? undefined : new HoldNotes(redis)
 );
 
 function nameOf({ key, owner }: Hold): string {
-  return holdName(owner, key);
+  return mapKeyOf(owner, key);
 }

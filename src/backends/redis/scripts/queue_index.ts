@@ -4,7 +4,7 @@
  * short waits cost nothing more.
  */
 
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 import type { QueueRequest } from "../../../core/backend/server_queue.ts";
 import { define, run } from "../commands/script.ts";
@@ -46,12 +46,12 @@ interface Known {
 
 /** What one process adds to the index. */
 export class QueueIndex {
-  readonly #port: Port;
+  readonly #redis: RedisAdapter;
   /** In the order in which they were added. */
   readonly #known = new Map<string, Known>();
 
-  constructor(port: Port) {
-    this.#port = port;
+  constructor(redis: RedisAdapter) {
+    this.#redis = redis;
   }
 
   /** Adds the keys of requests that are repeated, unless that was done lately. */
@@ -77,11 +77,11 @@ export class QueueIndex {
     }
     if (keys.length === 0) return;
     // Without waiting for the answer: a key that is missing is found by a SCAN.
-    run(this.#port, ADD, [INDEX], keys).catch(() => {});
+    run(this.#redis, ADD, [INDEX], keys).catch(() => {});
   }
 }
 
 /** The keys in the index. Nobody may wait for them any more. */
-export function readIndex(port: Port): Promise<string[]> {
-  return run(port, READ, [INDEX], []);
+export function readIndex(redis: RedisAdapter): Promise<string[]> {
+  return run(redis, READ, [INDEX], []);
 }

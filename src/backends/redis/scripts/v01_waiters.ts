@@ -7,7 +7,7 @@ import type {
   Refusal,
   Verdict,
 } from "../../../core/backend/backend.ts";
-import type { Port } from "../clients/adapter.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { failing } from "../commands/failure.ts";
 import { derivedKey, keysOf } from "../commands/keys.ts";
 import {
@@ -98,22 +98,24 @@ end`,
 
 /** One attempt by the process that has the turn. */
 export function acquireInTurn(
-  port: Port,
+  redis: RedisAdapter,
   { key, owner, ttlMs }: Claim,
   isFenced: boolean,
 ): Promise<Grant | Refusal> {
-  const [lock, , fence] = keysOf(port, key);
-  const keys = [lock, fence, derivedKey(port, key, "watch")] as const;
+  const [lock, , fence] = keysOf(redis, key);
+  const keys = [lock, fence, derivedKey(redis, key, "watch")] as const;
   const args = [owner, String(ttlMs), isFenced ? "1" : ""] as const;
-  return run(port, ACQUIRE, keys, args);
+  return run(redis, ACQUIRE, keys, args);
 }
 
 /** Releases the lock, and notifies its first watcher. */
 export function releaseToWatcher(
-  port: Port,
+  redis: RedisAdapter,
   { key, owner }: Hold,
 ): Promise<Verdict | "wanted"> {
-  const [lock, queue] = keysOf(port, key);
-  const keys = [lock, queue, derivedKey(port, key, "watch")] as const;
-  return run(port, RELEASE, keys, [owner]).catch(failing("release", key, port));
+  const [lock, queue] = keysOf(redis, key);
+  const keys = [lock, queue, derivedKey(redis, key, "watch")] as const;
+  return run(redis, RELEASE, keys, [owner]).catch(
+    failing("release", key, redis),
+  );
 }

@@ -1,6 +1,6 @@
 /** Sends a script and `WAIT` through one connection of node-redis. */
 
-import type { Port } from "../adapter.ts";
+import type { RedisAdapter } from "../adapter.ts";
 
 /** The members of a client that this needs. */
 export interface Chaining {
@@ -25,7 +25,7 @@ interface Chain {
   execAsPipeline(): Promise<unknown[]>;
 }
 
-type EvalAndWait = NonNullable<Port["evalAndWait"]>;
+type EvalAndWait = NonNullable<RedisAdapter["evalAndWait"]>;
 
 /** The `evalAndWait` of a client, pool, cluster or sentinel. */
 export function evalAndWaitBy(

@@ -2,8 +2,8 @@
 
 import { pause, systemClock } from "../../../../core/util/clock.ts";
 import { scan } from "../command.ts";
-import type { Port } from "../adapter.ts";
-import { withRoom } from "../backpressure.ts";
+import type { RedisAdapter } from "../adapter.ts";
+import { withBackpressure } from "../backpressure.ts";
 import { type Duplicable, listening } from "./subscriptions.ts";
 
 /** The members of a sentinel client that are used. */
@@ -27,8 +27,11 @@ interface Primary extends Duplicable {
   on(event: string, listener: () => void): unknown;
 }
 
-/** `port` with the differences of a sentinel client. */
-export function bySentinel(port: Port, client: Sentinel): Port {
+/** `adapter` with the differences of a sentinel client. */
+export function bySentinel(
+  adapter: RedisAdapter,
+  client: Sentinel,
+): RedisAdapter {
   let primary: Primary | undefined;
   let isLooking = false;
   const listeners: (() => void)[] = [];
@@ -64,7 +67,7 @@ export function bySentinel(port: Port, client: Sentinel): Port {
     return primary?.isOpen ? [primary] : [];
   };
   return {
-    ...withRoom(port),
+    ...withBackpressure(adapter),
     resends() {
       isNew &&= !client.isReady;
       followPrimary();
@@ -77,7 +80,7 @@ export function bySentinel(port: Port, client: Sentinel): Port {
       scan(
         (words) => client.sendCommand(false, words),
         pattern,
-        port.keyPrefix,
+        adapter.keyPrefix,
       ),
   };
 }
