@@ -1,30 +1,36 @@
 /** Reads the command line and calls the command. */
 import { basename } from "node:path";
 
-import { completionFor } from "./completion.ts";
+import { completionFor } from "./arguments/completion.ts";
 import { EXIT, Failure, misused } from "./failure.ts";
-import { helpOf } from "./help.ts";
-import { labelFor, type Wanted } from "./hold.ts";
-import { passesDescriptors } from "./inherited.ts";
-import { free, ls, show } from "./look.ts";
+import { helpOf } from "./arguments/help.ts";
+import { labelFor, type Wanted } from "./lock/hold.ts";
+import { passesDescriptors } from "./child/inherited.ts";
+import { free, ls, show } from "./commands/look.ts";
 import { after } from "./timers.ts";
-import { acquire, extend, release } from "./manual.ts";
+import { acquire, extend, release } from "./commands/manual.ts";
 import {
   putNameFirst,
   readArguments,
   type Said,
   similarOption,
-} from "./options.ts";
+} from "./arguments/options.ts";
 import process from "./process.ts";
-import { programOf } from "./processes.ts";
-import type { Verbosity } from "./report.ts";
-import { type Errand, run } from "./run.ts";
-import { type Place, readPlaces } from "./places.ts";
-import { connectTo } from "./servers.ts";
-import { flush, print, stderr, stdout, whyUnwritten } from "./streams.ts";
-import { SUBCOMMANDS } from "./subcommands.ts";
-import { isTypo, jsonLine, redact, toLine } from "./text.ts";
-import { watch } from "./watch.ts";
+import { programOf } from "./child/processes.ts";
+import type { Verbosity } from "./terminal/report.ts";
+import { type Errand, run } from "./commands/run.ts";
+import { type Place, readPlaces } from "./servers/places.ts";
+import { connectTo } from "./servers/servers.ts";
+import {
+  flush,
+  print,
+  stderr,
+  stdout,
+  whyUnwritten,
+} from "./terminal/streams.ts";
+import { SUBCOMMANDS } from "./arguments/subcommands.ts";
+import { isTypo, jsonLine, redact, toLine } from "./terminal/text.ts";
+import { watch } from "./commands/watch.ts";
 
 /** The same as in deno.json and package.json, as a test checks. */
 export const VERSION = "0.2.0";

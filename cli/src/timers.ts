@@ -1,5 +1,5 @@
 /** Timers, for a program that may be suspended. */
-import { FURTHEST_MS } from "./text.ts";
+import { FURTHEST_MS } from "./terminal/text.ts";
 
 /** A timer that is later than this shows that the program did not run. */
 const LATE_MS = 100;

@@ -12,7 +12,7 @@ import {
   startRedis,
 } from "../../tests/support/redis_server.ts";
 import { after, before, test } from "../../tests/support/test.ts";
-import { SUBCOMMANDS } from "../src/subcommands.ts";
+import { SUBCOMMANDS } from "../src/arguments/subcommands.ts";
 import {
   columnsOf,
   plain,
@@ -21,8 +21,8 @@ import {
   safe,
   showDuration,
   table,
-} from "../src/text.ts";
-import { waitingLine } from "../src/waiting.ts";
+} from "../src/terminal/text.ts";
+import { waitingLine } from "../src/lock/waiting.ts";
 import {
   asked,
   launch,

@@ -12,7 +12,7 @@ import { FakeClock } from "../../tests/support/fake_clock.ts";
 import { FakeTimers } from "../../tests/support/fake_timers.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { keep, whenReady } from "../src/keep.ts";
+import { keep, whenReady } from "../src/commands/keep.ts";
 import { after } from "../src/timers.ts";
 
 const HELD = { ttl: 600, autoExtend: true };

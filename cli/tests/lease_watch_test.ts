@@ -6,9 +6,9 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock } from "../../tests/support/fake_clock.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { release } from "../src/hold.ts";
-import { storeAndRelease } from "../src/keep.ts";
-import { watchLease } from "../src/lease_watch.ts";
+import { release } from "../src/lock/hold.ts";
+import { storeAndRelease } from "../src/commands/keep.ts";
+import { watchLease } from "../src/lock/lease_watch.ts";
 
 const SLEEPS = [
   { what: "within the lease", leftMs: 10_000, failures: 0 },

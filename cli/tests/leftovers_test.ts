@@ -6,13 +6,13 @@ import process from "node:process";
 
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { GUARD } from "../src/guard.ts";
+import { GUARD } from "../src/child/guard.ts";
 import {
   countsAsStopped,
   hasEnded,
   isStopped,
   listProcesses,
-} from "../src/processes.ts";
+} from "../src/child/processes.ts";
 import {
   isAlive,
   isGuarded,

@@ -21,8 +21,8 @@ import {
 } from "../../tests/support/redis_server.ts";
 import { after, before, test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { locksOf, tableOf } from "../src/look.ts";
-import { showHolder } from "../src/report.ts";
+import { locksOf, tableOf } from "../src/commands/look.ts";
+import { showHolder } from "../src/terminal/report.ts";
 import {
   asked,
   binary,

@@ -4,7 +4,11 @@ import { assertEquals, assertRejects } from "@std/assert";
 import { acquireLock, LockNotAcquiredError } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
-import { acquireOnce, RunByAnother, storeExitCode } from "../src/once.ts";
+import {
+  acquireOnce,
+  RunByAnother,
+  storeExitCode,
+} from "../src/commands/once.ts";
 
 test("once ends though the exit code of the other run never arrives", async () => {
   const on = memory();

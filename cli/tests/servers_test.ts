@@ -22,7 +22,7 @@ import { startProxy } from "../../tests/support/proxy.ts";
 import { startCluster } from "../../tests/support/redis_cluster.ts";
 import { after, before } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { hasPassword } from "../src/secrets.ts";
+import { hasPassword } from "../src/servers/secrets.ts";
 import { certificateFor } from "./support/certificate.ts";
 import type { Outcome } from "./support/caller.ts";
 import { asked, lockCli, ran, scratchFile, testFew } from "./support/cli.ts";

@@ -10,8 +10,8 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
-import { stateOf } from "../src/look.ts";
-import { acquireOnce } from "../src/once.ts";
+import { stateOf } from "../src/commands/look.ts";
+import { acquireOnce } from "../src/commands/once.ts";
 
 const JOB = { key: "k", keepMs: 60_000 };
 

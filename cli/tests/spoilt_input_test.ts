@@ -4,8 +4,8 @@ import process from "node:process";
 import { assert, assertEquals, assertNotMatch } from "@std/assert";
 
 import { Failure } from "../src/failure.ts";
-import { readPlaces, type RedisPlace } from "../src/places.ts";
-import { readDuration, showDuration } from "../src/text.ts";
+import { readPlaces, type RedisPlace } from "../src/servers/places.ts";
+import { readDuration, showDuration } from "../src/terminal/text.ts";
 import { often, pick, spoilText } from "../../tests/support/spoil.ts";
 
 const URLS = [

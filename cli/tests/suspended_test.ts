@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import { LockLostError } from "@dreamer/utils/lock";
 import { stall } from "../../tests/support/stall.ts";
 import { test } from "../../tests/support/test.ts";
-import { lossOf } from "../src/hold.ts";
+import { lossOf } from "../src/lock/hold.ts";
 
 test("an answer counts that came while the program was suspended", async () => {
   const loss = new LockLostError("k", "deleted");

@@ -4,8 +4,8 @@ import { assertEquals } from "@std/assert";
 import { inspectLock, LockBackendError, redlock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
-import { whenReady } from "../src/keep.ts";
-import { reasonOf, unavailable } from "../src/unavailable.ts";
+import { whenReady } from "../src/commands/keep.ts";
+import { reasonOf, unavailable } from "../src/servers/unavailable.ts";
 
 test("the reason is not taken from the name of a key", () => {
   for (const key of ["renew-certificate", "job:EXPORT", "invalid password"]) {

@@ -2,13 +2,13 @@
 import process from "node:process";
 
 import { lines, say } from "../../../tests/support/child.ts";
-import { SIGNALS } from "../../src/command.ts";
+import { SIGNALS } from "../../src/child/command.ts";
 import { main } from "../../src/main.ts";
 import {
   type Output,
   stderr as stderrOfCli,
   stdout as stdoutOfCli,
-} from "../../src/streams.ts";
+} from "../../src/terminal/streams.ts";
 
 /** One call, and what else is in its environment. */
 export interface Call {

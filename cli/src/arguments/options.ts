@@ -1,0 +1,193 @@
+/** Reads the arguments of a command, by the table of commands. */
+import { parseArgs } from "node:util";
+
+import { misused } from "../failure.ts";
+import { type Subcommand, SUBCOMMANDS } from "./subcommands.ts";
+import { isTypo, readDuration, redact, toLine } from "../terminal/text.ts";
+
+/** Ten years. Longer times are probably typing errors. */
+const LONGEST_MS = 3_652 * 86_400_000;
+
+/** The parsed arguments. */
+export interface Said {
+  readonly operands: readonly string[];
+  readonly command: readonly string[];
+  has(name: string): boolean;
+  text(name: string): string | undefined;
+  all(name: string): string[] | undefined;
+  /** A duration in milliseconds. */
+  duration(name: string): number | undefined;
+}
+
+/**
+ * Moves the command to the front if options come before it, as in `lock-cli --server URL
+ * run …`.
+ */
+export function putNameFirst(args: readonly string[]): readonly string[] {
+  const options = Object.assign(
+    {},
+    ...Object.values(SUBCOMMANDS).map(({ options }) => options),
+  ) as Subcommand["options"];
+  let at = 0;
+  while (args[at]?.startsWith("-")) {
+    const [written, value] = args[at].split("=", 2);
+    const found = Object.entries(options).find(([name, { short }]) =>
+      written === `--${name}` || short && written === `-${short}`
+    );
+    if (found === undefined) return args.slice(at);
+    if (found[0] === "help" && at === args.length - 1) return args.slice(at);
+    at += found[1].value === undefined || value !== undefined ? 1 : 2;
+  }
+  if (at >= args.length) return args;
+  return [args[at], ...args.slice(0, at), ...args.slice(at + 1)];
+}
+
+function toParse({ options }: Subcommand) {
+  return Object.fromEntries(
+    Object.entries(options).map(([name, { value, short, multiple }]) => [
+      name,
+      {
+        type: value === undefined ? "boolean" as const : "string" as const,
+        ...short && { short },
+        ...multiple && { multiple },
+      },
+    ]),
+  );
+}
+
+/**
+ * The command line with the missing `--` in `run deploy ls -la`, for an error message.
+ * `undefined` if there is nothing that could be a command.
+ *
+ * In `run deploy sh -c LINE`, the `-c` is an option of `sh`, and `sh` is not a second
+ * key.
+ */
+function withSeparator(
+  name: string,
+  subcommand: Subcommand,
+  args: readonly string[],
+): string | undefined {
+  const { tokens } = parseArgs({
+    args: [...args],
+    allowPositionals: true,
+    strict: false,
+    tokens: true,
+    options: toParse(subcommand),
+  });
+  const at = tokens.filter(({ kind }) => kind === "positional")[1]?.index;
+  const line = tokens.find((token) =>
+    token.kind === "option" && token.name === "command"
+  );
+  if (at === undefined || line !== undefined && line.index < at) {
+    return undefined;
+  }
+  const before = toLine(args.slice(0, at));
+  const after = toLine(args.slice(at));
+  // A single word with blanks is a shell command, as for flock(1).
+  const isLine = args.length === at + 1 && /\s/.test(args[at]);
+  return `lock-cli ${name} ${before} ${isLine ? "-c" : "--"} ${after}`;
+}
+
+/** The advice for an unknown option that is probably one of `options`. */
+export function similarOption(
+  typed: string,
+  options: Subcommand["options"],
+): string | undefined {
+  const [written] = typed.split("=", 1);
+  const similar = Object.keys(options).find((one) =>
+    isTypo(written, `--${one}`)
+  );
+  return similar && `did you mean --${similar}?`;
+}
+
+/** Reads the arguments after the name of a command. */
+export function readArguments(
+  name: string,
+  subcommand: Subcommand,
+  args: readonly string[],
+): Said {
+  const { operands, count: [least, most], takesCommand } = subcommand;
+  const at = takesCommand ? args.indexOf("--") : -1;
+  const own = at < 0 ? [...args] : args.slice(0, at);
+  let command = at < 0 ? [] : args.slice(at + 1);
+  let parsed: { values: Record<string, unknown>; positionals: string[] };
+  const askForSeparator = (): never | undefined => {
+    if (!takesCommand || at >= 0) return undefined;
+    const example = withSeparator(name, subcommand, own);
+    return example === undefined
+      ? undefined
+      : misused(`the command comes after -- or -c: ${example}`);
+  };
+  try {
+    parsed = parseArgs({
+      args: own,
+      allowPositionals: true,
+      options: toParse(subcommand),
+    });
+  } catch (error) {
+    askForSeparator();
+    // Its first sentence. The rest explains `parseArgs()`.
+    const [first] = redact((error as Error).message)
+      .replace(
+        /^Option '(?:-\w, )?(--[\w-]+).* argument .*/s,
+        "$1 needs a value",
+      )
+      .split(/\.[ ?]/);
+    const unknown = /^Unknown option '(--[^']+)'/.exec(first)?.[1] ?? "";
+    const advice = similarOption(unknown, subcommand.options) ??
+      `see lock-cli ${name} --help`;
+    return misused(`${first}; ${advice}`);
+  }
+  const { values, positionals } = parsed;
+  if (values.help !== true) {
+    if (positionals.length < least) {
+      misused(`${name} needs a ${operands[positionals.length]}`);
+    }
+    const line = values.command as string | undefined;
+    if (line !== undefined) {
+      if (at >= 0) misused("give a command either by -c or after --, not both");
+      if (line.trim() === "") misused("-c needs a command");
+      askForSeparator();
+      command = ["/bin/sh", "-c", line];
+    }
+    if (takesCommand && command.length === 0) {
+      askForSeparator();
+      misused(`${name} needs a command, after --`);
+    }
+    if (positionals.length > most) {
+      const extra = redact(positionals[most]);
+      const hint = takesCommand
+        ? ": the command comes after --"
+        : operands[0] === "PATTERN"
+        ? `: quote a pattern, or the shell makes files of it: ${name} 'a*'`
+        : "";
+      misused(`${name} does not know what to do with "${extra}"${hint}`);
+    }
+    const empty = positionals.indexOf("");
+    if (empty >= 0) {
+      // The last operand may be repeated.
+      const [what] = (operands[empty] ?? operands.at(-1)).split(":");
+      misused(`a ${what.toLowerCase()} must not be empty`);
+    }
+    if (command[0] === "") misused("a command must not be empty");
+  }
+  return {
+    operands: positionals,
+    command,
+    has: (option) => values[option] === true,
+    text: (option) => values[option] as string | undefined,
+    all: (option) => values[option] as string[] | undefined,
+    duration(option) {
+      const text = values[option] as string | undefined;
+      if (text === undefined) return undefined;
+      const ms = readDuration(text) ?? misused(
+        `--${option} must be a time such as 250ms, 30s or 5m, got "${
+          redact(text)
+        }"`,
+      );
+      return ms <= LONGEST_MS
+        ? ms
+        : misused(`--${option} must be at most ten years`);
+    },
+  };
+}

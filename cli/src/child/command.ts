@@ -1,0 +1,210 @@
+/**
+ * Starts the command, passes signals to it, and ends it when the lock is lost.
+ *
+ * Without a terminal the command leads a process group of its own. With a terminal it
+ * stays in the group of the shell's job. Otherwise it could not ask for a password there,
+ * and Ctrl-Z would not stop it. Then the terminal sends Ctrl-C to that group, and we pass
+ * it on to the processes that have left the group.
+ */
+import { constants } from "node:os";
+
+import { EXIT } from "../failure.ts";
+import { Guard } from "./guard.ts";
+import { ignoredSignals } from "./inherited.ts";
+import { drawMark, Job, MARK } from "./job.ts";
+import { launch } from "./launch.ts";
+import process from "../process.ts";
+import {
+  type Delivery,
+  hasTerminal,
+  isInForeground,
+  isStopped,
+  ownGroup,
+  type Process,
+  watchForNew,
+  windows,
+} from "./processes.ts";
+import { unstarted } from "./program.ts";
+
+/** How the command ended: its exit code, or 128 plus the number of the signal. */
+export interface Ending {
+  readonly code: number;
+  readonly signal: NodeJS.Signals | undefined;
+}
+
+/** A running command. */
+export interface Command {
+  readonly exited: Promise<Ending>;
+  /** Passes a signal to all processes of the command. */
+  tell(signal: NodeJS.Signals): Delivery;
+  /**
+   * A signal to the whole job may be reported after the end of the command that it caused.
+   * Waits a moment for that, if it matters: if the command has left processes behind.
+   */
+  waitForSignal(): Promise<void>;
+  /**
+   * Resolves when all processes of the command have ended.
+   *
+   * @param onWait Called with those that are left if that takes long.
+   */
+  finish(onWait: (left: readonly Process[]) => void): Promise<void>;
+  /**
+   * Ends all processes of the command: SIGTERM now, SIGKILL after `graceMs`. Resolves
+   * when they have ended.
+   *
+   * @param onDenied Called if a process of another user can't be ended.
+   */
+  stop(graceMs: number, onDenied: () => void): Promise<void>;
+  /**
+   * Handles Ctrl-Z: stops the command and this program, and resolves when somebody has
+   * continued this program. If the command ignores Ctrl-Z, both keep running.
+   */
+  suspend(): Promise<void>;
+  /** Continues the command after `suspend()`. */
+  resume(): void;
+  /** Ends the guard, which would end the command if this program were killed. */
+  letGo(): void;
+}
+
+/** The signals that are passed to the command, unless they were ignored at the start. */
+export const SIGNALS = ([
+  ...["SIGINT", "SIGQUIT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"],
+] as NodeJS.Signals[]).filter((signal) => !ignoredSignals.has(signal));
+/** The signals that a terminal sends to all processes of its foreground job. */
+const OF_THE_TERMINAL = ["SIGINT", "SIGQUIT", "SIGTSTP"];
+
+/** The exit code that a shell gives for a signal. */
+export function codeOf(signal: string): number {
+  const numbers: Record<string, number> = constants.signals;
+  return EXIT.signalled + (numbers[signal] ?? 0);
+}
+
+const LOOK_MS = 20;
+const LOOK_MOST_MS = 500;
+/** How much later than its effect a signal may be reported. */
+const SIGNAL_MS = 100;
+/** How long to wait for killed processes to end. */
+const KILLED_MS = 1_000;
+/** How long to wait until an inner `lock-cli` has stopped itself. */
+const INNER_MS = 1_000;
+/** How long to wait for the last processes before that is reported. */
+const REPORT_MS = 1_000;
+
+/**
+ * Starts the command, with our own streams and descriptors.
+ *
+ * @param graceMs The time from SIGTERM to SIGKILL for the guard. No guard if `undefined`.
+ * @throws {Failure} There is no such command, or it can't be run.
+ */
+export async function start(
+  words: readonly string[],
+  env: Record<string, string>,
+  graceMs: number | undefined,
+): Promise<Command> {
+  const [program] = words;
+  const isAtTerminal = hasTerminal();
+  const leadsGroup = !isAtTerminal && !windows;
+  const mark = drawMark();
+  const mayHaveNew = watchForNew();
+  const child = launch(words, { ...env, [MARK]: mark }, leadsGroup);
+  const ended = new Promise<Ending>((resolve) =>
+    child.on("exit", (code, signal) =>
+      resolve({
+        code: code ?? codeOf(signal ?? ""),
+        signal: signal ?? undefined,
+      }))
+  );
+  const begins = new Promise<void>((resolve, reject) => {
+    child.on("spawn", resolve);
+    child.on("error", (error) => reject(unstarted(program, error)));
+  });
+  const pid = child.pid ?? 0;
+  // Before any `await`, as this program could be killed in between.
+  const guard = pid === 0 || graceMs === undefined || windows
+    ? undefined
+    : new Guard(pid, { leadsGroup, mark, graceMs });
+  try {
+    await begins;
+  } catch (error) {
+    guard?.end();
+    throw error;
+  }
+  const job = new Job(pid, leadsGroup, mark);
+  let hasEnded = false;
+  void ended.then(() => hasEnded = true);
+  let isFinishing = false;
+  let stopping: Promise<void> | undefined;
+
+  /** Passes a signal on to all processes that have not got it from the terminal. */
+  function tell(signal: NodeJS.Signals): Delivery {
+    const isFromTerminal = isAtTerminal && OF_THE_TERMINAL.includes(signal) &&
+      isInForeground();
+    const told = isFromTerminal ? ownGroup() : undefined;
+    return job.tell(signal, ({ group }) => group === told);
+  }
+
+  async function stop(graceMs: number, onDenied: () => void): Promise<void> {
+    const until = performance.now() + graceMs;
+    job.tell("SIGTERM");
+    // A stopped process does not handle signals.
+    job.tellFound("SIGCONT");
+    await waitUntil(() => job.look() !== "sent", until - performance.now());
+    // Repeated, as a process may start another one before it ends.
+    await waitUntil(() => job.tell("SIGKILL") !== "sent", KILLED_MS);
+    if (job.look() === "denied") onDenied();
+    await ended;
+  }
+
+  return {
+    exited: ended,
+    tell,
+    async waitForSignal() {
+      // Among hundreds of processes, a search would add a third to a short run.
+      if (!mayHaveNew(guard?.pid)) return;
+      await waitUntil(() => job.look() === "gone", SIGNAL_MS);
+    },
+    async finish(onWait) {
+      isFinishing = true;
+      // Twice, as a process that is just being replaced by exec() can't be found.
+      const isFinished = () => job.look() === "gone" && job.look() === "gone";
+      if (isFinished()) return;
+      guard?.forgetCommand();
+      await waitUntil(isFinished, REPORT_MS);
+      const left = job.find();
+      if (left.length > 0) onWait(left);
+      await waitUntil(isFinished);
+    },
+    stop: (graceMs, onDenied) => stopping ??= stop(graceMs, onDenied),
+    async suspend() {
+      // If the command ends only now, there is nothing left to stop.
+      const wasFinishing = isFinishing;
+      // Without a job of a shell, nobody handles SIGTSTP.
+      if (!leadsGroup) {
+        tell("SIGTSTP");
+        await waitUntil(() => hasEnded || isStopped(pid));
+        // If we stopped one first, it would stop itself after `fg`.
+        const inner = job.findInner().map(({ pid }) => pid);
+        await waitUntil(() => inner.every(isStopped), INNER_MS);
+      }
+      if (hasEnded && !wasFinishing) return;
+      // Also those in a session of their own, which SIGTSTP does not stop.
+      job.freeze();
+      process.kill(process.pid, "SIGSTOP");
+    },
+    resume: () => void job.tell("SIGCONT"),
+    letGo: () => void guard?.end(),
+  };
+}
+
+/** Polls until `isOver`, for `limitMs` at most. First often, and later less so. */
+async function waitUntil(
+  isOver: () => boolean,
+  limitMs = Infinity,
+): Promise<void> {
+  const until = performance.now() + limitMs;
+  for (let ms = LOOK_MS; !isOver(); ms = Math.min(ms * 1.1, LOOK_MOST_MS)) {
+    const leftMs = until - performance.now();
+    if (leftMs <= 0) return;
+    await new Promise((done) => setTimeout(done, Math.min(ms, leftMs)));
+  }
+}

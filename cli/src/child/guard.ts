@@ -1,0 +1,104 @@
+/**
+ * Ends a command if this program is killed: a small shell that waits for our end.
+ */
+import { type ChildProcess, spawn } from "node:child_process";
+
+import { MARK } from "./job.ts";
+import process from "../process.ts";
+
+/**
+ * Its input ends when this program ends, for any reason. A line of input says that the
+ * command itself has ended, so that its number may belong to another process.
+ *
+ * `$1` is the time from SIGTERM to SIGKILL, in tenths of a second. `$2` is the process of
+ * the command, `$3` its group, if it leads one, and `$4` the mark of all its processes.
+ * Where one of the tools is missing, only `$2` and `$3` are ended. Parents are told before
+ * their children, as by `parentsFirst()`. SIGKILL is repeated, as one may start another before
+ * it ends. Names are read as bytes, as Linux may cut them within a character. With `TMOUT`, bash
+ * would stop reading before our end.
+ */
+export const GUARD: string = `
+trap '' HUP INT QUIT TERM USR1 USR2 TSTP
+export LC_ALL=C
+unset TMOUT them
+marked() {
+  for one in $them; do echo "$one marked"; done
+  grep -l "$4" /proc/[0-9]*/environ 2>/dev/null | sed 's/[^0-9]//g; s/$/ marked/'
+}
+processes() {
+  if [ -e /proc/self/stat ]; then
+    cat /proc/[0-9]*/stat 2>/dev/null | sed -n 's/ (.*) / /p' |
+      awk '$2 !~ /[ZX]/ || $19 > 1 {print $1, $3, $4, $5}'
+  else ps -A -o pid= -o ppid= -o pgid=; fi
+}
+all() {
+  { marked "$@"; processes; } | awk -v root="$2" -v group="$3" '
+    $2 == "marked" {own[$1]; next}
+    {up[$1] = $2}
+    $1 == root || group != "" && ($3 == group || $4 == group) {own[$1]}
+    END {
+      for (p in up) {
+        for (a = p; a in up && !(a in own) && n[p]++ < 99;) a = up[a]
+        if (a in own) for (a = p; a in up && depth[p]++ < 99;) a = up[a]
+      }
+      for (d = 1; d <= 100; d++) for (p in depth) if (depth[p] == d) print p
+    }'
+}
+tell() {
+  status=1
+  for one in $them; do kill -s "$1" -- "$one" && status=0; done
+  return $status
+}
+while read -r _; do set -- "$1" "" "" "$4"; done
+them=$(all "$@")
+[ -n "$them" ] || them="$2 \${3:+-$3}"
+tell TERM
+tell CONT
+i=0
+while [ "$i" -lt "$1" ] && tell 0; do sleep 0.1; i=$((i + 1)); done
+them="$them $(all "$@") \${3:+-$3}"
+for _ in 1 2 3 4 5; do tell KILL || break; them=$(all "$@"); done
+`;
+
+/** Watches over the command with the process `pid`. */
+export class Guard {
+  readonly #shell: ChildProcess;
+
+  constructor(
+    pid: number,
+    { leadsGroup, mark, graceMs }: {
+      leadsGroup: boolean;
+      mark: string;
+      graceMs: number;
+    },
+  ) {
+    const tenths = Math.ceil(graceMs / 100);
+    this.#shell = spawn(
+      "/bin/sh",
+      [
+        // Without our name, or `pkill -9 -f` would kill it together with us.
+        ...["-c", GUARD, `guard of ${process.pid}`, `${tenths}`],
+        ...[`${pid}`, leadsGroup ? `${pid}` : "", `${MARK}=${mark}`],
+      ],
+      // In a session of its own, so that signals to this program do not end it.
+      { stdio: ["pipe", "ignore", "ignore"], detached: true },
+    );
+    // Without a shell there is no guard.
+    this.#shell.on("error", () => {});
+    this.#shell.stdin?.on("error", () => {});
+  }
+
+  /** Its own process. */
+  get pid(): number | undefined {
+    return this.#shell.pid;
+  }
+
+  /** Has to be called when the command has ended, but not all its processes. */
+  forgetCommand(): void {
+    this.#shell.stdin?.write("\n");
+  }
+
+  end(): void {
+    this.#shell.kill("SIGKILL");
+  }
+}

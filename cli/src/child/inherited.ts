@@ -1,0 +1,122 @@
+/**
+ * Lets the command inherit open file descriptors and ignored signals from the caller of
+ * this program. The runtimes drop both when they start a process.
+ */
+import type { StdioOptions } from "node:child_process";
+import { readdirSync, readFileSync, readlinkSync } from "node:fs";
+import { constants } from "node:os";
+
+import process from "../process.ts";
+
+const linux = process.platform === "linux";
+const isDeno = "Deno" in globalThis;
+const isNode = !isDeno && !("Bun" in globalThis);
+/** Signals that the runtimes always ignore. */
+const OF_THE_RUNTIME = ["SIGPIPE", "SIGXFSZ"];
+
+/**
+ * Signals that were ignored when this program started, as by `nohup`. They stay ignored.
+ */
+export const ignoredSignals: ReadonlySet<string> = new Set(readIgnored());
+
+/**
+ * The descriptors above 2 that were open when this program started. Read once, before any
+ * connection is opened.
+ */
+const descriptors = linux && !isDeno ? readDescriptors() : [];
+
+function readIgnored(): string[] {
+  // Node resets all signals when it starts, so they have to be guessed.
+  if (isNode || !linux) return wasStartedByNohup() ? ["SIGHUP"] : [];
+  const mask = ignoredBy("self");
+  return Object.entries(constants.signals)
+    .filter(([name, number]) =>
+      !OF_THE_RUNTIME.includes(name) && isIn(mask, number)
+    )
+    .map(([name]) => name);
+}
+
+/**
+ * bash, ksh and zsh set `$_` to the program that they start, which may be `nohup`. And if
+ * a shell ignores SIGHUP, like that of a script under `nohup`, so do all programs that it
+ * starts.
+ */
+function wasStartedByNohup(): boolean {
+  return /(^|\/)nohup$/.test(process.env._ ?? "") ||
+    linux && isIn(ignoredBy(process.ppid), constants.signals.SIGHUP);
+}
+
+function isIn(mask: bigint, signal: number): boolean {
+  return (mask >> BigInt(signal - 1) & 1n) === 1n;
+}
+
+/** The signals that a process ignores, one bit for each. */
+function ignoredBy(pid: number | "self"): bigint {
+  try {
+    const status = readFileSync(`/proc/${pid}/status`, "utf8");
+    return BigInt(`0x${/^SigIgn:\s*(\w+)/m.exec(status)?.[1] ?? 0}`);
+  } catch {
+    return 0n;
+  }
+}
+
+interface Descriptor {
+  readonly fd: number;
+  /** A path, or for example `pipe:[4711]`. */
+  readonly target: string;
+  readonly isWritable: boolean;
+}
+
+function descriptorsOf(pid: number | "self"): Descriptor[] {
+  try {
+    return readdirSync(`/proc/${pid}/fd`).flatMap((name) => {
+      try {
+        const target = readlinkSync(`/proc/${pid}/fd/${name}`);
+        const info = readFileSync(`/proc/${pid}/fdinfo/${name}`, "utf8");
+        const flags = parseInt(/^flags:\s*(\d+)/m.exec(info)?.[1] ?? "0", 8);
+        return [{ fd: Number(name), target, isWritable: (flags & 3) !== 0 }];
+      } catch {
+        // The descriptor for reading this folder, which is closed again.
+        return [];
+      }
+    });
+  } catch {
+    return [];
+  }
+}
+
+function readDescriptors(): number[] {
+  const all = descriptorsOf("self");
+  const further = all.filter(({ fd, target }) =>
+    fd > 2 && !target.startsWith("anon_inode:")
+  );
+  // Pipes of the runtime itself have both ends in this process. So has the jobserver of
+  // make, but our parent has that one, too.
+  const hasBothEnds = (pipe: string) => {
+    const ends = all.filter(({ target }) => target === pipe);
+    return ends.every(({ fd }) => fd > 2) &&
+      new Set(ends.map(({ isWritable }) => isWritable)).size === 2;
+  };
+  const isOwn = ({ target }: Descriptor) =>
+    target.startsWith("pipe:") && hasBothEnds(target);
+  const parents = further.some(isOwn)
+    ? new Set(descriptorsOf(process.ppid).map(({ target }) => target))
+    : new Set();
+  return further.filter((one) => !isOwn(one) || parents.has(one.target))
+    .map(({ fd }) => fd);
+}
+
+/** Our own streams, and all further inherited descriptors. */
+export function inheritedStdio(): StdioOptions {
+  const stdio: (number | "inherit" | "ignore")[] = [
+    ...["inherit", "inherit", "inherit"] as const,
+  ];
+  for (const fd of descriptors) {
+    while (stdio.length < fd) stdio.push("ignore");
+    stdio[fd] = fd;
+  }
+  return stdio;
+}
+
+/** Whether the command inherits descriptors above 2. Deno passes them by itself. */
+export const passesDescriptors = linux || isDeno;

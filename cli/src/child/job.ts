@@ -1,0 +1,171 @@
+/**
+ * Finds the processes of a command, and sends signals to them.
+ *
+ * They may leave the command's process group, as under timeout(1), its session, as under
+ * setsid(1), and lose their parent. So the command gets a variable that all of them
+ * inherit. Where the environment of others can't be read, as on macOS, a process is found
+ * by its parent and its group.
+ */
+import { randomUUID } from "node:crypto";
+
+import process from "../process.ts";
+import {
+  type Delivery,
+  isRunning,
+  listProcesses,
+  parentsFirst,
+  type Process,
+  send,
+} from "./processes.ts";
+
+/** The variable. Its value is different for each run. */
+export const MARK = "LOCK_JOB";
+
+/**
+ * A value of `MARK`: that of an outer `lock-cli`, which has to find the processes, too,
+ * and then `PID-UUID:`.
+ */
+export function drawMark(): string {
+  const [outer = ""] = /^[\w:-]+:$/.exec(process.env[MARK] ?? "") ?? [];
+  return `${outer}${process.pid}-${randomUUID()}:`;
+}
+
+/** Signals that another `lock-cli` among the processes passes on to its own command. */
+const PASSED_ON = /^SIG(INT|QUIT|TERM|HUP|USR1|USR2|TSTP)$/;
+
+/** How often to look for further processes to stop. */
+const MOST_ROUNDS = 10;
+
+/** All processes of a command. */
+export class Job {
+  readonly #root: number;
+  readonly #leadsGroup: boolean;
+  readonly #mark: string;
+  /** The processes that were found last; `undefined` before the first search. */
+  #found: readonly Process[] | undefined;
+
+  /**
+   * @param root The process of the command, which has just been started.
+   * @param leadsGroup Whether it leads a process group and a session.
+   * @param mark The value of `MARK` in its environment.
+   */
+  constructor(root: number, leadsGroup: boolean, mark: string) {
+    this.#root = root;
+    this.#leadsGroup = leadsGroup;
+    this.#mark = mark;
+  }
+
+  /**
+   * Sends a signal to all processes.
+   *
+   * @param isTold Which processes have got it already.
+   * @returns `denied` if all belong to other users.
+   */
+  tell(
+    signal: NodeJS.Signals,
+    isTold: (one: Process) => boolean = () => false,
+  ): Delivery {
+    // Listing all processes takes time, in which the lease may end. Killed now, they would not
+    // lead to their children any more.
+    if (signal === "SIGKILL") this.tellFound("SIGSTOP");
+    const all = this.find();
+    const isPassedOn = (one: Process) =>
+      PASSED_ON.test(signal) && this.#hasInner(one, all);
+    return this.#send(
+      signal,
+      all.filter((one) => !isTold(one) && !isPassedOn(one)),
+    );
+  }
+
+  /** Stops all processes, also those that they start meanwhile. */
+  freeze(): void {
+    const told = new Set<number>();
+    // Those of other users go on, and may start new ones for ever.
+    for (let round = 0; round < MOST_ROUNDS; round++) {
+      const fresh = this.find().filter(({ pid }) => !told.has(pid));
+      if (fresh.length === 0) return;
+      this.#send("SIGSTOP", fresh);
+      for (const { pid } of fresh) told.add(pid);
+    }
+  }
+
+  /** Whether a process belongs to another `lock-cli` that is still among `all`. */
+  #hasInner({ mark }: Process, all: readonly Process[]): boolean {
+    if (mark === undefined) return false;
+    // An earlier version replaces the mark.
+    if (!mark.startsWith(this.#mark)) return true;
+    const inner = this.#innerIn(mark);
+    return all.some(({ pid }) => inner.includes(pid));
+  }
+
+  /** The other `lock-cli`s among the processes that run a command. */
+  findInner(): Process[] {
+    const all = this.find();
+    const inner = all.flatMap(({ mark }) => this.#innerIn(mark));
+    return all.filter(({ pid }) => inner.includes(pid));
+  }
+
+  /** The pids of the inner `lock-cli`s that have appended to our mark. */
+  #innerIn(mark = ""): number[] {
+    if (!mark.startsWith(this.#mark)) return [];
+    return mark.slice(this.#mark.length).split(":").map((it) => parseInt(it));
+  }
+
+  /** Sends a signal to the processes that were found last, or only looks, with 0. */
+  tellFound(signal: NodeJS.Signals | 0): Delivery {
+    return this.#send(signal, (this.#found ?? []).filter(isRunning));
+  }
+
+  /** Whether there are any processes: `denied` if all belong to other users. */
+  look(): Delivery {
+    if (this.tellFound(0) === "sent") return "sent";
+    this.find();
+    return this.tellFound(0);
+  }
+
+  #send(signal: NodeJS.Signals | 0, all: readonly Process[]): Delivery {
+    // The whole group at once, so that it can't start another process in between.
+    const isInGroup = ({ group }: Process) =>
+      this.#leadsGroup && group === this.#root;
+    const ids = [
+      ...all.some(isInGroup) ? [-this.#root] : [],
+      ...all.filter((one) => !isInGroup(one)).map(({ pid }) => pid),
+    ];
+    const results = ids.map((id) => send(id, signal));
+    return results.includes("sent")
+      ? "sent"
+      : results.includes("denied")
+      ? "denied"
+      : "gone";
+  }
+
+  /** Searches for all processes that have not ended. */
+  find(): readonly Process[] {
+    const all = listProcesses(MARK);
+    // Without a list, as on Windows, only the command itself is known.
+    if (all.length === 0) return this.#found = [this.#alone].filter(isRunning);
+    const own = new Map(
+      all.filter((one) => this.#isOwn(one)).map((one) => [one.pid, one]),
+    );
+    let size;
+    do {
+      size = own.size;
+      for (const one of all) if (own.has(one.parent)) own.set(one.pid, one);
+    } while (own.size > size);
+    return this.#found = parentsFirst([...own.values()]);
+  }
+
+  get #alone(): Process {
+    const pid = this.#root;
+    return { pid, parent: 0, group: pid, session: pid, start: "", mark: "" };
+  }
+
+  #isOwn({ pid, group, session, start, mark }: Process): boolean {
+    const root = this.#root;
+    return mark?.startsWith(this.#mark) ||
+      this.#leadsGroup && (group === root || session === root) ||
+      (this.#found === undefined
+        ? pid === root
+        : this.#found.some((one) => one.pid === pid && one.start === start));
+  }
+}

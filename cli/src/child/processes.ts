@@ -1,0 +1,246 @@
+/** Lists processes, sends signals to them, and tells about the terminal. */
+import { spawnSync } from "node:child_process";
+import {
+  closeSync,
+  existsSync,
+  openSync,
+  readdirSync,
+  readFileSync,
+} from "node:fs";
+import { basename } from "node:path";
+import { isatty } from "node:tty";
+
+import process from "../process.ts";
+
+export const windows = process.platform === "win32";
+/** Whether processes can be read from `/proc`, in the format of Linux. */
+const hasProc = process.platform === "linux" && existsSync("/proc/self/stat");
+
+/** The result of sending a signal. `denied`: the process belongs to another user. */
+export type Delivery = "sent" | "gone" | "denied";
+
+/** A running process. */
+export interface Process {
+  readonly pid: number;
+  readonly parent: number;
+  readonly group: number;
+  /** Its session; its group where that is not known. */
+  readonly session: number;
+  /** When it was started, in any form. */
+  readonly start: string;
+  /** The value of a variable in its environment, if that can be read. */
+  readonly mark: string | undefined;
+}
+
+/** Sends a signal. With 0, only checks whether that is possible. */
+export function send(pid: number, signal: NodeJS.Signals | 0): Delivery {
+  try {
+    process.kill(pid, signal);
+    return "sent";
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === "EPERM"
+      ? "denied"
+      : "gone";
+  }
+}
+
+/**
+ * All processes that have not ended. None if there is no way to list them.
+ *
+ * @param variable What to look up in the environments of those that are no older than we are.
+ */
+export function listProcesses(variable?: string): Process[] {
+  if (windows) return [];
+  return hasProc
+    ? fromProc(variable)
+    : fromPs(ps(["-A", "-o", "pid=,ppid=,pgid=,stat=,lstart="]));
+}
+
+function fromProc(variable: string | undefined): Process[] {
+  const since = Number(statusOf("self")?.[START_TIME] ?? 0);
+  return pidsInProc().flatMap((pid) => {
+    const status = statusOf(pid);
+    if (status === undefined || hasEnded(status)) return [];
+    const [parent, group, session] = status.slice(1, 4).map(Number);
+    const start = status[START_TIME];
+    const mayHaveIt = variable !== undefined && Number(start) >= since;
+    const mark = mayHaveIt ? valueIn(pid, variable) : undefined;
+    return [{ pid, parent, group, session, start, mark }];
+  });
+}
+
+function pidsInProc(): number[] {
+  return readdirSync("/proc").filter((name) => /^\d+$/.test(name)).map(Number);
+}
+
+/** A quick test for later: whether a process that begins after this call may run, besides `known`. */
+export function watchForNew(): (known: number | undefined) => boolean {
+  if (!hasProc) return () => true;
+  const old = new Set(pidsInProc());
+  return (known) => pidsInProc().some((pid) => !old.has(pid) && pid !== known);
+}
+
+/**
+ * The order for signals. A shell whose child ends first would go on to its next command.
+ * The pids don't tell, as they begin anew when they are used up.
+ */
+export function parentsFirst(all: readonly Process[]): Process[] {
+  const left = new Map(all.map((one) => [one.pid, one]));
+  const take = (pid: number): Process[] => {
+    const one = left.get(pid);
+    left.delete(pid);
+    return one === undefined ? [] : [...take(one.parent), one];
+  };
+  return all.flatMap(({ pid }) => take(pid));
+}
+
+/** Whether a process that was listed is still running. */
+export function isRunning({ pid, start }: Process): boolean {
+  const status = statusOf(pid);
+  if (status === undefined) return !hasProc && send(pid, 0) !== "gone";
+  return status[START_TIME] === start && !hasEnded(status);
+}
+
+/** By its `statusOf()`. The state is that of the first thread, which others may outlive. */
+export function hasEnded(status: readonly string[]): boolean {
+  return /[ZX]/.test(status[0]) && Number(status[THREADS]) <= 1;
+}
+
+/** Reads the list of ps(1), for systems without `/proc`. */
+export function fromPs(list: string): Process[] {
+  return list.split("\n").flatMap((line) => {
+    const [pid, parent, group, state = "Z", ...start] = line.trim().split(
+      /\s+/,
+    );
+    if (state.startsWith("Z")) return [];
+    return [{
+      pid: Number(pid),
+      parent: Number(parent),
+      group: Number(group),
+      session: Number(group),
+      start: start.join(" "),
+      mark: undefined,
+    }];
+  });
+}
+
+/** The value of a variable with which a process was started. */
+function valueIn(pid: number, variable: string): string | undefined {
+  try {
+    const all = `\0${readFileSync(`/proc/${pid}/environ`, "latin1")}`;
+    const at = all.indexOf(`\0${variable}=`);
+    return at < 0
+      ? undefined
+      : all.slice(at + variable.length + 2).split("\0", 1)[0];
+  } catch {
+    // It has ended, or belongs to another user.
+    return undefined;
+  }
+}
+
+function ps(args: readonly string[]): string {
+  return spawnSync("ps", args, { encoding: "utf8" }).stdout ?? "";
+}
+
+/** Where `statusOf()` has the flags of a process, the number of its threads, and the time of its start. */
+const FLAGS = 6;
+const THREADS = 17;
+const START_TIME = 19;
+/** The flag `PF_FORKNOEXEC`. */
+const BEFORE_EXEC = 0x40;
+
+/**
+ * The state, parent, group, session, terminal, foreground group and more of a process, on
+ * Linux.
+ */
+function statusOf(pid: number | "self"): string[] | undefined {
+  try {
+    const stat = readFileSync(`/proc/${pid}/stat`, "utf8");
+    return stat.slice(stat.lastIndexOf(")") + 2).split(" ");
+  } catch {
+    // It has ended, or this is not Linux.
+    return undefined;
+  }
+}
+
+/** The program of a process, or the name of its script, if that has a `#!`. */
+export function programOf(pid: number): string | undefined {
+  try {
+    if (hasProc) {
+      return readFileSync(`/proc/${pid}/comm`, "utf8").trim();
+    }
+  } catch {
+    // It has ended.
+  }
+  if (windows) return undefined;
+  return basename(ps(["-o", "comm=", "-p", `${pid}`]).trim()) || undefined;
+}
+
+/** Whether the process is stopped, for example by Ctrl-Z. */
+export function isStopped(pid: number): boolean {
+  const read = (pid: number) =>
+    statusOf(pid) ?? [ps(["-o", "stat=", "-p", `${pid}`]).trim().charAt(0)];
+  const readChildren = () =>
+    listProcesses().filter(({ parent }) => parent === pid)
+      .map((child) => read(child.pid));
+  return countsAsStopped(read(pid), readChildren);
+}
+
+/**
+ * By its `statusOf()`, and that of its children. During vfork(), a shell is not stopped itself,
+ * but waits for a stopped child in the state D. Any process has that state for moments, such as
+ * a `lock-cli` that has stopped its command and is yet to stop itself. But its child has run exec().
+ */
+export function countsAsStopped(
+  [state]: readonly string[],
+  readChildren: () => readonly string[][],
+): boolean {
+  if (state !== "D") return /T/i.test(state);
+  return readChildren().some((child) =>
+    /T/i.test(child[0]) &&
+    (Number(child[FLAGS] ?? BEFORE_EXEC) & BEFORE_EXEC) !== 0
+  );
+}
+
+/** The process group of this program. */
+export function ownGroup(): number {
+  const group = statusOf("self")?.[2] ??
+    ps(["-o", "pgid=", "-p", `${process.pid}`]);
+  return Number(group);
+}
+
+/** Whether this program is in the foreground job of the terminal. */
+export function isInForeground(): boolean {
+  if (windows) return true;
+  const status = statusOf("self");
+  if (status === undefined) {
+    return ps(["-o", "stat=", "-p", `${process.pid}`]).includes("+");
+  }
+  const [, , group, , terminal, foreground] = status;
+  // Without a terminal there are no jobs in the background.
+  return terminal === "0" || group === foreground;
+}
+
+/**
+ * Whether this program has a controlling terminal, even if all three streams are
+ * redirected. Its Ctrl-C and Ctrl-Z reach all processes of our group.
+ */
+export function hasTerminal(): boolean {
+  return windows ? isatty(0) : isControlled() ||
+    [0, 1, 2].some((fd) => isatty(fd));
+}
+
+/** Whether Ctrl-C reaches this program. It does not after setsid(1). */
+export function hearsCtrlC(): boolean {
+  return (windows || isControlled()) && isInForeground();
+}
+
+/** Whether the session has a terminal, and not only its streams. */
+function isControlled(): boolean {
+  try {
+    closeSync(openSync("/dev/tty", "r"));
+    return true;
+  } catch {
+    return false;
+  }
+}

@@ -1,0 +1,167 @@
+/** Finds the program of a command, and explains why one can't be run. */
+import {
+  accessSync,
+  closeSync,
+  constants,
+  openSync,
+  readSync,
+  statSync,
+} from "node:fs";
+import { constants as osConstants } from "node:os";
+import { delimiter, join } from "node:path";
+
+import { EXIT, Failure } from "../failure.ts";
+import process from "../process.ts";
+import { redact } from "../terminal/text.ts";
+
+/** The path of a program: as given, or the first match on the PATH. */
+export function findProgram(program: string): string | undefined {
+  if (program.includes("/")) return isThere(program) ? program : undefined;
+  const paths = (process.env.PATH ?? "/usr/local/bin:/usr/bin:/bin")
+    .split(delimiter).map((folder) => join(folder || ".", program));
+  return paths.find((path) => isFile(path) && isExecutable(path)) ??
+    paths.find(isFile);
+}
+
+function isThere(path: string): boolean {
+  return errorOf(path) === "";
+}
+
+function isFile(path: string): boolean {
+  try {
+    return statSync(path).isFile();
+  } catch {
+    return false;
+  }
+}
+
+function isExecutable(path: string): boolean {
+  try {
+    accessSync(path, constants.X_OK);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+/** The first line of a file, or its beginning. */
+function firstLineOf(path: string, encoding: "latin1" | "utf-8"): string {
+  const bytes = new Uint8Array(256);
+  try {
+    const fd = openSync(path, "r");
+    try {
+      const length = readSync(fd, bytes, 0, bytes.length, 0);
+      return new TextDecoder(encoding).decode(bytes.subarray(0, length))
+        .split("\n", 1)[0];
+    } finally {
+      closeSync(fd);
+    }
+  } catch {
+    // The file may be executable, but not readable.
+    return "#!";
+  }
+}
+
+/**
+ * Whether the kernel may refuse a file that a shell runs as a script. Such a file begins
+ * neither with `#!`, nor like a program on Linux or macOS.
+ */
+export function mayLackInterpreter(path: string): boolean {
+  return !/^(#!|\x7fELF|[\xca-\xcf]\xfa|\xfe\xed\xfa)/.test(
+    firstLineOf(path, "latin1"),
+  );
+}
+
+/** The reason why a program can't be run, if that is known without trying. */
+export function whyNot(program: string): Failure | undefined {
+  const path = findProgram(program);
+  if (path === undefined) {
+    const code = program.includes("/") ? errorOf(program) : "ENOENT";
+    return code === "ENOENT" || code === "ENAMETOOLONG"
+      ? failure(
+        program,
+        "there is no such command" +
+          (/\s/.test(program) ? "; for a line of a shell there is -c" : ""),
+        EXIT.notFound,
+      )
+      : failure(program, reasonOf(code));
+  }
+  if (!isFile(path)) return failure(program, "it is not a file");
+  if (!isExecutable(path)) {
+    return failure(program, "it is not executable (see chmod +x)");
+  }
+  const line = firstLineOf(path, "utf-8");
+  const interpreter = /^#![ \t]*([^ \t]+)/.exec(line)?.[1];
+  if (interpreter === undefined || isThere(interpreter)) return undefined;
+  if (interpreter.endsWith("\r")) {
+    const why = "its lines end with a carriage return, as on Windows";
+    return failure(program, why, EXIT.notFound);
+  }
+  return failure(
+    program,
+    `its interpreter "${redact(interpreter)}" does not exist`,
+    EXIT.notFound,
+  );
+}
+
+/** The error for a program that the system refused to start. */
+export function unstarted(program: string, error: unknown): Failure {
+  const code = codeOf(error);
+  const lacksLoader = code === "ENOENT" && hasFolder();
+  return whyNot(program) ??
+    (lacksLoader
+      ? failure(program, NO_LOADER, EXIT.notFound)
+      : failure(program, reasonOf(code)));
+}
+
+const NO_LOADER =
+  "a file that it needs is missing, such as the loader of another system";
+
+/** Whether the folder in which we run still exists. */
+function hasFolder(): boolean {
+  try {
+    return isThere(process.cwd());
+  } catch {
+    return false;
+  }
+}
+
+/** The name of a system error. In Deno, some errors have its number in their text only. */
+function codeOf(error: unknown): string {
+  const { code, message } = error as NodeJS.ErrnoException;
+  const number = Number(/\(os error (\d+)\)/.exec(message)?.[1]);
+  const names = Object.entries(osConstants.errno);
+  return code ?? names.find(([, one]) => one === number)?.[0] ?? "";
+}
+
+function failure(
+  program: string,
+  why: string,
+  exitCode: number = EXIT.notExecutable,
+): Failure {
+  return new Failure(exitCode, `cannot run "${redact(program)}": ${why}`);
+}
+
+function errorOf(path: string): string {
+  try {
+    statSync(path);
+    return "";
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code ?? "";
+  }
+}
+
+const REASONS: Record<string, string> = {
+  EACCES: "permission denied",
+  ELOOP: "too many symbolic links",
+  ENOTDIR: "a part of its path is not a folder",
+  ENOENT: "the folder in which we run does not exist",
+  ETXTBSY: "somebody is writing to it",
+  E2BIG: "its arguments are too long",
+  ENOMEM: "out of memory",
+  EAGAIN: "there are too many processes",
+};
+
+function reasonOf(code: string): string {
+  return REASONS[code] ?? (code || "the system refuses it");
+}

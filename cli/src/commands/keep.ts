@@ -1,0 +1,177 @@
+/** `once`: what has to reach the server after the command, so that no other host runs it. */
+import {
+  type Backend,
+  type DistributedLock,
+  LockBackendError,
+  LockError,
+  LockLostError,
+  type Verdict,
+} from "@dreamer/utils/lock";
+
+import { lossOf, makeSure, release } from "../lock/hold.ts";
+import { setLease } from "../lock/lease.ts";
+import { after } from "../timers.ts";
+import { barredAtLogin } from "../servers/unavailable.ts";
+
+/** The replies of a server that may soon take writes again: of Redis, and of PostgreSQL. */
+const NOT_READY = [
+  ...["READONLY", "REDIRECT", "LOADING", "MASTERDOWN", "NOREPLICAS"],
+  ...["BUSY", "MISCONF"],
+  ...["25006", "40001", "40P01", "53100", "53200", "53300", "55000", "55P03"],
+  ...["57014", "57P01", "57P02", "57P03", "08P01", "3D000"],
+];
+/** What Redis says beyond its `maxclients`, with the reply `ERR`. */
+const NO_ROOM = /max number of clients/;
+/** For how long after its first failure a server is asked again. */
+const NOT_READY_MS = 10_000;
+/** After how long a silent connection to PostgreSQL fails. */
+const SILENT_MS = 10_000;
+/** How long to wait for that failure. */
+const FIRST_MS = SILENT_MS + 1_000;
+/** A failure that takes longer is taken for a silence. */
+const PROMPT_MS = 2_000;
+/** The pause between two attempts. */
+const RETRY_MS = 100;
+
+/**
+ * Makes the lock last longer than this program. Returns the error if that failed.
+ *
+ * @param store Stores the exit code, while the lease is the longer of the two: a short one
+ * may end before, and tells other hosts that the next run is due.
+ */
+export async function keep(
+  on: Backend,
+  lock: DistributedLock,
+  keepMs: number,
+  store: () => Promise<unknown>,
+): Promise<LockLostError | undefined> {
+  const endsAt = performance.now() + keepMs;
+  if (keepMs <= lock.remainingMs) {
+    await store();
+    // Asked now, as later nobody can tell a loss from the end of a short lease.
+    const before = await lossOf(confirm(on, lock));
+    if (isTakenAway(before)) return before;
+    // Only one try, as a second can't shorten a lease. Without an answer it lasts long enough.
+    const loss = await lossOf(shorten(on, lock, endsAt));
+    return isTakenAway(loss) ? loss : undefined;
+  }
+  let isKept = false;
+  const loss = await whenReady(async () => {
+    await lock.extend(msUntil(endsAt) / 1_000);
+    isKept = true;
+    letGo(lock);
+  });
+  if (isKept) await store();
+  if (isTakenAway(loss)) return loss;
+  return isKept
+    ? undefined
+    : loss ?? new LockLostError(lock.key, "unreachable");
+}
+
+async function confirm(on: Backend, lock: DistributedLock): Promise<void> {
+  lock.signal.throwIfAborted();
+  const { key, owner } = lock;
+  assertOurs(key, (await on.inquire({ key, owner })).verdict);
+}
+
+async function shorten(
+  on: Backend,
+  lock: DistributedLock,
+  endsAt: number,
+): Promise<void> {
+  lock.signal.throwIfAborted();
+  await makeSure(lock);
+  // The renewal ends first, or it would make a short lease a whole one before the answer.
+  if (!letGo(lock)) return;
+  const { key, owner } = lock;
+  const { verdict } = await setLease(on, {
+    key,
+    owner,
+    ttlMs: msUntil(endsAt),
+  });
+  // The answer may take longer than what was left to keep.
+  if (performance.now() < endsAt) assertOurs(key, verdict);
+}
+
+/**
+ * Ends the renewal without a release. Returns whether it could: not while an extension may
+ * still arrive, nor while the lock is uncertain. Then the end of this program does.
+ */
+function letGo(lock: DistributedLock): boolean {
+  try {
+    void lock.toJSON();
+    return true;
+  } catch (error) {
+    if (error instanceof LockError && error.code === "LOCK_NOT_HELD") {
+      return false;
+    }
+    throw error;
+  }
+}
+
+function assertOurs(key: string, verdict: Verdict): void {
+  if (verdict === "taken") throw new LockLostError(key, "taken");
+  if (verdict === "absent") throw new LockLostError(key, "deleted");
+}
+
+function msUntil(time: number): number {
+  return Math.max(1, Math.ceil(time - performance.now()));
+}
+
+function isTakenAway(loss: LockLostError | undefined): boolean {
+  return loss?.reason === "deleted" || loss?.reason === "taken";
+}
+
+/** Stores the exit code and releases the lock. Returns the error if it was lost too early. */
+export async function storeAndRelease(
+  lock: DistributedLock,
+  store: () => Promise<unknown>,
+): Promise<LockLostError | undefined> {
+  // Not by its signal: that has not aborted yet after a sleep beyond the lease.
+  const wasHeld = lock.isAcquired();
+  await store();
+  const loss = await release(lock);
+  // The lease may end while that waits for the server. The command had ended by then.
+  return wasHeld && loss?.reason === "unreachable" ? undefined : loss;
+}
+
+/**
+ * Asks until the server is ready: it may restart, or its address may follow a failover late.
+ * Returns the error if the lock was lost.
+ */
+export async function whenReady(
+  ask: () => Promise<void>,
+): Promise<LockLostError | undefined> {
+  const begunAt = performance.now();
+  let until: number | undefined;
+  for (;;) {
+    let isReady = true;
+    const asking = ask().catch((error) => {
+      isReady = !mayPass(error);
+      throw error;
+    });
+    const leftMs = until === undefined ? FIRST_MS : until - performance.now();
+    const loss = await lossOf(asking, Math.max(RETRY_MS, leftMs));
+    until ??= failedAt(begunAt) + NOT_READY_MS;
+    if (isReady || performance.now() >= until) return loss;
+    await after(RETRY_MS);
+  }
+}
+
+/**
+ * When an attempt that has ended now counts as failed. An extension gives up on a silent
+ * connection before the client does, and the next one waits behind it until then.
+ */
+function failedAt(begunAt: number): number {
+  const now = performance.now();
+  return now - begunAt > PROMPT_MS ? Math.max(now, begunAt + SILENT_MS) : now;
+}
+
+function mayPass(error: unknown): boolean {
+  if (!(error instanceof LockBackendError)) return false;
+  const { reply, cause } = error;
+  return reply === undefined || NOT_READY.includes(reply) ||
+    NO_ROOM.test(String(cause)) || barredAtLogin(cause) !== undefined ||
+    // That of a quorum has the error of each server.
+    cause instanceof AggregateError && cause.errors.some(mayPass);
+}

@@ -1,0 +1,374 @@
+/** The commands `ls`, `show` and `free`. */
+import { createInterface } from "node:readline";
+import { isatty } from "node:tty";
+
+import {
+  forceRelease,
+  inspectLock,
+  listLocks,
+  LockBackendError,
+  type LockInfo,
+  releaseAll,
+} from "@dreamer/utils/lock";
+
+import { codeOf } from "../child/command.ts";
+import { EXIT, Failure, misused } from "../failure.ts";
+import process from "../process.ts";
+import {
+  ENDLESS,
+  heldMsOf,
+  isEndless,
+  nameOf,
+  showHolder,
+} from "../terminal/report.ts";
+import type { Servers } from "../servers/connected.ts";
+import { unavailable } from "../servers/unavailable.ts";
+import { print, stderr, stdout } from "../terminal/streams.ts";
+import {
+  jsonLine,
+  plain,
+  safe,
+  showDuration,
+  showSince,
+  table,
+} from "../terminal/text.ts";
+import { after, within } from "../timers.ts";
+
+/** How long to wait for an answer of the server. */
+const ANSWER_MS = 10_000;
+
+/** How often to look at a lock of a quorum whose state is unknown, and after what pause. */
+const MOST_LOOKS = 6;
+const LOOK_AGAIN_MS = 30;
+/** For how long at most, as each look may wait for a server that is away. */
+const LOOKS_MS = 1_500;
+
+/** How many holders `inspectLock` lists. */
+const MOST_LISTED = 100;
+/** How many questions to have under way, as the limit of each counts from its start. */
+const MOST_AT_ONCE = 10;
+
+/** After how long `ls` says why it takes so long. */
+const HINT_MS = 5_000;
+
+/** Options for showing locks. */
+export interface View {
+  readonly json: boolean;
+  /** Whether to show keys of other programs, too. */
+  readonly all: boolean;
+  /** Whether to show only locks that somebody waits for. */
+  readonly waiting: boolean;
+  readonly quiet: boolean;
+}
+
+/** Lists held locks. */
+export async function ls(
+  servers: Servers,
+  pattern: string,
+  view: View & { readonly limitMs: number },
+): Promise<number> {
+  const hint = setTimeout(() => {
+    if (!isatty(2) || view.limitMs < Infinity) return;
+    const advice = pattern === "*"
+      ? "a PATTERN is faster"
+      : "--limit 5s lists what is found in that time";
+    stderr.write(`lock-cli: there are many keys; ${advice}\n`);
+  }, HINT_MS);
+  const locks = await locksOf(servers, pattern, view, view.limitMs);
+  clearTimeout(hint);
+  if (view.json) print(jsonLine(locks));
+  else if (view.quiet) {
+    print(locks.map(({ key }) => `${plain(key)}\n`).join(""));
+  } else if (locks.length > 0) {
+    const width = stdout.isTTY ? widthOf() : Infinity;
+    print(`${tableOf(locks, width).join("\n")}\n`);
+  }
+  return 0;
+}
+
+/** Shows one lock. */
+export async function show(
+  servers: Servers,
+  key: string,
+  { json }: Pick<View, "json">,
+): Promise<number> {
+  const info = await stateOf(servers, key);
+  if (json) print(jsonLine(info));
+  else print(`${page(info).join("\n")}\n`);
+  if (!info.held) await hintAt(servers, key, json);
+  return info.held ? 0 : EXIT.notHeld;
+}
+
+/**
+ * Names a lock that the user may mean if nobody holds `key`: the library's `lockKey()`
+ * puts `lock:` before a key. Returns whether there is one.
+ */
+async function hintAt(
+  servers: Servers,
+  key: string,
+  json: boolean,
+): Promise<boolean> {
+  const other = key.startsWith("lock:") ? key.slice(5) : `lock:${key}`;
+  if (other === "") return false;
+  const info = await inspectLock(servers.on, other).catch(() => undefined);
+  if (!info?.held || info.isForeign) return false;
+  stderr.write(
+    json
+      ? jsonLine({ event: "hint", key: other })
+      : `lock-cli: but "${plain(other)}" is held\n`,
+  );
+  return true;
+}
+
+/** Releases one lock by force, after a confirmation. */
+export async function free(
+  servers: Servers,
+  key: string,
+  { json, yes }: { json: boolean; yes: boolean },
+): Promise<number> {
+  const before = await stateOf(servers, key);
+  // The data that a lock protects, not the lock.
+  if (isEndless(before) && await hintAt(servers, key, json)) {
+    throw new Failure(EXIT.unavailable, `"${plain(key)}" ${ENDLESS}`);
+  }
+  if (before.held && !yes) {
+    if (!isatty(0)) {
+      misused("free asks before it does so: at a terminal, or say --yes");
+    }
+    const state = `"${plain(key)}" is held by ${showHolder(before)}` +
+      (isEndless(before) ? `; it ${ENDLESS}` : "");
+    const answer = await confirm(`${state}. Free it? [y/N] `);
+    if (answer === "interrupted") return codeOf("SIGINT");
+    if (answer === "no") return EXIT.notHeld;
+  }
+  const release = (id: string | undefined) =>
+    ask(servers, () => forceRelease(servers.on, key, { id }));
+  const freed = (await inBatches(idsOf(before), release)).includes(true);
+  // The waiters of a quorum may be on a server that has not answered yet.
+  if (freed) await releaseAll(servers.on);
+  if (json) {
+    print(jsonLine({ key, freed, label: before.label }));
+  } else if (freed) print(`"${plain(key)}" taken from ${showHolder(before)}\n`);
+  else if (before.held) print(`${showHolder(before)} has released it\n`);
+  else print(`nobody holds "${plain(key)}"\n`);
+  if (!before.held) await hintAt(servers, key, json);
+  return freed ? 0 : EXIT.notHeld;
+}
+
+/** The holds to release: those that were seen, as others may have got the lock since. */
+function idsOf({ held, id, holders }: LockInfo): (string | undefined)[] {
+  // A replica that is behind shows no holder, but rejects the release.
+  if (!held) return [""];
+  if (holders === undefined) return [id];
+  // No id stands for all holders, also for those that are not listed.
+  return holders.length < MOST_LISTED
+    ? holders.map(({ id }) => id)
+    : [undefined];
+}
+
+/** The answer to `question` for each of `items`. */
+export async function inBatches<T, Answer>(
+  items: readonly T[],
+  question: (item: T) => Promise<Answer>,
+): Promise<Answer[]> {
+  const answers: Answer[] = [];
+  for (let i = 0; i < items.length; i += MOST_AT_ONCE) {
+    const batch = items.slice(i, i + MOST_AT_ONCE);
+    answers.push(...await Promise.all(batch.map((item) => question(item))));
+  }
+  return answers;
+}
+
+/**
+ * All held locks, sorted by key.
+ *
+ * @param limitMs After this time, those that were found so far.
+ */
+export async function locksOf(
+  servers: Servers,
+  pattern: string,
+  { all, waiting }: Pick<View, "all" | "waiting">,
+  limitMs = Infinity,
+): Promise<LockInfo[]> {
+  const { on } = servers;
+  if (waiting && on.servers !== undefined) {
+    misused("--waiting needs one server: a quorum can't tell");
+  }
+  const until = performance.now() + limitMs;
+  const locks: LockInfo[] = [];
+  const options = { waiting, foreign: all };
+  const list = async () => {
+    for await (const info of listLocks(on, pattern, options)) {
+      if (performance.now() > until) return;
+      locks.push(info);
+    }
+  };
+  try {
+    // The library limits the time for each answer. Their number depends on the server.
+    await Promise.race([list(), after(limitMs)]);
+  } catch (error) {
+    throw explained(servers, error);
+  }
+  return locks.sort((a, b) => a.key < b.key ? -1 : 1);
+}
+
+/**
+ * The state of one lock. With a server of a quorum away, that is unknown for a moment while
+ * the lock changes hands.
+ */
+export function stateOf(servers: Servers, key: string): Promise<LockInfo> {
+  const { on } = servers;
+  return ask(servers, async () => {
+    const until = performance.now() + LOOKS_MS;
+    for (let looks = 1;; looks++) {
+      try {
+        return await inspectLock(on, key);
+      } catch (error) {
+        const mayPass = on.servers && error instanceof LockBackendError;
+        if (!mayPass) throw error;
+        if (looks === MOST_LOOKS || performance.now() > until) {
+          return await asListed(on, key, error);
+        }
+      }
+      await after(LOOK_AGAIN_MS);
+    }
+  });
+}
+
+/** A lock that nobody can get while a server is away, though it has too few votes to be seen. */
+async function asListed(
+  on: Servers["on"],
+  key: string,
+  error: unknown,
+): Promise<LockInfo> {
+  const listed = listLocks(on, key.replace(/[\\*?[\]]/g, "\\$&"));
+  const info = await listed.next().catch(() => undefined);
+  await listed.return();
+  if (info?.value === undefined) throw error;
+  return info.value;
+}
+
+/** The answer of the server, or an error if there is none. */
+export async function ask<T>(
+  servers: Servers,
+  question: () => Promise<T>,
+): Promise<T> {
+  try {
+    const answer = await within(ANSWER_MS, question().then((it) => ({ it })));
+    if (answer === undefined) throw unavailable(servers);
+    return answer.it;
+  } catch (error) {
+    throw explained(servers, error);
+  }
+}
+
+function explained(servers: Servers, error: unknown): unknown {
+  return error instanceof LockBackendError
+    ? unavailable(servers, error)
+    : error;
+}
+
+export function tableOf(locks: readonly LockInfo[], width: number): string[] {
+  const heldFor = (info: LockInfo) => {
+    const heldMs = heldMsOf(info);
+    return heldMs === undefined ? "" : showDuration(heldMs);
+  };
+  const rows = locks.map((info) => [
+    plain(info.key),
+    nameOf(info),
+    heldFor(info),
+    info.remainingMs === undefined
+      ? "for good"
+      : showDuration(info.remainingMs),
+    info.waiting === undefined ? "" : `${info.waiting}`,
+  ]);
+  return table([["KEY", "HOLDER", "HELD", "LEFT", "QUEUE"], ...rows], width, [
+    0,
+    1,
+  ]);
+}
+
+export function page(info: LockInfo): string[] {
+  const { key, held, heldMs, remainingMs, fencingToken, waiting, line } = info;
+  const { holders = [] } = info;
+  const rows: [string, string][] = [["key", plain(key)]];
+  if (holders.length > 1) {
+    rows.push(["holders", `${holders.length}`]);
+    for (const [i, holder] of holders.entries()) {
+      const { heldMs, remainingMs } = holder;
+      const held = heldMs === undefined ? "" : ` for ${showDuration(heldMs)}`;
+      const left = showDuration(remainingMs);
+      rows.push([
+        `  ${i + 1}`,
+        `${nameOf(holder)}${held}, another ${left} left`,
+      ]);
+    }
+  } else rows.push(["holder", held ? nameOf(info) : "nobody"]);
+  if (heldMs !== undefined) {
+    rows.push(["held", `${showDuration(heldMs)}, since ${showSince(heldMs)}`]);
+  }
+  if (held) {
+    rows.push([
+      "remaining",
+      remainingMs === undefined
+        ? "until it is deleted"
+        : `${showDuration(remainingMs)}, ${renewalOf(info)}`,
+    ]);
+  }
+  if (info.resultMs !== undefined) {
+    const left = showDuration(info.resultMs);
+    rows.push(["result", `of once(), remembered for another ${left}`]);
+  }
+  if (fencingToken !== undefined) rows.push(["token", `${fencingToken}`]);
+  if (waiting !== undefined) {
+    rows.push(["queue", waiting === 0 ? "nobody" : `${waiting}`]);
+    for (const [i, { label, waitedMs }] of (line ?? []).entries()) {
+      const who = label === undefined ? "without a label" : safe(label);
+      const time = `${showDuration(waitedMs)}, since ${showSince(waitedMs)}`;
+      rows.push([`  ${i + 1}`, `${who}, for ${time}`]);
+    }
+    if (waiting > (line?.length ?? 0)) rows.push(["  …", ""]);
+  }
+  return rows.map(([name, value]) => `${name.padEnd(11)}${value}`.trimEnd());
+}
+
+/** Whether the lock lasts longer than what is left of its lease. */
+function renewalOf(
+  { autoExtend, leaseMs = Infinity, remainingMs = 0 }: LockInfo,
+): string {
+  // `once` extends its lock, and leaves it.
+  const isKept = remainingMs > leaseMs;
+  if (autoExtend === undefined || isKept) return "unless renewed";
+  // The server does not know whether that process has ended.
+  return autoExtend ? "renewed while its process runs" : "not renewed";
+}
+
+/** Asks at the terminal. Ctrl-D means no. */
+function confirm(question: string): Promise<"yes" | "no" | "interrupted"> {
+  const asked = createInterface({
+    input: process.stdin,
+    output: process.stderr,
+  });
+  return new Promise((resolve) => {
+    let isAnswered = false;
+    const end = (answer: "no" | "interrupted") => {
+      if (isAnswered) return;
+      isAnswered = true;
+      // The user did not press Enter, so the line has to be ended.
+      stderr.write("\n");
+      asked.close();
+      resolve(answer);
+    };
+    asked.question(question, (answer) => {
+      isAnswered = true;
+      asked.close();
+      resolve(/^y(es)?$/i.test(answer.trim()) ? "yes" : "no");
+    });
+    asked.on("SIGINT", () => end("interrupted"));
+    asked.on("close", () => end("no"));
+  });
+}
+
+export function widthOf(): number {
+  return stdout.columns || 80;
+}

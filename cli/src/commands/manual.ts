@@ -1,0 +1,146 @@
+/**
+ * The commands `acquire`, `extend` and `release`, for scripts that acquire and release a
+ * lock in separate steps. The lock outlives this program.
+ */
+import { Buffer } from "node:buffer";
+
+import type { Hold, Verdict } from "@dreamer/utils/lock";
+
+import { codeOf } from "../child/command.ts";
+import { EXIT, Failure, misused } from "../failure.ts";
+import {
+  lossOf,
+  lostEarly,
+  makeSure,
+  obtain,
+  quoted,
+  release as giveBack,
+  type Wanted,
+} from "../lock/hold.ts";
+import { setLease } from "../lock/lease.ts";
+import { ask } from "./look.ts";
+import { Reporter, type Verbosity } from "../terminal/report.ts";
+import { finishRelease, reachAll, type Servers } from "../servers/connected.ts";
+import { Signals } from "../child/signals.ts";
+import { print, stderr } from "../terminal/streams.ts";
+import { jsonLine } from "../terminal/text.ts";
+
+/** The length of the random part at the start of an owner. */
+const DIGITS = 32;
+
+/** The owner as one word for a shell, as its label may contain blanks and quotes. */
+function tokenOf(owner: string): string {
+  const rest = Buffer.from(owner.slice(DIGITS)).toString("base64url");
+  return owner.slice(0, DIGITS) + rest;
+}
+
+function ownerOf(token: string): string {
+  if (!/^[0-9a-f]{32}[\w-]+$/.test(token)) {
+    misused("a token is what acquire has printed, as a whole");
+  }
+  const rest = Buffer.from(token.slice(DIGITS), "base64url").toString();
+  return token.slice(0, DIGITS) + rest;
+}
+
+/** Acquires a lock, and prints its token for `extend` and `release`. */
+export async function acquire(
+  wanted: Wanted & Verbosity,
+): Promise<number> {
+  const signals = new Signals();
+  const reporter = new Reporter(wanted);
+  const obtained = await obtain(wanted, signals, reporter);
+  if (typeof obtained === "number") return obtained;
+  await reporter.finish();
+  const { lock, servers } = obtained;
+  if (signals.first !== undefined) {
+    await giveBack(lock);
+    await finishRelease(servers.on);
+    await reachAll(servers);
+    return codeOf(signals.first);
+  }
+  await lossOf(makeSure(lock));
+  if (!lock.isAcquired()) return await lostEarly(lock, reporter);
+  const { key, fencingToken, remainingMs } = lock;
+  const expiresAtMs = Date.now() + Math.floor(remainingMs);
+  // toJSON() gives the lock up, so that it is not released when this program ends.
+  const { owner } = lock.toJSON();
+  const token = tokenOf(owner);
+  const error = await print(
+    wanted.json
+      ? jsonLine({ key, token, fencingToken, expiresAtMs })
+      : `${token}\n`,
+  );
+  // Without the token, nobody could release it.
+  if (error) await releaseAndFinish(servers, { key, owner });
+  await reachAll(servers);
+  if (!error) return 0;
+  throw new Failure(
+    EXIT.unwritten,
+    `cannot print the token (${error.code ?? error.name}): ` +
+      `${quoted([key])} is released again`,
+  );
+}
+
+/** Makes a lock last `ttlMs` from now. */
+export async function extend(
+  servers: Servers,
+  key: string,
+  token: string,
+  ttlMs: number,
+  { json }: Pick<Verbosity, "json">,
+): Promise<number> {
+  const owner = ownerOf(token);
+  const askedAtMs = Date.now();
+  const { verdict, leftMs } = await ask(
+    servers,
+    () => setLease(servers.on, { key, owner, ttlMs }),
+  );
+  await reachAll(servers);
+  const expiresAtMs = askedAtMs + Math.min(ttlMs, leftMs);
+  return conclude(verdict, key, json, { expiresAtMs });
+}
+
+/** Releases a lock. */
+export async function release(
+  servers: Servers,
+  key: string,
+  token: string,
+  { json }: Pick<Verbosity, "json">,
+): Promise<number> {
+  const owner = ownerOf(token);
+  const verdict = await releaseAndFinish(servers, { key, owner });
+  await reachAll(servers);
+  return conclude(verdict, key, json, { released: true });
+}
+
+async function releaseAndFinish(
+  servers: Servers,
+  hold: Hold,
+): Promise<Verdict> {
+  const verdict = await ask(servers, () => servers.on.release(hold));
+  await finishRelease(servers.on);
+  return verdict;
+}
+
+function conclude(
+  verdict: Verdict,
+  key: string,
+  json: boolean,
+  result: Record<string, unknown>,
+): number {
+  // `unclear`: the client sent it twice, and the first one was successful.
+  if (verdict === "done" || verdict === "unclear") {
+    if (json) print(jsonLine({ key, ...result }));
+    return 0;
+  }
+  const reason = verdict === "taken" ? "taken" : "expired";
+  const why = verdict === "taken"
+    ? "somebody else has it"
+    : "it has expired, or was released";
+  stderr.write(
+    json
+      ? jsonLine({ event: "lost", keys: [key], reason })
+      : `lock-cli: ${quoted([key])} is not held by that token: ${why}\n`,
+  );
+  return EXIT.lost;
+}

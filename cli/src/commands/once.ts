@@ -1,0 +1,215 @@
+/**
+ * `once`: finds out whether another host has run the command already.
+ *
+ * The host that runs it keeps the lock for `--keep`, and stores the exit code beside it.
+ * The others learn from that whether the holder still runs it, and how it ended.
+ */
+import {
+  type Backend,
+  type DistributedLock,
+  inspectLock,
+  LockNotAcquiredError,
+  type StoredResult,
+} from "@dreamer/utils/lock";
+
+import { EXIT, Failure } from "../failure.ts";
+import { plain } from "../terminal/text.ts";
+import { after, within } from "../timers.ts";
+
+/** How often to look for the end of the run of another host. */
+const LOOK_MS = 250;
+/** How long to wait for the answer to one look: the client waits for ever. */
+const ANSWER_MS = 5_000;
+/** For how long after `--keep` the exit code stays, for hosts that still wait. */
+const SPARE_MS = 60_000;
+/** How much longer than `--keep` a start waits for its end. */
+const NEXT_RUN_MS = 2_000;
+/** How many attempts to make while the votes of a quorum are split. */
+const MOST_ROUNDS = 8;
+/** By how much the longest pause between two of them grows. */
+const SPREAD_MS = 200;
+
+/** Another host has run the command. */
+export class RunByAnother extends Error {
+  /** The exit code of its command. */
+  readonly exitCode: number;
+
+  constructor(exitCode: number) {
+    super(`It was run by another host, and ended with ${exitCode}`);
+    this.exitCode = exitCode;
+  }
+}
+
+/** What `once` has to know. */
+export interface Once {
+  readonly key: string;
+  readonly keepMs: number;
+  readonly waitMs: number;
+}
+
+/**
+ * Acquires the lock for a run.
+ *
+ * @param acquire Acquires the lock, unless one of the signals in `ends` aborts.
+ * @throws {RunByAnother} There is no need to run the command.
+ * @throws {LockNotAcquiredError} Another host is still running it.
+ */
+export async function acquireOnce(
+  on: Backend,
+  { key, keepMs, waitMs }: Once,
+  acquire: (
+    waitMs: number,
+    ends: AbortSignal[],
+  ) => Promise<DistributedLock>,
+): Promise<DistributedLock> {
+  const { results } = on;
+  // A quorum has no results.
+  if (results === undefined) {
+    return await acquireUnlessHeld(on, key, waitMs, (ms) => acquire(ms, []));
+  }
+  // Without an answer, nothing is known of other runs, and the lock alone decides.
+  const read = () =>
+    within(ANSWER_MS, results.read(key).then(toRun)).catch(() => undefined);
+  const before = waitMs > 0 ? await read() : undefined;
+  try {
+    return await acquire(0, []);
+  } catch (error) {
+    if (!(error instanceof LockNotAcquiredError)) throw error;
+    // In this order: the short lease of a run that then ends would look like the end of `--keep`.
+    const stored = await read();
+    const info = await inspectLock(on, key).catch(() => undefined);
+    const isOver = info?.held && stored?.exitCode !== undefined &&
+      isRunOf(info.fencingToken, stored.id);
+    const leftMs = info?.remainingMs ?? Infinity;
+    const isNext = isOver && leftMs <= lastPartOf(keepMs);
+    if (isOver && !isNext) throw new RunByAnother(stored.exitCode!);
+    if (waitMs === 0 && !isNext) {
+      // A start that is on time meets the very end of the last `--keep`.
+      if (info?.held === false) return await acquire(0, []);
+      throw error;
+    }
+    // Only an answer shows which result is that of an earlier run.
+    let seen = isNext ? stored : before ?? stored;
+    return await acquireUnlessRun(
+      async () => {
+        const found = await read();
+        seen ??= found;
+        return found?.id === seen?.id ? undefined : found?.exitCode;
+      },
+      (signal) =>
+        acquire(isNext ? Math.max(waitMs, leftMs + NEXT_RUN_MS) : waitMs, [
+          signal,
+        ]),
+    );
+  }
+}
+
+/**
+ * Acquires the lock on a quorum, unless another host has it. Hosts that start together may
+ * split the votes, so that all are refused.
+ *
+ * @throws {LockBackendError | Failure} The votes stay split.
+ */
+async function acquireUnlessHeld(
+  on: Backend,
+  key: string,
+  waitMs: number,
+  acquire: (waitMs: number) => Promise<DistributedLock>,
+): Promise<DistributedLock> {
+  for (let round = 1;; round++) {
+    try {
+      return await acquire(round === 1 ? waitMs : 0);
+    } catch (error) {
+      if (!(error instanceof LockNotAcquiredError)) throw error;
+      const isLast = round === MOST_ROUNDS;
+      const info = await inspectLock(on, key).catch((failure) => {
+        if (isLast) throw failure;
+      });
+      if (info?.held) throw error;
+      if (isLast) {
+        throw new Failure(
+          EXIT.unavailable,
+          `nobody has a majority of the servers for "${plain(key)}"`,
+        );
+      }
+    }
+    await after(Math.random() * round * SPREAD_MS);
+  }
+}
+
+/**
+ * The last part of `--keep`, in which a start belongs to the next run: a tenth, but 2 s
+ * if that is at most half. Without it, a job that is started every hour with `--keep 1h`
+ * would run every second hour.
+ */
+export function lastPartOf(keepMs: number): number {
+  return Math.max(keepMs / 10, Math.min(keepMs / 2, 2_000));
+}
+
+/** Waits for the lock, or for the end of a run by another host. */
+async function acquireUnlessRun(
+  find: () => Promise<number | undefined>,
+  acquire: (signal: AbortSignal) => Promise<DistributedLock>,
+): Promise<DistributedLock> {
+  const controller = new AbortController();
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  const look = async () => {
+    const exitCode = await find();
+    if (exitCode !== undefined) controller.abort(new RunByAnother(exitCode));
+    else if (!controller.signal.aborted) timer = setTimeout(look, LOOK_MS);
+  };
+  void look();
+  let lock: DistributedLock;
+  try {
+    lock = await acquire(controller.signal);
+  } finally {
+    clearTimeout(timer);
+    // Also ends a look that is under way.
+    controller.abort();
+  }
+  const exitCode = await find();
+  if (exitCode === undefined) return lock;
+  await lock[Symbol.asyncDispose]();
+  throw new RunByAnother(exitCode);
+}
+
+/** Stores the exit code of a run for other hosts, while the lock is still held. */
+export async function storeExitCode(
+  on: Backend,
+  lock: DistributedLock,
+  exitCode: number,
+  keepMs: number,
+): Promise<void> {
+  const { key, owner, fencingToken } = lock;
+  await on.results?.write({ key, owner }, {
+    id: idOf(fencingToken),
+    text: `${exitCode}`,
+    // Not for `once()` of the library, which would take it for a result of its own.
+    keepMs: 0,
+    spareMs: Math.ceil(Math.max(0, keepMs) + SPARE_MS),
+    before: undefined,
+  });
+}
+
+/** The id of the run that has this fencing token. Other ids begin at random. */
+function idOf(fencingToken = 0): string {
+  return fencingToken.toString(16).padStart(32, "0");
+}
+
+/** Whether `id` is that of a run by this program. */
+function isOurs(id: string): boolean {
+  return id.startsWith("0".repeat(16));
+}
+
+/** Whether `id` is that of the holder's run. A server forgets a token after a day. */
+function isRunOf(fencingToken: number | undefined, id: string): boolean {
+  return fencingToken === undefined ? isOurs(id) : id === idOf(fencingToken);
+}
+
+/** What is stored of a run: nothing of one that was forgotten, by `forgetResult()`. */
+function toRun(stored: StoredResult | undefined) {
+  const { id = "", text } = stored ?? {};
+  if (text === undefined) return { id, exitCode: undefined };
+  // A program may have run the job by `once()`, which stores successful runs only.
+  return { id, exitCode: isOurs(id) ? Number(text) : 0 };
+}

@@ -1,0 +1,241 @@
+/** The command `watch`. */
+import type { LockInfo } from "@dreamer/utils/lock";
+
+import { codeOf } from "../child/command.ts";
+import { Failure } from "../failure.ts";
+import {
+  inBatches,
+  locksOf,
+  page,
+  stateOf,
+  tableOf,
+  type View,
+  widthOf,
+} from "./look.ts";
+import { after } from "../timers.ts";
+import process from "../process.ts";
+import { canRedraw, showHolder } from "../terminal/report.ts";
+import type { Servers } from "../servers/connected.ts";
+import { print, stdout } from "../terminal/streams.ts";
+import {
+  cut,
+  FURTHEST_MS,
+  jsonLine,
+  plain,
+  safe,
+  showSince,
+} from "../terminal/text.ts";
+
+/** How many waiters are named in a line. */
+const MOST_NAMED = 5;
+/** For how long to ask a server that fails, and after what pause. */
+const OUTAGE_MS = 5_000;
+const RETRY_MS = 250;
+/** For how long the output may hold up the end after a signal. */
+const OUTPUT_MS = 1_000;
+
+/** Shows held locks and updates them, until a signal ends it. */
+export async function watch(
+  servers: Servers,
+  pattern: string,
+  everyMs: number,
+  view: View,
+): Promise<number> {
+  const isLive = stdout.isTTY === true && !view.json && canRedraw();
+  // One lock is shown with its queue.
+  const isKey = !/[*?[\\]/.test(pattern);
+  const screen = isLive
+    ? new Screen(isKey ? pageOf : listOf(pattern))
+    : new Changes(view.json);
+  const look = async () => {
+    if (isKey) return [await stateOf(servers, pattern)];
+    const listed = await locksOf(servers, pattern, view);
+    if (!view.waiting || screen instanceof Screen) return listed;
+    // A lock whose last waiter has left is not listed, but may still be held.
+    const others = screen.heldBesides(listed);
+    return listed.concat(
+      await inBatches(others, (key) => stateOf(servers, key)),
+    );
+  };
+  let isFirst = true;
+  let wake = () => {};
+  let ended: string | undefined;
+  let end = (): void => {};
+  const stop = (signal: string) => {
+    ended = signal;
+    end();
+    wake();
+  };
+  for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) {
+    process.on(signal, () => {
+      stop(signal);
+      // A full pipe may never be read.
+      setTimeout(() => dieOf(signal), OUTPUT_MS);
+    });
+  }
+  if (isLive) process.on("SIGWINCH", () => wake());
+  // The reader of a pipe may close it.
+  stdout.on("error", () => stop("SIGPIPE"));
+  screen.begin();
+  try {
+    while (ended === undefined) {
+      // A signal ends the program at once, even if the server does not answer.
+      const looking = isFirst ? look() : insist(look);
+      isFirst = false;
+      // A new promise each time, as a lasting one would keep all results of its races.
+      const isOver = new Promise<void>((resolve) => end = resolve);
+      const locks = await Promise.race([looking, isOver]);
+      looking.catch(() => {});
+      if (locks === undefined || ended !== undefined) break;
+      screen.show(locks);
+      await new Promise<void>((done) => {
+        const timer = setTimeout(done, Math.min(everyMs, FURTHEST_MS));
+        wake = () => {
+          clearTimeout(timer);
+          done();
+        };
+      });
+    }
+  } finally {
+    screen.end();
+  }
+  return ended === "SIGINT" ? 0 : codeOf(ended ?? "");
+}
+
+/** Ends the program. `process.exit()` would wait for a write that is blocked. */
+function dieOf(signal: NodeJS.Signals): void {
+  process.removeAllListeners(signal);
+  process.kill(process.pid, signal);
+}
+
+/** Repeats `look` for a moment while the server can't be asked, as during a restart. */
+async function insist<T>(look: () => Promise<T>): Promise<T> {
+  let until: number | undefined;
+  for (;;) {
+    try {
+      return await look();
+    } catch (error) {
+      // From the first failure, which takes as long if the connection is silent.
+      until ??= performance.now() + OUTAGE_MS;
+      if (!(error instanceof Failure) || performance.now() >= until) {
+        throw error;
+      }
+    }
+    await after(RETRY_MS);
+  }
+}
+
+/** The lines for some locks, of at most `width` columns. */
+type Render = (locks: readonly LockInfo[], width: number) => string[];
+
+const pageOf: Render = ([info], width) =>
+  page(info).map((line) => cut(line, width));
+
+const listOf = (pattern: string): Render => (locks, width) => {
+  const count = `${locks.length} ${locks.length === 1 ? "lock" : "locks"}`;
+  const head = `${plain(pattern)}  ${count}  ${showSince(0)}`;
+  return [
+    cut(head, width),
+    ...locks.length > 0 ? tableOf(locks, width) : [],
+  ];
+};
+
+/** Lines that are redrawn in place. */
+class Screen {
+  readonly #render: Render;
+  #height = 0;
+
+  constructor(render: Render) {
+    this.#render = render;
+  }
+
+  begin(): void {
+    print("\x1b[?25l");
+  }
+
+  show(locks: readonly LockInfo[]): void {
+    const rows = Math.max(3, (stdout.rows || 24) - 1);
+    const lines = this.#render(locks, widthOf());
+    const more = lines.length - rows;
+    const shown = more > 0
+      ? [...lines.slice(0, rows - 1), `… and ${more + 1} more`]
+      : lines;
+    const back = this.#height > 0 ? `\x1b[${this.#height}A` : "";
+    print(`${back}\r${shown.map((line) => `${line}\x1b[K\n`).join("")}\x1b[J`);
+    this.#height = shown.length;
+  }
+
+  end(): void {
+    print("\x1b[?25h");
+  }
+}
+
+/** Prints a line for each lock that was acquired or released, or got another holder. */
+class Changes {
+  readonly #json: boolean;
+  readonly #known = new Map<string, LockInfo>();
+
+  constructor(json: boolean) {
+    this.#json = json;
+  }
+
+  begin(): void {}
+
+  show(locks: readonly LockInfo[]): void {
+    const held = locks.filter((info) => info.held);
+    for (const info of held) {
+      const before = this.#known.get(info.key);
+      this.#known.set(info.key, info);
+      if (before === undefined || isAnother(before, info)) {
+        this.#tell("held", info);
+      } else if (waitersOf(before) !== waitersOf(info)) {
+        this.#tell("line", info);
+      }
+    }
+    for (const key of this.heldBesides(held)) {
+      const { label } = this.#known.get(key)!;
+      this.#known.delete(key);
+      this.#tell("free", {
+        key,
+        held: false,
+        ...label !== undefined && { label },
+      });
+    }
+  }
+
+  end(): void {}
+
+  /** The keys that were last shown as held, but for those of `locks`. */
+  heldBesides(locks: readonly LockInfo[]): string[] {
+    const keys = new Set(locks.map(({ key }) => key));
+    return [...this.#known.keys()].filter((key) => !keys.has(key));
+  }
+
+  #tell(event: "held" | "line" | "free", info: LockInfo): void {
+    if (this.#json) return void print(jsonLine({ event, ...info }));
+    const key = plain(info.key);
+    // A quorum does not know its waiters.
+    const waiters = info.waiting === undefined ? "" : `, ${waitersOf(info)}`;
+    print(
+      event === "free"
+        ? `${showSince(0)} ${key} free\n`
+        : `${showSince(0)} ${key} held by ${showHolder(info)}${waiters}\n`,
+    );
+  }
+}
+
+/** Whether the lock was released and acquired again in between. */
+function isAnother(before: LockInfo, now: LockInfo): boolean {
+  // Several holders have no common id.
+  return before.id !== now.id || before.label !== now.label ||
+    before.fencingToken !== now.fencingToken;
+}
+
+/** The waiters by name: `2 waiting: web-2, web-3`. */
+function waitersOf({ waiting = 0, line = [] }: LockInfo): string {
+  const names = line.slice(0, MOST_NAMED).map(({ label }) =>
+    label === undefined ? "?" : safe(label)
+  );
+  if (waiting > names.length && names.length > 0) names.push("…");
+  return `${waiting} waiting${names.length > 0 ? `: ${names.join(", ")}` : ""}`;
+}

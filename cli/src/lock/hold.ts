@@ -1,0 +1,349 @@
+/** Acquires the lock for one call, or reports why that failed. */
+import { hostname } from "node:os";
+
+import {
+  acquireLock,
+  type DistributedLock,
+  LockBackendError,
+  type LockInfo,
+  LockLostError,
+  LockNotAcquiredError,
+  releaseAll,
+} from "@dreamer/utils/lock";
+
+import { codeOf } from "../child/command.ts";
+import { EXIT, Failure } from "../failure.ts";
+import { acquireOnce, RunByAnother } from "../commands/once.ts";
+import {
+  ENDLESS,
+  isEndless,
+  nameOf,
+  type Reporter,
+  showHolderSince,
+} from "../terminal/report.ts";
+import type { Place } from "../servers/places.ts";
+import type { Servers } from "../servers/connected.ts";
+import { connectTo } from "../servers/servers.ts";
+import { reasonOf, unavailable } from "../servers/unavailable.ts";
+import { userName } from "../servers/user_name.ts";
+import { Interruption, type Signals } from "../child/signals.ts";
+import { plain, showDuration } from "../terminal/text.ts";
+import { within } from "../timers.ts";
+import { findHeld, Waiting } from "./waiting.ts";
+
+/** The lock to acquire, and its options. */
+export interface Wanted {
+  readonly places: readonly Place[];
+  readonly cacert: string | undefined;
+  readonly keys: readonly string[];
+  /** How many may hold it at the same time. One if `undefined`. */
+  readonly permits: number | undefined;
+  /** Whether others may hold it at the same time if they share it, too. */
+  readonly isShared: boolean;
+  readonly waitMs: number;
+  /** For `once`: how long to hold the lock at least. */
+  readonly keepMs?: number | undefined;
+  readonly ttlMs: number;
+  /** The label, which others see. */
+  readonly label: string;
+  /** The exit code if it is taken. */
+  readonly takenCode: number;
+  /** Whether a taken lock is fine, so that it is not reported. */
+  readonly isTakenFine: boolean;
+  /** Whether it is renewed until it is released. */
+  readonly isRenewed: boolean;
+}
+
+/** An acquired lock, and its context. */
+export interface Obtained {
+  readonly lock: DistributedLock;
+  readonly servers: Servers;
+  readonly waitedMs: number;
+  /** Why the server has refused the last extension, if it has. */
+  whyRefused(): string | undefined;
+}
+
+/** How long to wait for a release. */
+const RELEASE_MS = 2_000;
+/**
+ * How long to wait for the name of the holder, for a message. Longer than a quorum waits
+ * for a server that is down.
+ */
+const LOOK_LIMIT_MS = 2_000;
+/** Shorter waits are not reported. */
+const SHORT_MS = 1_000;
+const LONGEST_LABEL = 200;
+
+/** Acquires the lock. Returns it, or the exit code. */
+export async function obtain(
+  wanted: Wanted,
+  signals: Signals,
+  reporter: Reporter,
+): Promise<Obtained | number> {
+  warnOfPrefix(wanted, reporter);
+  const waiting = new Waiting(wanted, reporter);
+  let failure: unknown;
+  const connecting = connectTo(wanted.places, wanted.cacert, (event) => {
+    if (event.type === "extended") failure = undefined;
+    if (event.type === "extend-failed") failure = event.error;
+    waiting.hear(event);
+  });
+  const servers = await Promise.race([connecting, signals.next()]);
+  if (typeof servers === "string") {
+    connecting.catch(() => {});
+    return codeOf(servers);
+  }
+  const names = servers.names.join(", ");
+  reporter.explain(`using ${names}`, { event: "connected", servers: names });
+  let lock: DistributedLock;
+  try {
+    waiting.begin(servers);
+    const { waitMs, keepMs, keys: [key] } = wanted;
+    const attempt = (waitMs: number, signals: AbortSignal[]) =>
+      acquire({ ...wanted, waitMs }, servers, AbortSignal.any(signals));
+    lock = keepMs === undefined
+      ? await attempt(waitMs, [signals.waiting])
+      : await acquireOnce(
+        servers.on,
+        { key, keepMs, waitMs },
+        (waitMs, ends) => attempt(waitMs, [signals.waiting, ...ends]),
+      );
+  } catch (error) {
+    waiting.end();
+    // A signal ends the program at once, even if the server does not answer.
+    const ended = await Promise.race([
+      refused(error, wanted, servers, reporter, waiting.ms),
+      signals.next(),
+    ]);
+    return typeof ended === "string" ? codeOf(ended) : ended;
+  }
+  waiting.end();
+  const { keys } = wanted;
+  const waitedMs = waiting.ms;
+  reporter.mention(
+    `acquired ${quoted(keys)}` +
+      (waitedMs < SHORT_MS ? "" : ` after ${showDuration(waitedMs)}`),
+    { event: "acquired", keys, waitedMs, ...tokensOf(lock) },
+  );
+  const whyRefused = () =>
+    failure instanceof LockBackendError && failure.reply !== undefined
+      ? reasonOf(failure)
+      : undefined;
+  return { lock, servers, waitedMs, whyRefused };
+}
+
+/** A program that uses the `keyPrefix` of the URL locks another key under the same name. */
+function warnOfPrefix(
+  { places: [place], keys }: Wanted,
+  reporter: Reporter,
+): void {
+  const prefix = place.keyPrefix ?? "";
+  const key = keys.find((key) => !key.startsWith(prefix));
+  if (key === undefined) return;
+  reporter.say(
+    "the keyPrefix of the URL is not added: to exclude programs that use it, " +
+      `write ${quoted([prefix + key])}`,
+    { event: "unprefixed", key },
+  );
+}
+
+/** Acquires the lock with its full lease. */
+async function acquire(
+  { keys, permits, isShared, ttlMs, waitMs, label, isRenewed }: Wanted,
+  { on }: Servers,
+  signal: AbortSignal,
+): Promise<DistributedLock> {
+  const lock = await acquireLock(on, keys.length === 1 ? keys[0] : keys, {
+    permits,
+    shared: isShared,
+    ttl: ttlMs / 1_000,
+    waitMs,
+    autoExtend: isRenewed,
+    fencing: true,
+    localTurns: 0,
+    label,
+    signal,
+  });
+  try {
+    // A waiter may get a short lease at first.
+    if (lock.remainingMs < ttlMs / 2) await lock.extend();
+  } catch (error) {
+    await release(lock, LOOK_LIMIT_MS).catch(() => {});
+    throw error;
+  }
+  return lock;
+}
+
+/** Reports why there is no lock. Returns the exit code. */
+async function refused(
+  error: unknown,
+  wanted: Wanted,
+  servers: Servers,
+  reporter: Reporter,
+  waitedMs: number,
+): Promise<number> {
+  if (error instanceof Interruption) {
+    // The request has to leave the queue before the program ends.
+    await servers.settle();
+    return codeOf(error.signal);
+  }
+  if (error instanceof RunByAnother && wanted.waitMs > 0) {
+    await servers.settle();
+    const { exitCode } = error;
+    const text = `${quoted(wanted.keys)} was run by another host, and ended ` +
+      `with ${exitCode}`;
+    const happening = { event: "remembered", keys: wanted.keys, exitCode };
+    if (exitCode === 0) reporter.mention(text, happening);
+    else reporter.say(text, happening);
+    return exitCode;
+  }
+  if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
+    const info = await within(LOOK_LIMIT_MS, findHeld(wanted.keys, servers));
+    const key = info?.key ?? wanted.keys[0];
+    // Otherwise the command would never run, and nobody would be told.
+    if (isEndless(info) && wanted.isTakenFine) {
+      throw new Failure(EXIT.unavailable, `"${plain(key)}" ${ENDLESS}`);
+    }
+    const isRun = error instanceof RunByAnother;
+    const reached = isRun ? undefined : error.place;
+    const place = reached ?? positionOf(info);
+    const { label, heldMs, remainingMs } = info ?? {};
+    // Too late for another host that was started at the same time.
+    const isLate = isRun && heldMs !== undefined &&
+      heldMs > wanted.keepMs! / 2;
+    const text = isLate
+      ? `"${plain(key)}" is not run again: ${
+        showDuration(heldMs)
+      } ago it was ` +
+        `run by ${nameOf(info!)}, and --keep is not over`
+      : `"${plain(key)}" is taken: held by ${showHolderSince(info)}` +
+        (reached !== undefined
+          ? `; position in the queue: ${reached}`
+          // Without waiting, there was no position.
+          : info?.waiting
+          ? `; ${info.waiting} waiting`
+          : "") +
+        (isEndless(info) ? `; it ${ENDLESS}` : "");
+    const happening = {
+      ...{ event: "taken", key, label, heldMs, remainingMs, place },
+      waitedMs,
+    };
+    if (wanted.isTakenFine && !isLate) reporter.mention(text, happening);
+    else reporter.say(text, happening);
+    // After a timeout, the request is just being withdrawn from the queue.
+    if (wanted.waitMs > 0) await servers.settle();
+    return wanted.takenCode;
+  }
+  if (error instanceof LockLostError) {
+    // Lost between the grant and the first extension.
+    const { key, reason, message } = error;
+    reporter.say(message, { event: "lost", keys: [key], reason });
+    return EXIT.lost;
+  }
+  if (error instanceof LockBackendError) {
+    // The server may have granted it, and the program ends before the clean-up otherwise.
+    await releaseAll(servers.on);
+    const failure = unavailable(servers, error);
+    // Without an answer, that may have failed, too. Other locks expire soon.
+    if (!wanted.isRenewed && error.reply === undefined) {
+      failure.message += "; it may have granted the lock: see lock-cli show";
+    }
+    throw failure;
+  }
+  throw error;
+}
+
+/** The position that this caller would have had in the queue. */
+function positionOf(info: LockInfo | undefined): number | undefined {
+  return info?.waiting === undefined ? undefined : info.waiting + 1;
+}
+
+function tokensOf({ keys, fencingToken, fencingTokens }: DistributedLock) {
+  return keys.length === 1
+    ? { fencingToken }
+    : { fencingTokens: Object.fromEntries(fencingTokens) };
+}
+
+/** The default label: `root@web-3 pid 4711`, and the command. */
+export function labelFor(pid: number, program?: string): string {
+  const user = userName();
+  const label = `${user === undefined ? "" : `${user}@`}${hostname()} ` +
+    `pid ${pid}${program === undefined ? "" : `: ${program}`}`;
+  return label.slice(0, LONGEST_LABEL);
+}
+
+/**
+ * Releases the lock, and waits for `limitMs` at most. Returns the error if it was lost.
+ */
+export async function release(
+  lock: DistributedLock,
+  limitMs: number = RELEASE_MS,
+): Promise<LockLostError | undefined> {
+  // After a sleep of the machine, only the answer shows that it was still held.
+  let isUncertain = !lock.isAcquired() && !lock.signal.aborted;
+  const released = lock[Symbol.asyncDispose]().then(() => isUncertain = false);
+  return await lossOf(released, limitMs) ??
+    (isUncertain ? new LockLostError(lock.key, "unreachable") : undefined);
+}
+
+/** Waits for `end`, for `limitMs` at most. Returns its error if the lock was lost. */
+export async function lossOf(
+  end: Promise<unknown>,
+  limitMs: number = RELEASE_MS,
+): Promise<LockLostError | undefined> {
+  try {
+    await within(limitMs, end);
+  } catch (error) {
+    if (error instanceof LockLostError) return error;
+    // The server can't be reached, so the lock expires by itself.
+    if (!(error instanceof LockBackendError)) throw error;
+  }
+  return undefined;
+}
+
+/** Asks the server if a clock was set, which leaves it uncertain whether the lock is held. */
+export async function makeSure(lock: DistributedLock): Promise<void> {
+  if (!lock.isAcquired() && !lock.signal.aborted) await lock.extend();
+}
+
+/** How long to wait for the release of a lost lock, as the server may be down. */
+export const LAST_MS = 250;
+
+/** After `release()`: reports it if the server has not confirmed that by now. */
+export async function reportUnreleased(
+  lock: DistributedLock,
+  reporter: Reporter,
+): Promise<void> {
+  // It asks the server only if the first one has failed.
+  const released = lock.release().then(() => true, () => false);
+  if (await within(LAST_MS, released)) return;
+  const { keys } = lock;
+  reporter.say(
+    `${quoted(keys)} may stay taken until it expires: ` +
+      "the server has not confirmed its release",
+    { event: "release-failed", keys },
+  );
+}
+
+/** Reports a lock that was lost before it was used. Returns the exit code. */
+export async function lostEarly(
+  lock: DistributedLock,
+  reporter: Reporter,
+): Promise<number> {
+  const { keys, signal } = lock;
+  const reason = (signal.reason as LockLostError | undefined)?.reason ??
+    "unreachable";
+  reporter.say(`${quoted(keys)} was lost (${reason}) before it could be used`, {
+    event: "lost",
+    keys,
+    reason,
+  });
+  // Its other keys may still be held.
+  await release(lock, LAST_MS);
+  return EXIT.lost;
+}
+
+/** The keys for a message, in quotes. */
+export function quoted(keys: readonly string[]): string {
+  return keys.map((key) => `"${plain(key)}"`).join(", ");
+}

@@ -1,0 +1,176 @@
+/** Shows the progress while the program waits for a lock. */
+import {
+  inspectLock,
+  type LockEvent,
+  type LockInfo,
+} from "@dreamer/utils/lock";
+
+import {
+  canRedraw,
+  nameOf,
+  type Reporter,
+  showHolder,
+} from "../terminal/report.ts";
+import type { Servers } from "../servers/connected.ts";
+import { columnsOf, cut, plain, showDuration } from "../terminal/text.ts";
+
+/** How often to ask for the holder. */
+const LOOK_MS = 1_000;
+/** Shorter waits are not shown. */
+const SHOW_AFTER_MS = 150;
+/** If the position is unknown for longer than this, there is none, as on a quorum. */
+const POSITION_MS = 5_000;
+const SHORTEST_KEY = 8;
+
+/** The state of a wait, for its line. */
+export interface Wait {
+  readonly key: string;
+  /** Unknown if the server refuses locks, or does not answer. */
+  readonly holder: string | undefined;
+  /** For how long the holder has held the lock. */
+  readonly heldMs?: number | undefined;
+  /** The position in the queue, from 1. Unknown on a quorum. */
+  readonly position?: number | undefined;
+  readonly waitedMs: number;
+}
+
+/**
+ * The line for a wait, of at most `columns`. If it is too long, the key is shortened
+ * first, as holder, position and time matter more.
+ */
+export function waitingLine(wait: Wait, columns: number): string {
+  const { key, holder, heldMs, position, waitedMs } = wait;
+  const waited = showDuration(Math.floor(waitedMs / 1_000) * 1_000)
+    .replace("0ms", "0s");
+  if (holder === undefined) {
+    return cut(
+      `lock-cli: waiting ${waited} for the server to grant "${key}"`,
+      columns,
+    );
+  }
+  const held = heldMs === undefined ? "" : ` for ${showDuration(heldMs)}`;
+  const tail = (position === undefined ? "" : `, position ${position}`) +
+    `, waiting ${waited}`;
+  const short = `${position === undefined ? "" : ` #${position}`} ${waited}`;
+  const named = (name: string) => `"${name}" held by ${holder}${held}${tail}`;
+  const room = Math.max(SHORTEST_KEY, columns - columnsOf(named("")));
+  const forms = [
+    `lock-cli: ${named(key)}`,
+    named(cut(key, room)),
+    `${holder}${held}${tail}`,
+    `${holder}${tail}`,
+    cut(holder, columns - columnsOf(short)) + short,
+  ];
+  return forms.find((form) => columnsOf(form) <= columns) ??
+    cut(short.trim(), columns);
+}
+
+/** The first held lock of `keys`. */
+export async function findHeld(
+  keys: readonly string[],
+  { on }: Servers,
+): Promise<LockInfo | undefined> {
+  for (const key of keys) {
+    const info = await inspectLock(on, key).catch(() => undefined);
+    if (info?.held) return info;
+  }
+  return undefined;
+}
+
+/** One wait for a lock. */
+export class Waiting {
+  readonly #keys: readonly string[];
+  readonly #isPatient: boolean;
+  readonly #reporter: Reporter;
+  #begunAt = performance.now();
+  #endedAt: number | undefined;
+  #position: number | undefined;
+  #key: string | undefined;
+  #info: LockInfo | undefined;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+
+  constructor(
+    { keys, waitMs }: { keys: readonly string[]; waitMs: number },
+    reporter: Reporter,
+  ) {
+    this.#keys = keys;
+    this.#isPatient = waitMs > 0;
+    this.#reporter = reporter;
+  }
+
+  /** The time so far, in whole milliseconds. */
+  get ms(): number {
+    return Math.round((this.#endedAt ?? performance.now()) - this.#begunAt);
+  }
+
+  begin(servers: Servers): void {
+    this.#begunAt = performance.now();
+    if (!this.#isPatient) return;
+    const look = async () => {
+      // The job may be moved to the foreground at any time.
+      if (this.#reporter.isWatched) {
+        // Keys are acquired in sorted order, so the first held one may be ours.
+        const keys = this.#key === undefined
+          ? [...this.#keys].sort().reverse()
+          : [this.#key];
+        this.#info = await findHeld(keys, servers);
+        if (this.#endedAt !== undefined) return;
+        if (canRedraw()) {
+          this.#reporter.live((columns) => waitingLine(this.#wait(), columns));
+        } else if (this.#position !== undefined || this.ms > POSITION_MS) {
+          return this.#sayOnce();
+        }
+      }
+      this.#timer = setTimeout(look, LOOK_MS);
+    };
+    this.#timer = setTimeout(look, SHOW_AFTER_MS);
+  }
+
+  end(): void {
+    this.#endedAt ??= performance.now();
+    clearTimeout(this.#timer);
+    this.#reporter.endLine();
+  }
+
+  /** The observer of the lock. */
+  hear(event: LockEvent): void {
+    if (event.type !== "waiting" || this.#endedAt !== undefined) return;
+    const { key, place } = event;
+    this.#position = place;
+    this.#key = key;
+    if (this.#reporter.isLive) return;
+    this.#reporter.mention(
+      `waiting for "${plain(key)}", position ${place}`,
+      { event: "waiting", key, place },
+    );
+  }
+
+  /** Prints the line once, for a terminal that can't redraw it. */
+  #sayOnce(): void {
+    // With `--verbose` it was reported before.
+    if (this.#reporter.isVerbose) return;
+    const { key, holder, position } = this.#wait();
+    const where = position === undefined ? "" : `, position ${position}`;
+    this.#reporter.say(
+      holder === undefined
+        ? `waiting for the server to grant "${key}"`
+        : `waiting for "${key}", held by ${showHolder(this.#info)}${where}`,
+      { event: "waiting", key, place: position },
+    );
+  }
+
+  #wait(): Wait {
+    const info = this.#info;
+    return {
+      key: plain(info?.key ?? this.#key ?? this.#keys[0]),
+      holder: info?.held
+        ? nameOf(info)
+        : this.#position === undefined
+        ? undefined
+        : "somebody",
+      heldMs: info?.heldMs,
+      position: this.#position,
+      waitedMs: this.ms,
+    };
+  }
+}

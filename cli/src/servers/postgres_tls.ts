@@ -1,0 +1,151 @@
+/**
+ * Translates the settings of `psql` that protect a connection for `pg`, which ignores some of
+ * them, most of their environment variables, and values that are misspelled.
+ */
+import { misused } from "../failure.ts";
+import type { PostgresPlace } from "./places.ts";
+import process from "../process.ts";
+
+/** A parameter of the URL. */
+interface Setting {
+  /** Where its value is from if the URL has none. */
+  readonly variable?: string;
+  /** The values that are supported, if not all. */
+  readonly values?: readonly string[];
+}
+
+/** The modes that all mean `verify-full` here. `pg` warns of them. */
+const CHECKED = ["prefer", "require", "verify-ca"];
+
+/** The `sslmode` that each value of `ssl` stands for. */
+const MODES_OF_SSL: Readonly<Record<string, string>> = {
+  "0": "disable",
+  "1": "verify-full",
+  "false": "disable",
+  "true": "verify-full",
+  "require": "require",
+  "no-verify": "no-verify",
+};
+
+const SETTINGS = {
+  ssl: { values: Object.keys(MODES_OF_SSL) },
+  tls: { values: Object.keys(MODES_OF_SSL) },
+  sslmode: {
+    variable: "PGSSLMODE",
+    values: ["disable", "allow", ...CHECKED, "verify-full", "no-verify"],
+  },
+  channel_binding: {
+    variable: "PGCHANNELBINDING",
+    values: ["disable", "prefer", "require"],
+  },
+  sslrootcert: { variable: "PGSSLROOTCERT" },
+  sslcert: { variable: "PGSSLCERT" },
+  sslkey: { variable: "PGSSLKEY" },
+  // The client knows none of the following. These values ask for no more than it does anyway.
+  gssencmode: { variable: "PGGSSENCMODE", values: ["disable", "prefer"] },
+  requiressl: { variable: "PGREQUIRESSL", values: ["0"] },
+  sslcertmode: { variable: "PGSSLCERTMODE", values: ["allow"] },
+  ssl_min_protocol_version: {
+    variable: "PGSSLMINPROTOCOLVERSION",
+    values: ["TLSv1", "TLSv1.1", "TLSv1.2"],
+  },
+  require_auth: { variable: "PGREQUIREAUTH", values: [] },
+  requirepeer: { variable: "PGREQUIREPEER", values: [] },
+  sslcrl: { variable: "PGSSLCRL", values: [] },
+  sslcrldir: { variable: "PGSSLCRLDIR", values: [] },
+  sslpassword: { values: [] },
+} satisfies Record<string, Setting>;
+
+type Settings = { [name in keyof typeof SETTINGS]?: string };
+
+/**
+ * The URL with the parameters for TLS that the client needs.
+ *
+ * @param cacert The file with the certificates to trust, if not those of the system.
+ * @throws {Failure} A setting is not supported, or two contradict each other.
+ */
+export function withTls(
+  { url, isSocket }: PostgresPlace,
+  cacert: string | undefined,
+): string {
+  const changed = new URL(url);
+  const { searchParams } = changed;
+  const settings = readSettings(searchParams, isSocket);
+  const sslmode = modeOf(settings, searchParams, cacert);
+  for (const name of Object.keys(SETTINGS)) searchParams.delete(name);
+  searchParams.set("sslmode", sslmode);
+  if (sslmode === "disable") return changed.href;
+  const { sslcert, sslkey, sslrootcert: roots } = settings;
+  const sslrootcert = cacert ?? (roots === "system" ? undefined : roots);
+  if (sslmode === "verify-ca" && !sslrootcert) {
+    misused("sslmode=verify-ca needs sslrootcert or --cacert");
+  }
+  for (const [name, file] of Object.entries({ sslcert, sslkey, sslrootcert })) {
+    if (file) searchParams.set(name, file);
+  }
+  return changed.href;
+}
+
+function readSettings(
+  parameters: URLSearchParams,
+  isSocket: boolean,
+): Settings {
+  const lettersOf = (name: string) => name.toLowerCase().replace(/[-_.]/g, "");
+  for (const name of parameters.keys()) {
+    const meant = Object.keys(SETTINGS).find((it) =>
+      lettersOf(it) === lettersOf(name)
+    );
+    if (meant !== undefined && meant !== name) {
+      misused(`the parameter ${name} is not supported: write ${meant}`);
+    }
+  }
+  const settings: Record<string, string> = {};
+  for (const [name, setting] of Object.entries<Setting>(SETTINGS)) {
+    const { variable, values } = setting;
+    const inUrl = parameters.getAll(name).at(-1);
+    // A socket has no TLS, and an empty name of a file means none.
+    const isUnset = isSocket && variable?.startsWith("PGSSL") ||
+      inUrl === "" && !values?.length;
+    const value = inUrl || variable && !isUnset && process.env[variable];
+    if (!value) continue;
+    if (values?.includes(value) === false) {
+      const source = inUrl ? `the parameter ${name}` : variable;
+      const others = ` with this value; expected ${values.join(", ")}`;
+      misused(`${source} is not supported${values.length > 0 ? others : ""}`);
+    }
+    settings[name] = value;
+  }
+  return settings;
+}
+
+function modeOf(
+  settings: Settings,
+  parameters: URLSearchParams,
+  cacert: string | undefined,
+): string {
+  const { tls, ssl = tls, sslmode, sslrootcert, sslcert, sslkey } = settings;
+  // `allow` leaves it to the other settings, and the URL comes before the environment.
+  const named = sslmode === "allow" ? undefined : sslmode;
+  const isNamedInUrl = named && parameters.getAll("sslmode").at(-1);
+  const mode = ssl && !isNamedInUrl ? MODES_OF_SSL[ssl] : named;
+  // The client can't insist on channel binding, so the certificate has to prove who is there.
+  const strict = settings.channel_binding === "require"
+    ? "channel_binding=require"
+    : sslrootcert === "system"
+    ? "sslrootcert=system"
+    : cacert && "--cacert";
+  if (strict && (mode === "disable" || mode === "no-verify")) {
+    misused(
+      `${strict} needs a checked certificate here, ` +
+        `and sslmode=${mode} checks none: remove one of them`,
+    );
+  }
+  if (strict) return "verify-full";
+  if (mode === undefined) {
+    const isDirect = parameters.get("sslnegotiation") === "direct";
+    const isImplied = isDirect || sslrootcert || sslcert || sslkey;
+    return isImplied ? "verify-full" : "disable";
+  }
+  const isAsInPsql = parameters.get("uselibpqcompat") === "true";
+  return CHECKED.includes(mode) && !isAsInPsql ? "verify-full" : mode;
+}

@@ -1,0 +1,45 @@
+/** Hides a password in the arguments from other users, who can list processes. */
+import { closeSync, openSync, readFileSync, writeSync } from "node:fs";
+
+import process from "../process.ts";
+
+/** The index of `arg_start` in `/proc/self/stat`, counted after the name of the process. */
+const ARG_START = 45;
+
+/**
+ * Replaces the arguments of the process by `title`. Returns whether that worked, as far
+ * as it can be checked.
+ *
+ * Node and Deno overwrite the arguments when they set a title. Bun does not, so this
+ * function does it: on Linux, a process can write to its own memory.
+ */
+export function hideArguments(title: string): boolean {
+  process.title = title;
+  if (process.platform !== "linux") return !("Bun" in globalThis);
+  try {
+    if (isHidden()) return true;
+    const stat = readFileSync("/proc/self/stat", "utf8");
+    const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
+    const [start, end] = fields.slice(ARG_START, ARG_START + 2).map(Number);
+    const bytes = new Uint8Array(end - start);
+    bytes.set(new TextEncoder().encode(title).subarray(0, end - start - 1));
+    const memory = openSync("/proc/self/mem", "r+");
+    try {
+      writeSync(memory, bytes, 0, bytes.length, start);
+    } finally {
+      closeSync(memory);
+    }
+    return isHidden();
+  } catch {
+    return false;
+  }
+}
+
+function isHidden(): boolean {
+  return !hasPassword(readFileSync("/proc/self/cmdline", "utf8"));
+}
+
+/** Whether there is a URL in `text` with a user or a password. */
+export function hasPassword(text: string): boolean {
+  return /:\/\/[^\0]*@|[?&]\w*password=/.test(text);
+}

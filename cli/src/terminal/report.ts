@@ -1,0 +1,147 @@
+/** Writes reports to stderr while the program waits, or its command runs. */
+
+import type { LockInfo } from "@dreamer/utils/lock";
+
+import process from "../process.ts";
+import { isInForeground } from "../child/processes.ts";
+import { flush, stderr } from "./streams.ts";
+import { jsonLine, safe, showDuration, showSince } from "./text.ts";
+
+/** An event for `--json`. */
+export type Happening = { event: string } & Record<string, unknown>;
+
+/** How much to report. */
+export interface Verbosity {
+  readonly json: boolean;
+  readonly verbose: boolean;
+}
+
+const REDRAW_MS = 500;
+/** How long `finish()` waits at most, as stderr may be blocked. */
+const FINISH_MS = 100;
+
+/** Reports the events of one call, as text or as lines of JSON. */
+export class Reporter {
+  readonly #json: boolean;
+  readonly isVerbose: boolean;
+  #line: ((columns: number) => string) | undefined;
+  #isDrawn = false;
+  #redraw: ReturnType<typeof setInterval> | undefined;
+
+  constructor({ json, verbose }: Verbosity) {
+    this.#json = json;
+    this.isVerbose = verbose;
+  }
+
+  /** Whether stderr is a terminal in the foreground. */
+  get isWatched(): boolean {
+    return !this.#json && stderr.isTTY === true && isInForeground();
+  }
+
+  /** Whether that terminal can redraw a line. */
+  get isLive(): boolean {
+    return this.isWatched && canRedraw();
+  }
+
+  /** Always reports. */
+  say(text: string, happening: Happening): void {
+    this.endLine();
+    stderr.write(
+      this.#json ? jsonLine(happening) : `lock-cli: ${text}\n`,
+    );
+  }
+
+  /** Reports only with `--verbose` or `--json`. */
+  mention(text: string, happening: Happening): void {
+    if (this.isVerbose || this.#json) this.say(text, happening);
+  }
+
+  /** Reports only with `--verbose`. */
+  explain(text: string, happening: Happening): void {
+    if (this.isVerbose) this.say(text, happening);
+  }
+
+  /** Redraws a line of at most `columns`, until `endLine()`. */
+  live(line: (columns: number) => string): void {
+    this.#line = line;
+    this.#draw();
+    this.#redraw ??= setInterval(() => this.#draw(), REDRAW_MS);
+  }
+
+  endLine(): void {
+    clearInterval(this.#redraw);
+    this.#redraw = undefined;
+    this.#line = undefined;
+    if (this.#isDrawn && isInForeground()) stderr.write("\r\x1b[K");
+    this.#isDrawn = false;
+  }
+
+  /**
+   * Waits for a moment until all is written. Otherwise the end of a redrawn line could erase,
+   * or run into, what is printed next by other means.
+   */
+  finish(): Promise<unknown> {
+    const limit = new Promise((done) => setTimeout(done, FINISH_MS));
+    return Promise.race([flush(stderr), limit]);
+  }
+
+  #draw(): void {
+    // In the background, the line belongs to the prompt of the shell.
+    this.#isDrawn = isInForeground();
+    if (!this.#isDrawn || this.#line === undefined) return;
+    // One column for the cursor, and two more as some terminals draw `…` in two.
+    const columns = (stderr.columns || 80) - 3;
+    stderr.write(`\r\x1b[K${this.#line(columns)}`);
+  }
+}
+
+/** Whether the terminal can move its cursor. */
+export function canRedraw(): boolean {
+  return process.env.TERM !== "dumb";
+}
+
+/** The holder and its time: `root@web-3 pid 7: sync.sh for 2m 3s`. */
+export function showHolder(info: LockInfo | undefined): string {
+  if (info === undefined || !info.held) return "somebody";
+  const who = nameOf(info);
+  const heldMs = heldMsOf(info);
+  return heldMs === undefined ? who : `${who} for ${showDuration(heldMs)}`;
+}
+
+/** The same with the time of day at which it acquired the lock. */
+export function showHolderSince(info: LockInfo | undefined): string {
+  const holder = showHolder(info);
+  const heldMs = info && heldMsOf(info);
+  return heldMs === undefined
+    ? holder
+    : `${holder}, since ${showSince(heldMs)}`;
+}
+
+/** For how long the holder has held the lock, or the first of several. */
+export function heldMsOf({ heldMs, holders }: LockInfo): number | undefined {
+  return heldMs ?? holders?.[0]?.heldMs;
+}
+
+/** The label of the holder, or of the first of several, or a replacement for it. */
+export function nameOf(
+  { label, isForeign, holders: [first, ...others] = [] }: Pick<
+    LockInfo,
+    "label" | "isForeign" | "holders"
+  >,
+): string {
+  if (others.length > 0) {
+    const rest = `${others.length} other${others.length > 1 ? "s" : ""}`;
+    return `${nameOf(first)} and ${rest}`;
+  }
+  const name = label ?? first?.label ?? "";
+  if (name !== "") return safe(name);
+  return isForeign ? "another program" : "somebody without a label";
+}
+
+/** What is said of a key that {@linkcode isEndless}. */
+export const ENDLESS = "has no expiry, so it may hold other data than a lock";
+
+/** Whether the key is set, and never expires. */
+export function isEndless(info: LockInfo | undefined): boolean {
+  return info?.held === true && info.remainingMs === undefined;
+}

@@ -1,0 +1,138 @@
+/**
+ * stdout and stderr, without changing them for others. Node and Bun make inherited pipes
+ * non-blocking as soon as a program reads `process.stdout` or `process.stderr`. That holds
+ * for all processes that share the pipe. Most of them fail then if its reader is slow.
+ *
+ * And without blocking this program, as the runtime's own streams do after Ctrl-S, and in
+ * Deno at a full pipe: it could neither renew the lock nor stop the command then.
+ */
+import { write } from "node:fs";
+import { Writable } from "node:stream";
+import { isatty, type WriteStream } from "node:tty";
+
+import process from "../process.ts";
+
+/** Under Deno, `node:fs` blocks in a write to stderr, and Deno's own API does not. */
+const { Deno: deno } = globalThis as {
+  Deno?: { stderr: { write(bytes: Uint8Array): Promise<number> } };
+};
+const isBun = "Bun" in globalThis;
+/** How soon to try again if another program has made the pipe non-blocking. */
+const AGAIN_MS = 10;
+
+/** Writes to a descriptor, and leaves it as it is. */
+class Plain extends Writable {
+  readonly #fd: 1 | 2;
+  readonly isTTY: boolean;
+
+  constructor(fd: 1 | 2) {
+    super();
+    this.#fd = fd;
+    this.isTTY = isatty(fd);
+  }
+
+  /** The width of the terminal; 0 without one. */
+  get columns(): number {
+    return this.isTTY ? process[nameOf(this.#fd)].columns : 0;
+  }
+
+  override _write(
+    bytes: Uint8Array,
+    encoding: BufferEncoding,
+    done: (error?: Error | null) => void,
+  ): void {
+    if (bytes.length === 0) return done();
+    writeSome(this.#fd, bytes).then(
+      (count) => this._write(bytes.subarray(count), encoding, done),
+      (error) => {
+        if (error.code !== "EAGAIN") return done(error);
+        setTimeout(() => this._write(bytes, encoding, done), AGAIN_MS);
+      },
+    );
+  }
+}
+
+function nameOf(fd: 1 | 2): "stdout" | "stderr" {
+  return fd === 1 ? "stdout" : "stderr";
+}
+
+/** Resolves with how many of `bytes` were written. */
+function writeSome(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
+  // Under Deno, only stderr comes here: see `open()`.
+  if (deno !== undefined) return deno.stderr.write(bytes);
+  return new Promise((resolve, reject) =>
+    write(fd, bytes, (error, count) => error ? reject(error) : resolve(count))
+  );
+}
+
+/** What this program uses of a stream. The size is only known of a terminal. */
+export type Output =
+  & Pick<Writable, "write" | "on" | "emit">
+  & Partial<Pick<WriteStream, "isTTY" | "columns" | "rows">>;
+
+function open(fd: 1 | 2): Output {
+  // Nothing is written to stdout while a lock is renewed, so it may block.
+  if (fd === 1 && (deno !== undefined || isatty(fd))) return process.stdout;
+  const stream = new Plain(fd);
+  if (!stream.isTTY && !isBun && deno === undefined) {
+    // Parts of Node itself read these, too.
+    Object.defineProperty(process, nameOf(fd), {
+      value: stream,
+      configurable: true,
+    });
+  }
+  return stream;
+}
+
+export const stdout: Output = open(1);
+export const stderr: Output = open(2);
+
+/** The first error of `print()`. After one, the stdout of Deno calls nobody back. */
+let printError: NodeJS.ErrnoException | undefined;
+
+/** Writes to stdout. Resolves with the error if that fails. */
+export function print(
+  text: string,
+): Promise<NodeJS.ErrnoException | undefined> {
+  return new Promise((resolve) => {
+    const done = (error?: Error | null) =>
+      resolve(printError ??= error ?? undefined);
+    if (printError !== undefined) return done();
+    try {
+      stdout.write(text, done);
+    } catch (error) {
+      // That of Deno throws instead.
+      done(error as Error);
+      stdout.emit("error", error);
+    }
+  });
+}
+
+/** Resolves when all is written that `stream` was given. */
+export function flush(stream: Output): Promise<unknown> {
+  if (stream === stdout && printError !== undefined) return Promise.resolve();
+  return new Promise((done) => stream.write("", done));
+}
+
+/** Why output was lost, if it was. The reader of a pipe may close it, which is not an error. */
+export function whyUnwritten(): string | undefined {
+  const why = printError?.code ?? printError?.name;
+  return why === "EPIPE" ? undefined : why;
+}
+
+/**
+ * Loads a module that uses the package `debug`. That looks for colours on stderr, and prints
+ * passwords at a `DEBUG=*` that is meant for the command.
+ */
+export async function loadQuietly<T>(load: () => Promise<T>): Promise<T> {
+  const { env } = process;
+  const { DEBUG, DEBUG_COLORS } = env;
+  delete env.DEBUG;
+  env.DEBUG_COLORS ??= "no";
+  try {
+    return await load();
+  } finally {
+    if (DEBUG !== undefined) env.DEBUG = DEBUG;
+    if (DEBUG_COLORS === undefined) delete env.DEBUG_COLORS;
+  }
+}
