@@ -8,6 +8,7 @@ import {
   LockBackendError,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { postgres } from "@dreamer/utils/lock/postgres";
 import { FakeClock } from "../../tests/support/fake_clock.ts";
 import { FakeTimers } from "../../tests/support/fake_timers.ts";
 import { test } from "../../tests/support/test.ts";
@@ -86,11 +87,12 @@ test("a pooler that is full is asked again", async () => {
   const on = memory({ clock: new FakeClock() });
   const lock = await acquireLock(on, "k", HELD);
   const { extend } = on;
-  on.extend = () => {
+  on.extend = (claims) => {
     on.extend = extend;
-    return Promise.reject(
-      new LockBackendError("k", "Full", undefined, "08P01"),
-    );
+    const cause = new Error("no more connections allowed (max_client_conn)");
+    const pool = () => Promise.reject(Object.assign(cause, { code: "08P01" }));
+    return postgres({ query: pool, connect: pool, totalCount: 0 })
+      .extend(claims);
   };
   assertEquals(await keep(on, lock, 3_600_000, store), undefined);
 });

@@ -101,7 +101,7 @@ test("ls takes as long as there are answers, unless there is a limit", async () 
     },
   });
   await using _ = await acquireLock(on, "found");
-  const servers = { on, names: "here", settle: () => Promise.resolve() };
+  const servers = { on, names: ["here"], connectionError() {} };
   const find = async (limitMs?: number) =>
     (await locksOf(servers, "*", { all: false, waiting: false }, limitMs)).map((
       { key },
@@ -287,16 +287,23 @@ testFew([
     const { code, stderr } = await look("show", "list");
     assertEquals(code, 69);
     const data = '"list" or one of "{list}:*" holds other data than a lock';
-    assertStringIncludes(stderr, `lock-cli: ${data}`);
+    assertStringIncludes(stderr, data);
   }],
 
   ["so do run and once", async () => {
     await server.command("LPUSH", "a list", "x");
     for (const args of [["run", "-n"], ["run"], ["once", "--keep", "1h"]]) {
-      const outcome = await look(...args, "a list", "--", "true");
-      const stderr = 'lock-cli: "a list" or one of "{a list}:*" ' +
-        "holds other data than a lock\n";
-      assertEquals(outcome, { code: 69, stdout: "", stderr });
+      const { code, stdout, stderr } = await look(
+        ...args,
+        "a list",
+        "--",
+        "true",
+      );
+      assertEquals([code, stdout], [69, ""]);
+      assertStringIncludes(
+        stderr,
+        '"a list" or one of "{a list}:*" holds other',
+      );
     }
   }],
 

@@ -241,8 +241,11 @@ testFew([
 
   ["a waiter says why it could not connect again", async () => {
     const causes = [
-      ["-select", "this user may not run select (NOPERM)"],
-      ["resetpass", "it refuses this user and password (WRONGPASS)"],
+      ["-select", "this user lacks permission to select the database"],
+      [
+        "resetpass",
+        "the server rejected the user name or password (WRONGPASS)",
+      ],
       [undefined, "connection refused (ECONNREFUSED)"],
     ] as const;
     await Promise.all(causes.map(async ([rule, reason]) => {
@@ -271,7 +274,7 @@ testFew([
         await server.command("CLIENT", "KILL", "USER", "u");
       }
       assertEquals(await waiter.exited, 69, waiter.stderr);
-      assertStringIncludes(waiter.stderr, `can't be asked: ${reason}`);
+      assertStringIncludes(waiter.stderr, `:${server.port}/2: ${reason}`);
     }));
   }],
 
@@ -295,7 +298,7 @@ testFew([
     const env = { REDIS_URL: wire.url };
     const hurried = await ran(["run", "-n", "k", "--", "true"], { env });
     assertEquals(hurried.code, 69, hurried.stderr);
-    assertStringIncludes(hurried.stderr, "it is still loading its data");
+    assertStringIncludes(hurried.stderr, "is still loading its data");
     await using patient = lockCli(["run", "-v", "k", "--", "true"], { env });
     await patient.says(/using /);
     wire.moveTo(server.port);
@@ -313,8 +316,8 @@ testFew([
       await server.command("REPLICAOF", server.host, await freePort());
       // Before version 7 it answers PING, and so counts as reached, but not ready.
       const said = await server.command("PING").then(
-        () => "can't be asked",
-        () => "cannot reach the server",
+        () => `lock-cli: ${server.host}:${server.port}: `,
+        () => "cannot connect to",
       );
       const env = { REDIS_URL: server.url };
       const { code, stderr } = await ran(["run", "-w", 9, "k", "--", "true"], {
@@ -332,7 +335,7 @@ testFew([
     const env = { REDIS_URL: server.url };
     const { code, stderr } = await ran(["free", "--yes", "k"], { env });
     assertEquals(code, 69, stderr);
-    assertStringIncludes(stderr, "it is a replica");
+    assertStringIncludes(stderr, "the server is a replica");
   }],
 
   ["run says if its release has failed, and keeps the exit code", async () => {
@@ -371,7 +374,7 @@ testFew([
     await using cli = await holdOn({ REDIS_URL: server.url }, args);
     await server.command("CONFIG", "SET", "min-replicas-to-write", 1);
     assertEquals(await cli.exited, 76, cli.stderr);
-    assertStringIncludes(cli.stderr, "it has too few replicas to take writes");
+    assertStringIncludes(cli.stderr, "too few replicas to accept writes");
   }],
 
   ["acquire says if the server may have granted its lock", async () => {

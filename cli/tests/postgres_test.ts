@@ -61,6 +61,13 @@ before(async () => {
 });
 after(() => server.stop());
 
+/** What PgBouncer sends to refuse a login. */
+function refusalOfPooler(message: string): Buffer {
+  const fields = `SFATAL\0C08P01\0M${message}\0\0`;
+  const length = String.fromCharCode(4 + fields.length);
+  return Buffer.from(`E\0\0\0${length}${fields}`, "latin1");
+}
+
 testFew([
   ["run holds a lock that ls, show, watch and free know", async () => {
     const { port } = server;
@@ -295,7 +302,7 @@ testFew([
       asked(["run", ...args, "k", "--", "true"], { env: { LOCK_SERVER } });
     const refused = await run("--no-wait");
     assertEquals(refused.code, 69);
-    assertStringIncludes(refused.stderr, "it has no connection left (53300)");
+    assertStringIncludes(refused.stderr, "no connection left (53300)");
     const waiting = run("--wait", "30s");
     await new Promise((go) => setTimeout(go, 1_000));
     await admin.query("GRANT USAGE ON SCHEMA dreamer_lock TO busy");
@@ -304,11 +311,8 @@ testFew([
   }],
 
   ["run waits while its pooler is full", async () => {
-    const fields =
-      "SFATAL\0C08P01\0Mno more connections allowed (max_client_conn)\0\0";
-    const full = Buffer.from(
-      `E\0\0\0${String.fromCharCode(4 + fields.length)}${fields}`,
-      "latin1",
+    const full = refusalOfPooler(
+      "no more connections allowed (max_client_conn)",
     );
     const sockets = [];
     const pooler = createServer((socket) => {
@@ -330,6 +334,21 @@ testFew([
     for (const socket of sockets) socket.destroy();
     await new Promise((done) => pooler.close(done));
     assertEquals(code, 0, stderr);
+  }],
+
+  ["run does not wait for a pooler that refuses its login", async () => {
+    const pooler = createServer((socket) =>
+      socket.on("error", () => {})
+        .once("data", () => socket.end(refusalOfPooler("no such user")))
+    );
+    await new Promise<void>((done) => pooler.listen(0, "127.0.0.1", done));
+    const { port } = pooler.address() as { port: number };
+    const LOCK_SERVER = `postgres://lock@127.0.0.1:${port}/lock`;
+    const args = ["run", "pooled", "--", "true"];
+    const { code, stderr } = await ran(args, { env: { LOCK_SERVER } });
+    pooler.close();
+    assertEquals(code, 69, stderr);
+    assertStringIncludes(stderr, "no such user");
   }],
 
   ["run waits while the database takes no connections", async () => {
@@ -372,7 +391,7 @@ testFew([
       ["sslmode=", { PGSSLMODE: "require" }, 69, "not trusted"],
       ["tls=true", {}, 69, "not trusted"],
       ["sslrootcert=", { PGSSLROOTCERT: "/none" }, 1, ""],
-      ["host=/none", { PGSSLROOTCERT: "/none.pem" }, 69, "server at /none"],
+      ["host=/none", { PGSSLROOTCERT: "/none.pem" }, 69, "connect to /none"],
       ["ssl=require", {}, 69, "not trusted"],
       ["ssl=true", { PGSSLMODE: "disable" }, 69, "not trusted"],
       ["ssl=true&sslmode=allow", {}, 69, "not trusted"],
@@ -406,10 +425,14 @@ testFew([
     const password = encodeURIComponent("s3same/ @");
     const calls: [url: string, code: number, says: string][] = [
       [`lock@127.0.0.1:${none}/x`, 69, `:${none}/x: connection refused`],
-      [`closed:hunter2@${here}/lock`, 69, "it refuses this user and password"],
-      [`closed@${here}/lock`, 69, `${here}/lock: it wants a password`],
-      [`closed:${password}@${here}/postgres`, 69, "GRANT USAGE ON SCHEMA"],
-      [`lock@${here}/none`, 69, "it has no such database"],
+      [`closed:hunter2@${here}/lock`, 69, "user and password (28P01)"],
+      [
+        `closed@${here}/lock`,
+        69,
+        `${here}/lock: the server requires a password`,
+      ],
+      [`closed:${password}@${here}/postgres`, 69, "GRANT USAGE"],
+      [`lock@${here}/none`, 69, "no such database (3D000)"],
       [`lock@${here}/private`, 69, "may not connect to the database (42501)"],
       [`lock@${here}/lock?sslmode=require`, 69, "not trusted (see --cacert)"],
       [`lock@${here}/lock?sslmode=no-verify`, 1, ""],

@@ -259,8 +259,8 @@ testFew([
   ["with --json a failure is a line of JSON as well", async () => {
     const nowhere = ["--redis", "unix:///no/such.sock"];
     const calls: [args: string[], exitCode: number, says: RegExp][] = [
-      [["run", "k", "--json", ...nowhere, "--", "true"], 69, /cannot reach/],
-      [["show", "k", "--json", ...nowhere], 69, /cannot reach/],
+      [["run", "k", "--json", ...nowhere, "--", "true"], 69, /cannot connect/],
+      [["show", "k", "--json", ...nowhere], 69, /cannot connect/],
       [["run", "--json", "failed", "--", "no-such-thing"], 127, /no such/],
       [["run", "--json", "k", "--ttl", "1ms", "--", "true"], 64, /100ms/],
       [["run", "--json", "--no-such", "k", "--", "true"], 64, /no-such/],
@@ -277,7 +277,7 @@ testFew([
     // That is the command's.
     const theirs = ["run", "k", ...nowhere, "--", "echo", "--json"];
     const { stderr } = await ask(...theirs);
-    assertMatch(stderr, /^lock-cli: cannot reach/);
+    assertMatch(stderr, /^lock-cli: cannot connect/);
   }],
 
   ["Ctrl-C while waiting leaves no request in the queue", async () => {

@@ -91,13 +91,13 @@ testFew([
     const port = await freePort();
     assertEquals(
       await refusal(at(`redis://:${QUOTED}@127.0.0.1:${port}`)),
-      `cannot reach the server at 127.0.0.1:${port}: ` +
+      `cannot connect to 127.0.0.1:${port}: ` +
         "connection refused (ECONNREFUSED)",
     );
     assertEquals(
       await refusal(at("unix:///no/such.sock")),
-      "cannot reach the server at /no/such.sock: " +
-        "there is no such socket (ENOENT)",
+      "cannot connect to /no/such.sock: " +
+        "the socket does not exist (ENOENT)",
     );
     await refusal(run(`redis://127.0.0.1:${port}`));
   }],
@@ -109,7 +109,7 @@ testFew([
       wire.keepBack("PONG");
       assertEquals(
         await refusal(run(wire.url)),
-        `cannot reach the server at 127.0.0.1:${wire.port}: no answer`,
+        `cannot connect to 127.0.0.1:${wire.port}: the server did not reply in time`,
       );
     },
   ],
@@ -141,7 +141,7 @@ testFew([
     // It hangs up at once, which may take its words along.
     assertMatch(
       await refusal(run(full.url)),
-      /: (it has|the connection was closed.*; it may have) no connection left/,
+      /: (the server has|the connection was closed.*; the server may have) too many connections/,
     );
     const patient = createTcpServer((socket) =>
       socket.on("error", () => {})
@@ -156,7 +156,7 @@ testFew([
       await refusal(run(`redis://127.0.0.1:${port}`)).finally(() =>
         patient.close()
       ),
-      `cannot reach the server at 127.0.0.1:${port}: it has no connection left`,
+      `cannot connect to 127.0.0.1:${port}: the server has too many connections`,
     );
   }],
 
@@ -165,7 +165,7 @@ testFew([
     frozen.freeze();
     assertEquals(
       await refusal(run(frozen.url)),
-      `cannot reach the server at 127.0.0.1:${frozen.port}: no answer`,
+      `cannot connect to 127.0.0.1:${frozen.port}: the server did not reply in time`,
     );
     frozen.thaw();
   }],
@@ -180,21 +180,20 @@ testFew([
       assertEquals(await run(`redis://deployer:${QUOTED}@${where}`), silent);
       assertEquals(
         await refusal(at(`redis://${where}`)),
-        `cannot reach the server at ${where}: it wants a password (NOAUTH)`,
+        `cannot connect to ${where}: the server requires a password (NOAUTH)`,
       );
       for (
         const login of [":hunter2", "deployer:hunter2", "nobody:hunter2"]
       ) {
         assertEquals(
           await refusal(at(`redis://${login}@${where}`)),
-          `cannot reach the server at ${where}: ` +
-            "it refuses this user and password (WRONGPASS)",
+          `cannot connect to ${where}: ` +
+            "the server rejected the user name or password (WRONGPASS)",
         );
       }
-      assertEquals(
+      assertMatch(
         await refusal(run(`redis://guest:guest@${where}`)),
-        `the server at ${where} can't be asked: ` +
-          "it refuses EVAL and EVALSHA, which locks need (NOPERM)",
+        new RegExp(`^${where}: .* EVAL and EVALSHA.*NOPERM`),
       );
       // One too many is no fault.
       assertEquals(await at(`redis://:hunter2@127.0.0.1:${open.port}`), free);
@@ -210,15 +209,14 @@ testFew([
     const few = `redis://few:few@${here}`;
     const args = ["run", "-n", "few", "--server", few, "--", "true"];
     assertEquals(await ran(args, {}), silent);
-    assertEquals(
+    assertMatch(
       await refusal(at(few)),
-      `the server at ${here} can't be asked: ` +
-        'this user needs the right to "key" and "{key}:*" (NOPERM)',
+      new RegExp(`^${here}: .*"key" and "\\{key\\}:\\*"`),
     );
     assertEquals(
       await refusal(at(`${few}/1`)),
-      `cannot reach the server at ${here}/1: ` +
-        "this user may not run select (NOPERM)",
+      `cannot connect to ${here}/1: ` +
+        "this user lacks permission to select the database",
     );
   }],
 
@@ -282,8 +280,8 @@ testFew([
     const none = `redis://127.0.0.1:${open.port}/99`;
     assertEquals(
       await refusal(at(none)),
-      `cannot reach the server at 127.0.0.1:${open.port}/99: ` +
-        "it has no such database",
+      `cannot connect to 127.0.0.1:${open.port}/99: ` +
+        "the database does not exist",
     );
   }],
 
@@ -397,8 +395,8 @@ testFew([
       assertEquals(names, ["localhost"]);
       assertEquals(
         await refusal(at(url)),
-        `cannot reach the server at localhost:${port}: ` +
-          "its certificate is not trusted (see --cacert)",
+        `cannot connect to localhost:${port}: ` +
+          "the server's certificate is not trusted (see --cacert)",
       );
       for (
         const parameter of [
@@ -413,7 +411,7 @@ testFew([
         assertEquals(await at(byParameter, "--cacert", cacert), free);
       }
       const told = await refusal(at(url.replace("rediss", "redis")));
-      assertStringIncludes(told, "with TLS it is rediss://");
+      assertStringIncludes(told, "need rediss:// for TLS");
       for (const file of ["/no/such.pem", "/dev/null"]) {
         assertEquals((await at(url, "--cacert", file)).code, 64);
       }
@@ -433,7 +431,7 @@ testFew([
       // The client reports the reply to SELECT if it reads that together with the one to AUTH.
       assertMatch(
         await refusal(at(`redis://:wrong@127.0.0.1:${old.port}/2`)),
-        /: (the password is wrong|it refuses this user and password)/,
+        /: (the password is wrong|the server rejected the user name or password)/,
       );
     },
   ],
@@ -454,7 +452,7 @@ testFew([
     });
     assertStringIncludes(
       await refusal(at(`rediss://localhost:${port}`, "--cacert", certFile)),
-      "it wants a certificate of its clients",
+      "the server requires a client certificate",
     );
   }],
 
@@ -468,13 +466,13 @@ testFew([
     assertEquals(home.filter(Boolean).length, 1);
     assertStringIncludes(
       await refusal(at(`${cluster.urls[0]}/2`)),
-      "no such database",
+      "the database does not exist",
     );
     for (const [i, url] of cluster.urls.entries()) {
       if (home[i]) assertEquals(await at(url), free);
       else {
         const where = `127.0.0.1:${cluster.masters[i].port}`;
-        const what = "a node of a Cluster, which this program doesn't speak";
+        const what = "part of a Redis Cluster, which is not supported";
         const told = await refusal(at(url));
         assertStringIncludes(told, where);
         assertStringIncludes(told, what);
@@ -535,7 +533,10 @@ testFew([
       const REDIS_URL = [open.url, silent.url, `redis://${gone}`].join(" ");
       const said = await refusal(ran(["show", "key"], { env: { REDIS_URL } }));
       assertStringIncludes(said, `${gone}: connection refused`);
-      assertStringIncludes(said, `:${silent.port}: no answer`);
+      assertStringIncludes(
+        said,
+        `:${silent.port}: the server did not reply in time`,
+      );
     },
   ],
 
@@ -576,7 +577,7 @@ testFew([
       assertEquals(code, 69);
       assertStringIncludes(
         stderr,
-        "cannot reach a majority of the servers: ",
+        "cannot connect to a majority of the servers: ",
       );
       assertStringIncludes(
         stderr,

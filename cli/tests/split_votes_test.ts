@@ -62,7 +62,7 @@ test("once takes a lock that is reserved for a waiter for no run of another host
 });
 
 test("a lock that changes hands is looked at again", async () => {
-  const servers = { on: await split(), names: [], settle: async () => {} };
+  const servers = { on: await split(), names: [], connectionError() {} };
   assertEquals((await stateOf(servers, "k")).held, false);
 });
 
@@ -75,7 +75,7 @@ test(
     Object.assign(third, { inspect: away, release: away, tryAcquire: away });
     await acquireLock(second, "k[1]*", { label: "web-3" });
     const on = redlock(members);
-    const servers = { on, names: [], settle: async () => {} };
+    const servers = { on, names: [], connectionError() {} };
     const { held, label, id } = await stateOf(servers, "k[1]*");
     assertEquals([held, label], [true, "web-3"]);
     assertEquals(await forceRelease(on, "k[1]*", { id: "another" }), false);

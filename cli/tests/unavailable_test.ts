@@ -1,5 +1,5 @@
-/** Why a server can't be used, in words. */
-import { assertEquals } from "@std/assert";
+/** The messages that explain why a server can't be used. */
+import { assertEquals, assertMatch } from "@std/assert";
 
 import { inspectLock, LockBackendError, redlock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
@@ -7,154 +7,117 @@ import { test } from "../../tests/support/test.ts";
 import { whenReady } from "../src/commands/keep.ts";
 import { reasonOf, unavailable } from "../src/servers/unavailable.ts";
 
-test("the reason is not taken from the name of a key", () => {
+const errorWith = (message: string, fields: object) =>
+  Object.assign(new Error(message), fields);
+
+test("the library's message is printed as it is, whatever words it contains", () => {
   for (const key of ["renew-certificate", "job:EXPORT", "invalid password"]) {
-    const text =
-      `Cannot acquire "${key}": no answer from the server in 5000 ms`;
-    assertEquals(reasonOf(new LockBackendError(key, text)), "no answer");
+    const text = `Cannot acquire "${key}": any reason`;
+    assertEquals(reasonOf(new LockBackendError(key, text)), text);
+  }
+});
+
+test("a key in the library's message can't move the cursor", () => {
+  const error = new LockBackendError("a\nb", 'Cannot acquire "a\nb"');
+  assertEquals(reasonOf(error), 'Cannot acquire "a?b"');
+});
+
+test("the code of the server's reply appears once", () => {
+  for (const text of ["out of memory", "out of memory (OOM)"]) {
+    const error = new LockBackendError("k", text, undefined, "OOM");
+    assertEquals(reasonOf(error), "out of memory (OOM)");
   }
 });
 
 test("the reason is not taken from a name in the server's reply", () => {
-  const text = 'database "certificates" does not exist';
-  const error = Object.assign(new Error(text), { code: "3D000" });
-  assertEquals(reasonOf(error), "it has no such database (3D000)");
-});
-
-test("a quorum has the reason of its first server that failed", () => {
-  const silent = new LockBackendError("k", "no answer from the server");
-  const cause = new AggregateError([silent], "servers 1 and 2 of 3 failed");
-  assertEquals(
-    reasonOf(new LockBackendError("k", "failed", cause)),
-    "no answer",
-  );
+  const fields = { code: "08P01", severity: "FATAL" };
+  const cause = errorWith("no such database: certificates", fields);
+  assertEquals(reasonOf(new LockBackendError("k", "text", cause)), "text");
 });
 
 test("the reason is not taken from the path of a socket", () => {
-  const error = Object.assign(new Error("connect ENOENT issuer.sock"), {
-    code: "ENOENT",
-  });
-  assertEquals(reasonOf(error), "there is no such socket (ENOENT)");
+  const error = errorWith("connect ENOENT issuer.sock", { code: "ENOENT" });
+  assertEquals(reasonOf(error), "the socket does not exist (ENOENT)");
 });
 
-test("each server of a quorum that failed is named with its own reason", async () => {
+test("each server of a quorum that failed has its own reason", async () => {
   const members = [memory(), memory(), memory()];
-  const failing = (reply: string) => (key: string) =>
-    Promise.reject(new LockBackendError(key, "failed", undefined, reply));
+  const failing = (reply?: string) => (key: string) =>
+    Promise.reject(new LockBackendError(key, "timed out", undefined, reply));
   members[0].inspect = failing("LOADING");
-  members[2].inspect = failing("OOM");
+  members[2].inspect = failing();
   const on = redlock(members);
   const error = await inspectLock(on, "k").catch((error) => error);
-  const servers = { on, names: ["a", "b", "c"], settle: async () => {} };
+  const refused = errorWith("connect", { code: "ECONNREFUSED" });
+  const connectionError = (index: number) => index === 2 ? refused : undefined;
+  const servers = { on, names: ["a", "b", "c"], connectionError };
   assertEquals(
     unavailable(servers, error).message,
-    "too few of the servers can be asked: " +
-      "a: it is still loading its data (LOADING); c: it is out of memory (OOM)",
+    `a, b, c: ${error.message}: the server is still loading its data ` +
+      "(LOADING); timed out; c: connection refused (ECONNREFUSED)",
   );
+  assertMatch(error.message, /1 and 3/);
 });
 
 test("a server that hangs up before the first write has closed the connection", () => {
-  const error = Object.assign(new Error("write EPIPE"), { code: "EPIPE" });
+  const error = errorWith("write EPIPE", { code: "EPIPE" });
   assertEquals(reasonOf(error), "the connection was closed (EPIPE)");
 });
 
 test("a reply with the word ERR has its reason, and is no closed connection", () => {
   const reasons = {
-    "ERR max number of clients reached": "it has no connection left",
-    "ERR max requests limit exceeded": "its limit of requests is exceeded",
-    "ERR unknown command 'ping', with args": "it does not know PING",
-    "ERR of another kind": "it answers with an error (ERR)",
+    "ERR max number of clients reached": "the server has too many connections",
+    "ERR max requests limit exceeded": "the server's request limit is exceeded",
+    "ERR unknown command 'ping', with args": "the server does not support PING",
+    "ERR of another kind": "the server replied with an error (ERR)",
   };
   for (const [text, reason] of Object.entries(reasons)) {
-    const cause = new Error(text);
-    const ofLibrary = new LockBackendError("k", "failed", cause, "ERR");
-    assertEquals([reasonOf(cause), reasonOf(ofLibrary)], [reason, reason]);
+    assertEquals(reasonOf(new Error(text)), reason);
   }
 });
 
 test("a certificate for another host is not called untrusted", () => {
   const code = "ERR_TLS_CERT_ALTNAME_INVALID";
-  const error = Object.assign(new Error("Hostname/IP does not match"), {
-    code,
-  });
-  assertEquals(reasonOf(error), "its certificate is for another host name");
+  assertEquals(
+    reasonOf(errorWith("Hostname/IP does not match", { code })),
+    `the certificate is for another host name (${code})`,
+  );
 });
 
 test("a database that the user may not select is named as the cause", () => {
-  const error = new Error("NOPERM No permissions to access database");
-  assertEquals(reasonOf(error), "this user may not use this database (NOPERM)");
+  assertEquals(
+    reasonOf(new Error("NOPERM No permissions to access database")),
+    "this user lacks permission to select the database",
+  );
 });
 
 test("a server that takes no writes for now says why", () => {
   assertEquals(
     ["BUSY x", "NOREPLICAS x"].map((it) => reasonOf(new Error(it))),
     [
-      "somebody's script keeps it busy (BUSY)",
-      "it has too few replicas to take writes (NOREPLICAS)",
+      "the server is busy running a script (BUSY)",
+      "the server has too few replicas to accept writes (NOREPLICAS)",
     ],
-  );
-});
-
-const refusal = (code: string, routine: string) =>
-  new LockBackendError(
-    "k",
-    "failed",
-    Object.assign(new Error(), { code, routine }),
-    code,
-  );
-
-test("a right that is missing at a later login is not that to the schema", () => {
-  assertEquals(
-    reasonOf(refusal("42501", "CheckMyDatabase")),
-    "this user may not connect to the database (42501)",
   );
 });
 
 test("a database that is being swapped is asked again", async () => {
   const errors = [
-    refusal("3D000", "InitPostgres"),
-    refusal("42501", "CheckMyDatabase"),
-    refusal("42501", "aclcheck_error"),
-  ];
+    ["3D000", "InitPostgres"],
+    ["42501", "CheckMyDatabase"],
+    ["42501", "aclcheck_error"],
+  ].map(([code, routine]) =>
+    new LockBackendError("k", "failed", errorWith("", { code, routine }), code)
+  );
   let count = 0;
   await whenReady(() => Promise.reject(errors[count++]));
   assertEquals(count, 3);
 });
 
-test("what a pooler refuses has a reason, without the names in its message", () => {
-  const reasons = {
-    "no such database: secret": "it has no such database",
-    "SASL authentication failed": "it refuses this user and password",
-    "no more connections allowed": "it has no connection left",
-    "server login has been failing, try again later":
-      "it is a pooler that can't reach its server, or is refused by it",
-    "query_wait_timeout":
-      "it is a pooler that has no free connection to its server",
-    "unsupported startup parameter: options":
-      "it is a pooler that refuses a parameter of the URL",
-    "something else": "it, or its pooler, has ended the connection",
-  };
-  for (const [message, reason] of Object.entries(reasons)) {
-    const cause = Object.assign(new Error(message), { code: "08P01" });
-    for (const reply of [undefined, "08P01"]) {
-      const error = new LockBackendError("k", "failed", cause, reply);
-      assertEquals(reasonOf(error), `${reason} (08P01)`);
-    }
-  }
-});
-
-test("a connection to PostgreSQL that was closed is not called silent", () => {
-  const text = 'Cannot acquire "k": no answer from the server';
+test("a connection to PostgreSQL that was closed is not called unresponsive", () => {
   const cause = new Error("Connection terminated unexpectedly");
   assertEquals(
-    reasonOf(new LockBackendError("k", text, cause)),
+    reasonOf(new LockBackendError("k", "failed", cause)),
     "the connection was closed",
   );
-});
-
-test("a dropped table or function of PostgreSQL points to SETUP", () => {
-  for (const state of ["42P01", "42883"]) {
-    const error = new LockBackendError("k", "failed", undefined, state);
-    assertEquals(reasonOf(error).endsWith(`SETUP (${state})`), true);
-  }
 });

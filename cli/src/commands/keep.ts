@@ -11,17 +11,7 @@ import {
 import { lossOf, makeSure, release } from "../lock/hold.ts";
 import { setLease } from "../lock/lease.ts";
 import { after } from "../timers.ts";
-import { barredAtLogin } from "../servers/unavailable.ts";
 
-/** The replies of a server that may soon take writes again: of Redis, and of PostgreSQL. */
-const NOT_READY = [
-  ...["READONLY", "REDIRECT", "LOADING", "MASTERDOWN", "NOREPLICAS"],
-  ...["BUSY", "MISCONF"],
-  ...["25006", "40001", "40P01", "53100", "53200", "53300", "55000", "55P03"],
-  ...["57014", "57P01", "57P02", "57P03", "08P01", "3D000"],
-];
-/** What Redis says beyond its `maxclients`, with the reply `ERR`. */
-const NO_ROOM = /max number of clients/;
 /** For how long after its first failure a server is asked again. */
 const NOT_READY_MS = 10_000;
 /** After how long a silent connection to PostgreSQL fails. */
@@ -167,11 +157,16 @@ function failedAt(begunAt: number): number {
   return now - begunAt > PROMPT_MS ? Math.max(now, begunAt + SILENT_MS) : now;
 }
 
+/** Whether the same request may succeed soon. */
 function mayPass(error: unknown): boolean {
   if (!(error instanceof LockBackendError)) return false;
-  const { reply, cause } = error;
-  return reply === undefined || NOT_READY.includes(reply) ||
-    NO_ROOM.test(String(cause)) || barredAtLogin(cause) !== undefined ||
-    // That of a quorum has the error of each server.
-    cause instanceof AggregateError && cause.errors.some(mayPass);
+  return error.reply === undefined || error.isTransient || isLockedOut(error);
+}
+
+/** Whether PostgreSQL refuses a login that worked before, as it does while a database is swapped. */
+function isLockedOut({ reply, cause }: LockBackendError): boolean {
+  // These name places in the server's source. Its message may be in any language.
+  const { routine, file } = Object(cause);
+  return reply === "3D000" ||
+    reply === "42501" && (routine === "CheckMyDatabase" || file === "guc.c");
 }

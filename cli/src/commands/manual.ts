@@ -20,7 +20,7 @@ import {
 import { setLease } from "../lock/lease.ts";
 import { ask } from "./look.ts";
 import { Reporter, type Verbosity } from "../terminal/report.ts";
-import { finishRelease, reachAll, type Servers } from "../servers/connected.ts";
+import { cleanUp, type Servers } from "../servers/connected.ts";
 import { Signals } from "../child/signals.ts";
 import { print, stderr } from "../terminal/streams.ts";
 import { jsonLine } from "../terminal/text.ts";
@@ -54,8 +54,7 @@ export async function acquire(
   const { lock, servers } = obtained;
   if (signals.first !== undefined) {
     await giveBack(lock);
-    await finishRelease(servers.on);
-    await reachAll(servers);
+    await cleanUp(servers);
     return codeOf(signals.first);
   }
   await lossOf(makeSure(lock));
@@ -70,10 +69,12 @@ export async function acquire(
       ? jsonLine({ key, token, fencingToken, expiresAtMs })
       : `${token}\n`,
   );
+  if (!error) {
+    await servers.waitForMinority?.();
+    return 0;
+  }
   // Without the token, nobody could release it.
-  if (error) await releaseAndFinish(servers, { key, owner });
-  await reachAll(servers);
-  if (!error) return 0;
+  await releaseAndFinish(servers, { key, owner });
   throw new Failure(
     EXIT.unwritten,
     `cannot print the token (${error.code ?? error.name}): ` +
@@ -95,7 +96,7 @@ export async function extend(
     servers,
     () => setLease(servers.on, { key, owner, ttlMs }),
   );
-  await reachAll(servers);
+  await servers.waitForMinority?.();
   const expiresAtMs = askedAtMs + Math.min(ttlMs, leftMs);
   return conclude(verdict, key, json, { expiresAtMs });
 }
@@ -109,7 +110,6 @@ export async function release(
 ): Promise<number> {
   const owner = ownerOf(token);
   const verdict = await releaseAndFinish(servers, { key, owner });
-  await reachAll(servers);
   return conclude(verdict, key, json, { released: true });
 }
 
@@ -118,7 +118,7 @@ async function releaseAndFinish(
   hold: Hold,
 ): Promise<Verdict> {
   const verdict = await ask(servers, () => servers.on.release(hold));
-  await finishRelease(servers.on);
+  await cleanUp(servers);
   return verdict;
 }
 

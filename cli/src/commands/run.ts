@@ -2,7 +2,7 @@
 import type { DistributedLock } from "@dreamer/utils/lock";
 
 import { codeOf, type Command, start } from "../child/command.ts";
-import { finishRelease, reachAll } from "../servers/connected.ts";
+import { finishRelease } from "../servers/connected.ts";
 import { EXIT } from "../failure.ts";
 import {
   LAST_MS,
@@ -48,17 +48,16 @@ export async function run(errand: Errand): Promise<number> {
   const signals = new Signals();
   const obtained = await obtain(errand, signals, reporter);
   if (typeof obtained === "number") return obtained;
-  const { servers } = obtained;
   try {
     return await runUnder(obtained, errand, signals, reporter);
   } finally {
-    await reachAll(servers);
+    await obtained.servers.waitForMinority?.();
   }
 }
 
 /** Runs the command while the lock is held. Returns the exit code. */
 async function runUnder(
-  { lock, servers: { on }, waitedMs, whyRefused }: Obtained,
+  { lock, servers, waitedMs, whyRefused }: Obtained,
   errand: Errand,
   signals: Signals,
   reporter: Reporter,
@@ -83,7 +82,7 @@ async function runUnder(
   } catch (error) {
     suspension.end();
     const loss = await release(lock);
-    await finishRelease(on);
+    await finishRelease(servers);
     if (loss === undefined) await reportUnreleased(lock, reporter);
     if (error instanceof Interruption) return codeOf(error.signal);
     throw error;
@@ -174,13 +173,13 @@ async function runUnder(
   const isToBeKept = isDone && leftToKeepMs > 0;
   // Without it, other hosts that wait run the command again.
   const store = () =>
-    whenReady(() => storeExitCode(on, lock, code, leftToKeepMs));
+    whenReady(() => storeExitCode(servers.on, lock, code, leftToKeepMs));
   const loss = isToBeKept
-    ? await keep(on, lock, leftToKeepMs, store)
+    ? await keep(servers.on, lock, leftToKeepMs, store)
     : isDone
     ? await storeAndRelease(lock, store)
     : await release(lock);
-  if (!isToBeKept) await finishRelease(on);
+  if (!isToBeKept) await finishRelease(servers);
   if (!isToBeKept && loss === undefined) await reportUnreleased(lock, reporter);
   if (loss !== undefined && !isTold) {
     const { reason } = loss;

@@ -22,7 +22,7 @@ import {
   showHolderSince,
 } from "../terminal/report.ts";
 import type { Place } from "../servers/places.ts";
-import type { Servers } from "../servers/connected.ts";
+import { cleanUp, type Servers } from "../servers/connected.ts";
 import { connectTo } from "../servers/servers.ts";
 import { reasonOf, unavailable } from "../servers/unavailable.ts";
 import { userName } from "../servers/user_name.ts";
@@ -70,6 +70,8 @@ const RELEASE_MS = 2_000;
  * for a server that is down.
  */
 const LOOK_LIMIT_MS = 2_000;
+/** How long to wait until a cancelled request has left the queue. */
+const WITHDRAW_MS = 1_000;
 /** Shorter waits are not reported. */
 const SHORT_MS = 1_000;
 const LONGEST_LABEL = 200;
@@ -184,11 +186,11 @@ async function refused(
 ): Promise<number> {
   if (error instanceof Interruption) {
     // The request has to leave the queue before the program ends.
-    await servers.settle();
+    await within(WITHDRAW_MS, cleanUp(servers));
     return codeOf(error.signal);
   }
   if (error instanceof RunByAnother && wanted.waitMs > 0) {
-    await servers.settle();
+    await within(WITHDRAW_MS, cleanUp(servers));
     const { exitCode } = error;
     const text = `${quoted(wanted.keys)} was run by another host, and ended ` +
       `with ${exitCode}`;
@@ -231,7 +233,7 @@ async function refused(
     if (wanted.isTakenFine && !isLate) reporter.mention(text, happening);
     else reporter.say(text, happening);
     // After a timeout, the request is just being withdrawn from the queue.
-    if (wanted.waitMs > 0) await servers.settle();
+    if (wanted.waitMs > 0) await within(WITHDRAW_MS, cleanUp(servers));
     return wanted.takenCode;
   }
   if (error instanceof LockLostError) {
@@ -241,9 +243,9 @@ async function refused(
     return EXIT.lost;
   }
   if (error instanceof LockBackendError) {
+    const failure = unavailable(servers, error);
     // The server may have granted it, and the program ends before the clean-up otherwise.
     await releaseAll(servers.on);
-    const failure = unavailable(servers, error);
     // Without an answer, that may have failed, too. Other locks expire soon.
     if (!wanted.isRenewed && error.reply === undefined) {
       failure.message += "; it may have granted the lock: see lock-cli show";

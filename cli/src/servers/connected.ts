@@ -1,4 +1,4 @@
-/** What a call has of the servers, of whatever kind they are. */
+/** The interface to connected servers, and the clean-up that has to finish before the exit. */
 import { type Backend, releaseAll } from "@dreamer/utils/lock";
 
 /** The connected servers of one call. */
@@ -7,21 +7,26 @@ export interface Servers {
   readonly on: Backend;
   /** Their names, for messages. */
   readonly names: readonly string[];
-  /** Why the last connection to one of them has failed, unless it has a new one. */
-  connectionError?(index: number): unknown;
-  /** Waits until all commands are answered, for a moment at most. */
-  settle(): Promise<void>;
-}
-
-/** A call on a quorum ends with a majority. The other servers have to get it, too. */
-export async function reachAll(servers: Servers): Promise<void> {
-  if (servers.names.length > 1) await servers.settle();
+  /** Why requests can't be sent to a server right now, if they can't. */
+  connectionError(index: number): unknown;
+  /**
+   * Only on a quorum: waits briefly until every server has replied. The library returns as soon
+   * as a majority has, and even `releaseAll()` doesn't wait for the other servers.
+   */
+  waitForMinority?(): Promise<unknown>;
 }
 
 /**
- * Before the exit: waits until a release at a single server will last. One that has failed is
- * being repeated, and PostgreSQL answers before it is on the disk.
+ * Waits until a single server has no lock or queued request of this program left. The library
+ * may be repeating a failed release, and PostgreSQL replies before a release is on disk.
  */
-export async function finishRelease(on: Backend): Promise<void> {
+export async function finishRelease({ on }: Servers): Promise<void> {
+  // On a quorum, `releaseAll()` would wait in vain for a server that is down.
   if (on.servers === undefined) await releaseAll(on);
+}
+
+/** Waits until none of the servers has a lock or queued request of this program left. */
+export async function cleanUp(servers: Servers): Promise<void> {
+  await finishRelease(servers);
+  await servers.waitForMinority?.();
 }

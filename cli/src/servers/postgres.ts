@@ -8,14 +8,11 @@ import type { PostgresPlace } from "./places.ts";
 import { withTls } from "./postgres_tls.ts";
 import process from "../process.ts";
 import { redact } from "../terminal/text.ts";
-import { barredAtLogin, reasonOf } from "./unavailable.ts";
+import { reasonOf } from "./unavailable.ts";
 import { userName } from "./user_name.ts";
 
 /** How long to wait for a connection. */
 const CONNECT_MS = 5_000;
-/** How long to wait for the last answers before the program ends. */
-const SETTLE_MS = 1_000;
-const SETTLE_STEP_MS = 5;
 /** So that a statement without an answer does not hold up the next one. */
 const MOST_CONNECTIONS = 2;
 /**
@@ -24,18 +21,16 @@ const MOST_CONNECTIONS = 2;
  */
 const ANSWER_MS = 10_000;
 
-/** The SQLSTATE for a missing right. */
-const MAY_NOT = "42501";
-
-/** The SQLSTATEs of a server that may let us in soon. A call that may wait tries again. */
-const LATER = ["53300", "55000", "57P03"];
-/** What PgBouncer says then. It has one SQLSTATE for all. */
-const POOLER_LATER =
-  /no more connections|connections exceeded|is disabled|does not allow connections/;
+/** The SQLSTATEs that mean a mistake in the URL if they refuse a login. */
+const URL_ERRORS: Record<string, string> = {
+  "22023": "the server rejects the value of a parameter, such as a role",
+  "28000": "the server does not admit this user, or needs ?sslmode=require",
+  "42704": "the server does not know a parameter in the URL",
+};
 
 /** What this program uses of a `Pool` of `pg`. */
 interface Pool extends PgPool {
-  readonly idleCount: number;
+  readonly waitingCount: number;
   connect(): Promise<{ release(): void }>;
   on(event: "connect", listener: (client: Failing) => void): unknown;
   on(event: "error", listener: () => void): unknown;
@@ -73,34 +68,28 @@ export async function connectToPostgres(
   try {
     (await pool.connect()).release();
   } catch (error) {
-    const { syscall, path, code } = error as Record<string, unknown>;
-    if (syscall === "open") {
-      misused(
-        `cannot read ${redact(`${path}`)}, which the settings for TLS name`,
-      );
-    }
-    const barred = barredAtLogin(error) ??
-      "this user may not connect to the database";
-    const reason = code === MAY_NOT ? `${barred} (${code})` : reasonOf(error);
-    const isForNow = LATER.includes(`${code}`) ||
-      code === "08P01" && POOLER_LATER.test(`${error}`);
-    if (!isForNow) {
-      throw new Failure(
-        EXIT.unavailable,
-        `cannot reach the server at ${place.name}: ${reason}`,
-      );
-    }
+    failUnlessReplied(error, place);
   }
   return {
     on: postgres(pool, { onEvent }),
     names: [place.name],
-    async settle() {
-      const until = performance.now() + SETTLE_MS;
-      // A grant under way can only be released after its answer.
-      for (let idle = 0; idle < 3 && performance.now() < until;) {
-        await new Promise((done) => setTimeout(done, SETTLE_STEP_MS));
-        idle = pool.idleCount === pool.totalCount ? idle + 1 : 0;
-      }
-    },
+    // Only this program uses the pool, so it is full only if the server is slow.
+    connectionError: () =>
+      pool.waitingCount > 0 ? new Error("timeout") : undefined,
   };
+}
+
+/**
+ * Reports a first connection that failed. If the server refused the login, the first request
+ * will meet the same error: the library then explains it, or waits if it is transient.
+ */
+function failUnlessReplied(error: unknown, { name }: PostgresPlace): void {
+  const { syscall, path, code, severity } = Object(error);
+  if (syscall === "open") {
+    misused(`cannot read ${redact(`${path}`)}, which a TLS setting names`);
+  }
+  const mistake = URL_ERRORS[code];
+  if (severity !== undefined && mistake === undefined) return;
+  const reason = mistake ? `${mistake} (${code})` : reasonOf(error);
+  throw new Failure(EXIT.unavailable, `cannot connect to ${name}: ${reason}`);
 }
