@@ -35,3 +35,12 @@ export class Failure extends Error {
 export function misused(message: string): never {
   throw new Failure(EXIT.usage, message);
 }
+
+/** The result of a system call, or `undefined` if the call fails. */
+export function attempt<T>(call: () => T): T | undefined {
+  try {
+    return call();
+  } catch {
+    return undefined;
+  }
+}

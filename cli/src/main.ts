@@ -4,7 +4,7 @@ import { basename } from "node:path";
 import { completionFor } from "./arguments/completion.ts";
 import { EXIT, Failure, misused } from "./failure.ts";
 import { helpOf } from "./arguments/help.ts";
-import { labelFor, type Wanted } from "./lock/hold.ts";
+import { labelFor, LONGEST_LABEL, type Wanted } from "./lock/hold.ts";
 import { passesDescriptors } from "./child/inherited.ts";
 import { free, ls, show } from "./commands/look.ts";
 import { after } from "./timers.ts";
@@ -28,7 +28,11 @@ import {
   stdout,
   whyUnwritten,
 } from "./terminal/streams.ts";
-import { SUBCOMMANDS } from "./arguments/subcommands.ts";
+import {
+  ALL_OPTIONS,
+  SUBCOMMANDS,
+  takesCommand,
+} from "./arguments/subcommands.ts";
 import { isTypo, jsonLine, redact, toLine } from "./terminal/text.ts";
 import { watch } from "./commands/watch.ts";
 
@@ -37,7 +41,6 @@ export const VERSION = "0.2.0";
 
 const DEFAULT_TTL_MS = 30_000;
 const DEFAULT_GRACE_MS = 5_000;
-const LONGEST_LABEL = 200;
 
 /** Runs the program with `args`. Returns the exit code. */
 export async function main(args: readonly string[]): Promise<number> {
@@ -81,12 +84,8 @@ async function dispatch(all: readonly string[]): Promise<number> {
     return 0;
   }
   if (name.startsWith("-")) {
-    const all = Object.values(SUBCOMMANDS).map(({ options }) => options);
-    return misused(
-      `there is no option "${redact(name)}"; ` +
-        (similarOption(name, Object.assign({}, ...all)) ??
-          "see lock-cli --help"),
-    );
+    const advice = similarOption(name, ALL_OPTIONS) ?? "see lock-cli --help";
+    return misused(`unknown option "${redact(name)}"; ${advice}`);
   }
   if (!isSubcommand(name)) {
     return misused(
@@ -105,7 +104,7 @@ async function dispatch(all: readonly string[]): Promise<number> {
     print(script);
     return 0;
   }
-  if (subcommand.takesCommand) return await run(readErrand(name, said));
+  if (takesCommand(subcommand)) return await run(readErrand(name, said));
   if (name === "acquire") return await acquire(readAcquire(said));
   const ttlMs = name === "extend" ? readTtl(said, name) : 0;
   const everyMs = said.duration("every") ?? 1_000;
@@ -151,7 +150,7 @@ function insteadOf(name: string, args: readonly string[]): string {
   const names = Object.keys(SUBCOMMANDS);
   const hasCommand = args.some((one) => one === "--" || one === "-c");
   const similar = names.find((one) =>
-    isTypo(name, one) && SUBCOMMANDS[one].takesCommand === hasCommand
+    isTypo(name, one) && takesCommand(SUBCOMMANDS[one]) === hasCommand
   );
   if (similar !== undefined) return `lock-cli ${toLine([similar, ...args])}`;
   // Without another word before the command, this is the key, and `run` is missing.
@@ -171,23 +170,21 @@ function isSubcommand(name = ""): boolean {
   return Object.hasOwn(SUBCOMMANDS, name);
 }
 
-/** Reads `--ttl`, which is required if the lock is not renewed. */
-function readTtl(said: Said, name: string): number {
-  const ttlMs = said.duration("ttl") ??
-    misused(`${name} needs --ttl TIME: nobody renews the lock`);
-  return checkTtl(ttlMs);
-}
-
-function checkTtl(ttlMs: number): number {
+/** Reads `--ttl`. Commands that don't renew the lock have no default. */
+function readTtl(said: Said, name: string, defaultMs?: number): number {
+  const ttlMs = said.duration("ttl") ?? defaultMs ??
+    misused(`${name} needs --ttl TIME, because the lock is not renewed`);
   return ttlMs >= 100 ? ttlMs : misused("--ttl must be at least 100ms");
 }
 
 /** Reads the common options of `run`, `once` and `acquire`. */
 function readWanted(
   said: Said,
-  { takenCode, waitMs }: { takenCode: number; waitMs: number },
-): Omit<Wanted, "ttlMs" | "label" | "isRenewed" | "isTakenFine"> & Verbosity {
-  const code = said.text("conflict-exit-code") ?? `${takenCode}`;
+  name: string,
+): Omit<Wanted, "ttlMs" | "label"> & Verbosity {
+  // For `once`, a taken lock means that another host does the work.
+  const isOnce = name === "once";
+  const code = said.text("conflict-exit-code") ?? `${isOnce ? 0 : EXIT.taken}`;
   if (!/^\d+$/.test(code) || Number(code) > 255) {
     misused("--conflict-exit-code must be a number from 0 to 255");
   }
@@ -202,7 +199,8 @@ function readWanted(
     cacert: said.text("cacert"),
     keys,
     ...readSharing(said, keys.length > 1 || places.length > 1),
-    waitMs: said.has("no-wait") ? 0 : wait ?? waitMs,
+    waitMs: wait ?? (isOnce || said.has("no-wait") ? 0 : Infinity),
+    isRenewed: name !== "acquire",
     takenCode: Number(code),
     json: said.has("json"),
     verbose: said.has("verbose"),
@@ -247,16 +245,13 @@ function readAcquire(said: Said): Wanted & Verbosity {
     // The process id of the calling script, as this program ends at once.
     label: readLabel(said) ??
       labelFor(process.ppid, programOf(process.ppid)),
-    isRenewed: false,
-    isTakenFine: false,
-    ...readWanted(said, { takenCode: EXIT.taken, waitMs: Infinity }),
+    ...readWanted(said, "acquire"),
   };
 }
 
 /** Reads the options of `run` and `once`. */
 function readErrand(name: string, said: Said): Errand {
-  const isOnce = name === "once";
-  const ttlMs = checkTtl(said.duration("ttl") ?? DEFAULT_TTL_MS);
+  const ttlMs = readTtl(said, name, DEFAULT_TTL_MS);
   const longestMs = Math.floor(ttlMs / 3);
   const graceMs = said.duration("grace") ??
     Math.min(DEFAULT_GRACE_MS, longestMs);
@@ -268,7 +263,7 @@ function readErrand(name: string, said: Said): Errand {
     misused("--on-lost must be stop or ignore");
   }
   const keepMs = said.duration("keep");
-  if (isOnce && (keepMs === undefined || keepMs === 0)) {
+  if (name === "once" && !keepMs) {
     misused("once needs --keep TIME: for how long others are kept out");
   }
   const { command } = said;
@@ -284,15 +279,8 @@ function readErrand(name: string, said: Said): Errand {
     graceMs,
     onLost,
     label: readLabel(said) ?? labelFor(process.pid, basename(command[0])),
-    isRenewed: true,
-    isTakenFine: isOnce,
     keepMs,
     keepFailed: said.has("keep-failed"),
-    ...readWanted(
-      said,
-      isOnce
-        ? { takenCode: 0, waitMs: 0 }
-        : { takenCode: EXIT.taken, waitMs: Infinity },
-    ),
+    ...readWanted(said, name),
   };
 }

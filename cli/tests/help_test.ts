@@ -225,7 +225,7 @@ testFew([
       [["rnu", "k", "--", "x"], /command "rnu": lock-cli run k -- x\n$/],
       [["sho", "k"], /no command "sho": lock-cli show k\n$/],
       [["start", "k", "--", "x"], /no command "start": run, once/],
-      [["--now", "run"], /there is no option "--now"; see lock-cli --help\n$/],
+      [["--now", "run"], /unknown option "--now"; see lock-cli --help\n$/],
       [["--sever", "x", "ls"], /option "--sever"; did you mean --server\?\n$/],
       [
         ["--server", "x", "--wiat", "3", "run"],
@@ -234,7 +234,7 @@ testFew([
       [["ls", "--limti=1s"], /option '--limti'; did you mean --limit\?\n$/],
       [
         ["run", "k", "ls", "-la"],
-        /the command comes after -- or -c: lock-cli run k -- ls -la\n$/,
+        /put -- or -c before the command: lock-cli run k -- ls -la\n$/,
       ],
       [["run", "k", "ls -la"], /: lock-cli run k -c 'ls -la'\n$/],
       [["run", "k", "python", "-c", "x"], /: lock-cli run k -- python -c x\n$/],

@@ -264,7 +264,7 @@ testFew([
       [["run", "--json", "failed", "--", "no-such-thing"], 127, /no such/],
       [["run", "--json", "k", "--ttl", "1ms", "--", "true"], 64, /100ms/],
       [["run", "--json", "--no-such", "k", "--", "true"], 64, /no-such/],
-      [["run", "--json", "failed", "--label", "a", "b"], 64, /after --/],
+      [["run", "--json", "failed", "--label", "a", "b"], 64, /put -- or -c before/],
     ];
     for (const [args, exitCode, says] of calls) {
       const { code, stdout, stderr } = await ask(...args);

@@ -345,7 +345,7 @@ testFew([
       assertEquals(code, 64, url);
       assertStringIncludes(
         stderr,
-        "REDIS_URL is no URL of a server: " +
+        "REDIS_URL is not a valid server URL. Use " +
           "redis://user:password@host:6379/0, rediss:// for TLS, ",
       );
       assertNoSecret(stderr);

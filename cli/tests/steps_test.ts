@@ -117,7 +117,7 @@ testFew([
 
   ["a ttl has to be given, and a token to be one", async () => {
     const calls: [args: string[], says: RegExp][] = [
-      [["acquire", "k"], /acquire needs --ttl TIME: nobody renews/],
+      [["acquire", "k"], /acquire needs --ttl TIME, because/],
       [["extend", "k", "0".repeat(32)], /extend needs --ttl TIME/],
       [["release", "k"], /release needs a TOKEN/],
       [["release", "k", "hello"], /a token is what acquire has printed/],

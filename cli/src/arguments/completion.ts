@@ -1,6 +1,6 @@
 /** Scripts for the completion of commands in a shell. */
 
-import { SUBCOMMANDS } from "./subcommands.ts";
+import { ALL_OPTIONS, SUBCOMMANDS } from "./subcommands.ts";
 
 const NAME = "lock-cli";
 
@@ -15,22 +15,13 @@ function cases(indent: string): string {
 
 /** The options with a value, and their possible values if these are known. */
 function values(indent: string): string {
-  const lines = new Map<string, string>();
-  for (const { options } of Object.values(SUBCOMMANDS)) {
-    for (const [name, { value, short, choices }] of Object.entries(options)) {
-      if (value === undefined) continue;
-      const pattern = short ? `--${name}|-${short}` : `--${name}`;
-      lines.set(
-        name,
-        `${indent}${pattern}) ` +
-          (value === "FILE"
-            ? "files=1"
-            : `offer="${choices?.join(" ") ?? ""}"`) +
-          "; known=1 ;;",
-      );
-    }
-  }
-  return [...lines.values()].join("\n");
+  return Object.entries(ALL_OPTIONS).flatMap(([name, option]) => {
+    const { value, short, choices = [] } = option;
+    if (value === undefined) return [];
+    const pattern = short ? `--${name}|-${short}` : `--${name}`;
+    const offer = value === "FILE" ? "files=1" : `offer="${choices.join(" ")}"`;
+    return `${indent}${pattern}) ${offer}; known=1 ;;`;
+  }).join("\n");
 }
 
 /**

@@ -2,7 +2,7 @@
 import { parseArgs } from "node:util";
 
 import { misused } from "../failure.ts";
-import { type Subcommand, SUBCOMMANDS } from "./subcommands.ts";
+import { ALL_OPTIONS, type Subcommand, takesCommand } from "./subcommands.ts";
 import { isTypo, readDuration, redact, toLine } from "../terminal/text.ts";
 
 /** Ten years. Longer times are probably typing errors. */
@@ -24,14 +24,10 @@ export interface Said {
  * run …`.
  */
 export function putNameFirst(args: readonly string[]): readonly string[] {
-  const options = Object.assign(
-    {},
-    ...Object.values(SUBCOMMANDS).map(({ options }) => options),
-  ) as Subcommand["options"];
   let at = 0;
   while (args[at]?.startsWith("-")) {
     const [written, value] = args[at].split("=", 2);
-    const found = Object.entries(options).find(([name, { short }]) =>
+    const found = Object.entries(ALL_OPTIONS).find(([name, { short }]) =>
       written === `--${name}` || short && written === `-${short}`
     );
     if (found === undefined) return args.slice(at);
@@ -106,17 +102,17 @@ export function readArguments(
   subcommand: Subcommand,
   args: readonly string[],
 ): Said {
-  const { operands, count: [least, most], takesCommand } = subcommand;
-  const at = takesCommand ? args.indexOf("--") : -1;
+  const { operands } = subcommand;
+  const [least, most] = subcommand.count ?? [operands.length, operands.length];
+  const hasCommand = takesCommand(subcommand);
+  const at = hasCommand ? args.indexOf("--") : -1;
   const own = at < 0 ? [...args] : args.slice(0, at);
   let command = at < 0 ? [] : args.slice(at + 1);
   let parsed: { values: Record<string, unknown>; positionals: string[] };
-  const askForSeparator = (): never | undefined => {
-    if (!takesCommand || at >= 0) return undefined;
-    const example = withSeparator(name, subcommand, own);
-    return example === undefined
-      ? undefined
-      : misused(`the command comes after -- or -c: ${example}`);
+  const askForSeparator = () => {
+    const example = hasCommand && at < 0 &&
+      withSeparator(name, subcommand, own);
+    if (example) misused(`put -- or -c before the command: ${example}`);
   };
   try {
     parsed = parseArgs({
@@ -150,13 +146,13 @@ export function readArguments(
       askForSeparator();
       command = ["/bin/sh", "-c", line];
     }
-    if (takesCommand && command.length === 0) {
+    if (hasCommand && command.length === 0) {
       askForSeparator();
       misused(`${name} needs a command, after --`);
     }
     if (positionals.length > most) {
       const extra = redact(positionals[most]);
-      const hint = takesCommand
+      const hint = hasCommand
         ? ": the command comes after --"
         : operands[0] === "PATTERN"
         ? `: quote a pattern, or the shell makes files of it: ${name} 'a*'`

@@ -25,10 +25,13 @@ export interface Subcommand {
   readonly options: Readonly<Record<string, Option>>;
   /** The names of the operands, for messages. */
   readonly operands: readonly string[];
-  /** How many operands there may be. */
-  readonly count: readonly [least: number, most: number];
-  /** Whether a command follows after `--`. */
-  readonly takesCommand: boolean;
+  /** How many operands there may be, if not exactly one for each name. */
+  readonly count?: readonly [least: number, most: number];
+}
+
+/** Whether a command to run follows after `--`. */
+export function takesCommand({ options }: Subcommand): boolean {
+  return "command" in options;
 }
 
 const ANYWHERE: Record<string, Option> = {
@@ -119,7 +122,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     options: { ...COMMAND, "no-wait": NO_WAIT, ...SHARING, ...ANYWHERE },
     operands: ["KEY"],
     count: [1, Infinity],
-    takesCommand: true,
   },
   once: {
     usage: "KEY --keep TIME -- COMMAND",
@@ -137,8 +139,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
       ...ANYWHERE,
     },
     operands: ["KEY"],
-    count: [1, 1],
-    takesCommand: true,
   },
   acquire: {
     usage: "KEY --ttl TIME",
@@ -158,8 +158,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
       ...ANYWHERE,
     },
     operands: ["KEY"],
-    count: [1, 1],
-    takesCommand: false,
   },
   extend: {
     usage: "KEY TOKEN --ttl TIME",
@@ -170,8 +168,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
       ...ANYWHERE,
     },
     operands: ["KEY", "TOKEN"],
-    count: [2, 2],
-    takesCommand: false,
   },
   release: {
     usage: "KEY TOKEN",
@@ -179,8 +175,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     more: ["Exits with 76 if it had expired, or was taken away."],
     options: ANYWHERE,
     operands: ["KEY", "TOKEN"],
-    count: [2, 2],
-    takesCommand: false,
   },
   ls: {
     usage: "[PATTERN]",
@@ -201,7 +195,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     },
     operands: ["PATTERN"],
     count: [0, 1],
-    takesCommand: false,
   },
   show: {
     usage: "KEY",
@@ -209,8 +202,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     more: ["Exits with 1 if nobody holds it."],
     options: ANYWHERE,
     operands: ["KEY"],
-    count: [1, 1],
-    takesCommand: false,
   },
   watch: {
     usage: "[KEY|PATTERN]",
@@ -224,7 +215,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     },
     operands: ["PATTERN"],
     count: [0, 1],
-    takesCommand: false,
   },
   free: {
     usage: "KEY",
@@ -238,8 +228,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
       ...ANYWHERE,
     },
     operands: ["KEY"],
-    count: [1, 1],
-    takesCommand: false,
   },
   completion: {
     usage: "bash|zsh",
@@ -247,7 +235,11 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     more: ['For example, in .bashrc:  eval "$(lock-cli completion bash)"'],
     options: { help: ANYWHERE.help },
     operands: ["shell: bash or zsh"],
-    count: [1, 1],
-    takesCommand: false,
   },
 };
+
+/** The options of all commands together. */
+export const ALL_OPTIONS: Subcommand["options"] = Object.assign(
+  {},
+  ...Object.values(SUBCOMMANDS).map(({ options }) => options),
+);

@@ -9,7 +9,7 @@
 import { constants } from "node:os";
 
 import { EXIT } from "../failure.ts";
-import { Guard } from "./guard.ts";
+import { startGuard } from "./guard.ts";
 import { ignoredSignals } from "./inherited.ts";
 import { drawMark, Job, MARK } from "./job.ts";
 import { launch } from "./launch.ts";
@@ -25,6 +25,7 @@ import {
   windows,
 } from "./processes.ts";
 import { unstarted } from "./program.ts";
+import { after } from "../timers.ts";
 
 /** How the command ended: its exit code, or 128 plus the number of the signal. */
 export interface Ending {
@@ -122,7 +123,7 @@ export async function start(
   // Before any `await`, as this program could be killed in between.
   const guard = pid === 0 || graceMs === undefined || windows
     ? undefined
-    : new Guard(pid, { leadsGroup, mark, graceMs });
+    : startGuard(pid, leadsGroup, mark, graceMs);
   try {
     await begins;
   } catch (error) {
@@ -205,6 +206,6 @@ async function waitUntil(
   for (let ms = LOOK_MS; !isOver(); ms = Math.min(ms * 1.1, LOOK_MOST_MS)) {
     const leftMs = until - performance.now();
     if (leftMs <= 0) return;
-    await new Promise((done) => setTimeout(done, Math.min(ms, leftMs)));
+    await after(Math.min(ms, leftMs));
   }
 }

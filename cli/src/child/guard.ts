@@ -1,7 +1,7 @@
 /**
  * Ends a command if this program is killed: a small shell that waits for our end.
  */
-import { type ChildProcess, spawn } from "node:child_process";
+import { spawn } from "node:child_process";
 
 import { MARK } from "./job.ts";
 import process from "../process.ts";
@@ -60,45 +60,31 @@ them="$them $(all "$@") \${3:+-$3}"
 for _ in 1 2 3 4 5; do tell KILL || break; them=$(all "$@"); done
 `;
 
-/** Watches over the command with the process `pid`. */
-export class Guard {
-  readonly #shell: ChildProcess;
-
-  constructor(
-    pid: number,
-    { leadsGroup, mark, graceMs }: {
-      leadsGroup: boolean;
-      mark: string;
-      graceMs: number;
-    },
-  ) {
-    const tenths = Math.ceil(graceMs / 100);
-    this.#shell = spawn(
-      "/bin/sh",
-      [
-        // Without our name, or `pkill -9 -f` would kill it together with us.
-        ...["-c", GUARD, `guard of ${process.pid}`, `${tenths}`],
-        ...[`${pid}`, leadsGroup ? `${pid}` : "", `${MARK}=${mark}`],
-      ],
-      // In a session of its own, so that signals to this program do not end it.
-      { stdio: ["pipe", "ignore", "ignore"], detached: true },
-    );
-    // Without a shell there is no guard.
-    this.#shell.on("error", () => {});
-    this.#shell.stdin?.on("error", () => {});
-  }
-
-  /** Its own process. */
-  get pid(): number | undefined {
-    return this.#shell.pid;
-  }
-
-  /** Has to be called when the command has ended, but not all its processes. */
-  forgetCommand(): void {
-    this.#shell.stdin?.write("\n");
-  }
-
-  end(): void {
-    this.#shell.kill("SIGKILL");
-  }
+/** Starts the guard for the command with the process `pid`. */
+export function startGuard(
+  pid: number,
+  leadsGroup: boolean,
+  mark: string,
+  graceMs: number,
+) {
+  const tenths = Math.ceil(graceMs / 100);
+  const args = [
+    // Without our name, or `pkill -9 -f` would kill it together with us.
+    ...["-c", GUARD, `guard of ${process.pid}`, `${tenths}`],
+    ...[`${pid}`, leadsGroup ? `${pid}` : "", `${MARK}=${mark}`],
+  ];
+  const shell = spawn("/bin/sh", args, {
+    stdio: ["pipe", "ignore", "ignore"],
+    // In a session of its own, so that signals to this program do not end it.
+    detached: true,
+  });
+  // Without a shell there is no guard.
+  shell.on("error", () => {});
+  shell.stdin?.on("error", () => {});
+  return {
+    pid: shell.pid,
+    /** Call this when the command has exited, but some of its processes remain. */
+    forgetCommand: () => shell.stdin?.write("\n"),
+    end: () => shell.kill("SIGKILL"),
+  };
 }

@@ -3,10 +3,12 @@
  * this program. The runtimes drop both when they start a process.
  */
 import type { StdioOptions } from "node:child_process";
-import { readdirSync, readFileSync, readlinkSync } from "node:fs";
+import { readdirSync, readlinkSync } from "node:fs";
 import { constants } from "node:os";
 
+import { attempt } from "../failure.ts";
 import process from "../process.ts";
+import { readProc } from "./processes.ts";
 
 const linux = process.platform === "linux";
 const isDeno = "Deno" in globalThis;
@@ -52,12 +54,8 @@ function isIn(mask: bigint, signal: number): boolean {
 
 /** The signals that a process ignores, one bit for each. */
 function ignoredBy(pid: number | "self"): bigint {
-  try {
-    const status = readFileSync(`/proc/${pid}/status`, "utf8");
-    return BigInt(`0x${/^SigIgn:\s*(\w+)/m.exec(status)?.[1] ?? 0}`);
-  } catch {
-    return 0n;
-  }
+  const status = readProc(pid, "status") ?? "";
+  return BigInt(`0x${/^SigIgn:\s*(\w+)/m.exec(status)?.[1] ?? 0}`);
 }
 
 interface Descriptor {
@@ -68,21 +66,15 @@ interface Descriptor {
 }
 
 function descriptorsOf(pid: number | "self"): Descriptor[] {
-  try {
-    return readdirSync(`/proc/${pid}/fd`).flatMap((name) => {
-      try {
-        const target = readlinkSync(`/proc/${pid}/fd/${name}`);
-        const info = readFileSync(`/proc/${pid}/fdinfo/${name}`, "utf8");
-        const flags = parseInt(/^flags:\s*(\d+)/m.exec(info)?.[1] ?? "0", 8);
-        return [{ fd: Number(name), target, isWritable: (flags & 3) !== 0 }];
-      } catch {
-        // The descriptor for reading this folder, which is closed again.
-        return [];
-      }
-    });
-  } catch {
-    return [];
-  }
+  const names = attempt(() => readdirSync(`/proc/${pid}/fd`)) ?? [];
+  return names.flatMap((name) => {
+    const target = attempt(() => readlinkSync(`/proc/${pid}/fd/${name}`));
+    const info = readProc(pid, `fdinfo/${name}`);
+    // The descriptor that listed the folder is closed by now.
+    if (target === undefined || info === undefined) return [];
+    const flags = parseInt(/^flags:\s*(\d+)/m.exec(info)?.[1] ?? "0", 8);
+    return [{ fd: Number(name), target, isWritable: (flags & 3) !== 0 }];
+  });
 }
 
 function readDescriptors(): number[] {

@@ -10,6 +10,7 @@ import {
 import { basename } from "node:path";
 import { isatty } from "node:tty";
 
+import { attempt } from "../failure.ts";
 import process from "../process.ts";
 
 export const windows = process.platform === "win32";
@@ -126,16 +127,17 @@ export function fromPs(list: string): Process[] {
 
 /** The value of a variable with which a process was started. */
 function valueIn(pid: number, variable: string): string | undefined {
-  try {
-    const all = `\0${readFileSync(`/proc/${pid}/environ`, "latin1")}`;
-    const at = all.indexOf(`\0${variable}=`);
-    return at < 0
-      ? undefined
-      : all.slice(at + variable.length + 2).split("\0", 1)[0];
-  } catch {
-    // It has ended, or belongs to another user.
-    return undefined;
-  }
+  const variables = readProc(pid, "environ")?.split("\0");
+  const prefix = `${variable}=`;
+  return variables?.find((one) => one.startsWith(prefix))?.slice(prefix.length);
+}
+
+/** A file in `/proc`. Missing if the process has exited or is another user's, or outside Linux. */
+export function readProc(
+  pid: number | "self",
+  name: string,
+): string | undefined {
+  return attempt(() => readFileSync(`/proc/${pid}/${name}`, "utf8"));
 }
 
 function ps(args: readonly string[]): string {
@@ -153,25 +155,15 @@ const BEFORE_EXEC = 0x40;
  * The state, parent, group, session, terminal, foreground group and more of a process, on
  * Linux.
  */
-function statusOf(pid: number | "self"): string[] | undefined {
-  try {
-    const stat = readFileSync(`/proc/${pid}/stat`, "utf8");
-    return stat.slice(stat.lastIndexOf(")") + 2).split(" ");
-  } catch {
-    // It has ended, or this is not Linux.
-    return undefined;
-  }
+export function statusOf(pid: number | "self"): string[] | undefined {
+  const stat = readProc(pid, "stat");
+  return stat?.slice(stat.lastIndexOf(")") + 2).split(" ");
 }
 
 /** The program of a process, or the name of its script, if that has a `#!`. */
 export function programOf(pid: number): string | undefined {
-  try {
-    if (hasProc) {
-      return readFileSync(`/proc/${pid}/comm`, "utf8").trim();
-    }
-  } catch {
-    // It has ended.
-  }
+  const name = readProc(pid, "comm")?.trim();
+  if (name !== undefined) return name;
   if (windows) return undefined;
   return basename(ps(["-o", "comm=", "-p", `${pid}`]).trim()) || undefined;
 }
@@ -237,10 +229,7 @@ export function hearsCtrlC(): boolean {
 
 /** Whether the session has a terminal, and not only its streams. */
 function isControlled(): boolean {
-  try {
-    closeSync(openSync("/dev/tty", "r"));
-    return true;
-  } catch {
-    return false;
-  }
+  const fd = attempt(() => openSync("/dev/tty", "r"));
+  if (fd !== undefined) closeSync(fd);
+  return fd !== undefined;
 }

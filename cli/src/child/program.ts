@@ -3,6 +3,7 @@ import {
   accessSync,
   closeSync,
   constants,
+  existsSync,
   openSync,
   readSync,
   statSync,
@@ -10,29 +11,21 @@ import {
 import { constants as osConstants } from "node:os";
 import { delimiter, join } from "node:path";
 
-import { EXIT, Failure } from "../failure.ts";
+import { attempt, EXIT, Failure } from "../failure.ts";
 import process from "../process.ts";
 import { redact } from "../terminal/text.ts";
 
 /** The path of a program: as given, or the first match on the PATH. */
 export function findProgram(program: string): string | undefined {
-  if (program.includes("/")) return isThere(program) ? program : undefined;
+  if (program.includes("/")) return existsSync(program) ? program : undefined;
   const paths = (process.env.PATH ?? "/usr/local/bin:/usr/bin:/bin")
     .split(delimiter).map((folder) => join(folder || ".", program));
   return paths.find((path) => isFile(path) && isExecutable(path)) ??
     paths.find(isFile);
 }
 
-function isThere(path: string): boolean {
-  return errorOf(path) === "";
-}
-
 function isFile(path: string): boolean {
-  try {
-    return statSync(path).isFile();
-  } catch {
-    return false;
-  }
+  return attempt(() => statSync(path).isFile()) ?? false;
 }
 
 function isExecutable(path: string): boolean {
@@ -46,20 +39,14 @@ function isExecutable(path: string): boolean {
 
 /** The first line of a file, or its beginning. */
 function firstLineOf(path: string, encoding: "latin1" | "utf-8"): string {
+  const fd = attempt(() => openSync(path, "r"));
+  // The file may be executable, but not readable.
+  if (fd === undefined) return "#!";
   const bytes = new Uint8Array(256);
-  try {
-    const fd = openSync(path, "r");
-    try {
-      const length = readSync(fd, bytes, 0, bytes.length, 0);
-      return new TextDecoder(encoding).decode(bytes.subarray(0, length))
-        .split("\n", 1)[0];
-    } finally {
-      closeSync(fd);
-    }
-  } catch {
-    // The file may be executable, but not readable.
-    return "#!";
-  }
+  const length = attempt(() => readSync(fd, bytes, 0, bytes.length, 0)) ?? 0;
+  closeSync(fd);
+  const text = new TextDecoder(encoding).decode(bytes.subarray(0, length));
+  return text.split("\n", 1)[0];
 }
 
 /**
@@ -92,7 +79,7 @@ export function whyNot(program: string): Failure | undefined {
   }
   const line = firstLineOf(path, "utf-8");
   const interpreter = /^#![ \t]*([^ \t]+)/.exec(line)?.[1];
-  if (interpreter === undefined || isThere(interpreter)) return undefined;
+  if (interpreter === undefined || existsSync(interpreter)) return undefined;
   if (interpreter.endsWith("\r")) {
     const why = "its lines end with a carriage return, as on Windows";
     return failure(program, why, EXIT.notFound);
@@ -107,7 +94,8 @@ export function whyNot(program: string): Failure | undefined {
 /** The error for a program that the system refused to start. */
 export function unstarted(program: string, error: unknown): Failure {
   const code = codeOf(error);
-  const lacksLoader = code === "ENOENT" && hasFolder();
+  const hasFolder = attempt(() => existsSync(process.cwd()));
+  const lacksLoader = code === "ENOENT" && hasFolder;
   return whyNot(program) ??
     (lacksLoader
       ? failure(program, NO_LOADER, EXIT.notFound)
@@ -116,15 +104,6 @@ export function unstarted(program: string, error: unknown): Failure {
 
 const NO_LOADER =
   "a file that it needs is missing, such as the loader of another system";
-
-/** Whether the folder in which we run still exists. */
-function hasFolder(): boolean {
-  try {
-    return isThere(process.cwd());
-  } catch {
-    return false;
-  }
-}
 
 /** The name of a system error. In Deno, some errors have its number in their text only. */
 function codeOf(error: unknown): string {

@@ -22,7 +22,7 @@ import {
   showHolder,
 } from "../terminal/report.ts";
 import type { Servers } from "../servers/connected.ts";
-import { unavailable } from "../servers/unavailable.ts";
+import { ask, explained } from "../servers/unavailable.ts";
 import { print, stderr, stdout } from "../terminal/streams.ts";
 import {
   jsonLine,
@@ -32,10 +32,7 @@ import {
   showSince,
   table,
 } from "../terminal/text.ts";
-import { after, within } from "../timers.ts";
-
-/** How long to wait for an answer of the server. */
-const ANSWER_MS = 10_000;
+import { after } from "../timers.ts";
 
 /** How often to look at a lock of a quorum whose state is unknown, and after what pause. */
 const MOST_LOOKS = 6;
@@ -139,7 +136,7 @@ export async function free(
       (isEndless(before) ? `; it ${ENDLESS}` : "");
     const answer = await confirm(`${state}. Free it? [y/N] `);
     if (answer === "interrupted") return codeOf("SIGINT");
-    if (answer === "no") return EXIT.notHeld;
+    if (answer !== "yes") return EXIT.notHeld;
   }
   const release = (id: string | undefined) =>
     ask(servers, () => forceRelease(servers.on, key, { id }));
@@ -167,11 +164,11 @@ function idsOf({ held, id, holders }: LockInfo): (string | undefined)[] {
 }
 
 /** The answer to `question` for each of `items`. */
-export async function inBatches<T, Answer>(
+export async function inBatches<T, Result>(
   items: readonly T[],
-  question: (item: T) => Promise<Answer>,
-): Promise<Answer[]> {
-  const answers: Answer[] = [];
+  question: (item: T) => Promise<Result>,
+): Promise<Result[]> {
+  const answers: Result[] = [];
   for (let i = 0; i < items.length; i += MOST_AT_ONCE) {
     const batch = items.slice(i, i + MOST_AT_ONCE);
     answers.push(...await Promise.all(batch.map((item) => question(item))));
@@ -246,26 +243,6 @@ async function asListed(
   await listed.return();
   if (info?.value === undefined) throw error;
   return info.value;
-}
-
-/** The answer of the server, or an error if there is none. */
-export async function ask<T>(
-  servers: Servers,
-  question: () => Promise<T>,
-): Promise<T> {
-  try {
-    const answer = await within(ANSWER_MS, question().then((it) => ({ it })));
-    if (answer === undefined) throw unavailable(servers);
-    return answer.it;
-  } catch (error) {
-    throw explained(servers, error);
-  }
-}
-
-function explained(servers: Servers, error: unknown): unknown {
-  return error instanceof LockBackendError
-    ? unavailable(servers, error)
-    : error;
 }
 
 export function tableOf(locks: readonly LockInfo[], width: number): string[] {
@@ -343,30 +320,24 @@ function renewalOf(
   return autoExtend ? "renewed while its process runs" : "not renewed";
 }
 
-/** Asks at the terminal. Ctrl-D means no. */
-function confirm(question: string): Promise<"yes" | "no" | "interrupted"> {
-  const asked = createInterface({
-    input: process.stdin,
-    output: process.stderr,
+type Answer = "yes" | "no" | "interrupted" | "closed";
+
+/** Asks at the terminal. Ctrl-C interrupts the prompt, and Ctrl-D closes it. */
+async function confirm(question: string): Promise<Answer> {
+  const { stdin: input, stderr: output } = process;
+  const prompt = createInterface({ input, output });
+  const answer = await new Promise<Answer>((resolve) => {
+    prompt.question(
+      question,
+      (text) => resolve(/^y(es)?$/i.test(text.trim()) ? "yes" : "no"),
+    );
+    prompt.on("SIGINT", () => resolve("interrupted"));
+    prompt.on("close", () => resolve("closed"));
   });
-  return new Promise((resolve) => {
-    let isAnswered = false;
-    const end = (answer: "no" | "interrupted") => {
-      if (isAnswered) return;
-      isAnswered = true;
-      // The user did not press Enter, so the line has to be ended.
-      stderr.write("\n");
-      asked.close();
-      resolve(answer);
-    };
-    asked.question(question, (answer) => {
-      isAnswered = true;
-      asked.close();
-      resolve(/^y(es)?$/i.test(answer.trim()) ? "yes" : "no");
-    });
-    asked.on("SIGINT", () => end("interrupted"));
-    asked.on("close", () => end("no"));
-  });
+  // The user did not press Enter, so the line has to be ended.
+  if (answer === "interrupted" || answer === "closed") stderr.write("\n");
+  prompt.close();
+  return answer;
 }
 
 export function widthOf(): number {

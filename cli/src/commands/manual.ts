@@ -18,7 +18,7 @@ import {
   type Wanted,
 } from "../lock/hold.ts";
 import { setLease } from "../lock/lease.ts";
-import { ask } from "./look.ts";
+import { ask } from "../servers/unavailable.ts";
 import { Reporter, type Verbosity } from "../terminal/report.ts";
 import { cleanUp, type Servers } from "../servers/connected.ts";
 import { Signals } from "../child/signals.ts";

@@ -20,7 +20,7 @@ import { lastPartOf, storeExitCode } from "./once.ts";
 import { hearsCtrlC, type Process, programOf } from "../child/processes.ts";
 import { Reporter } from "../terminal/report.ts";
 import { Interruption, Signals } from "../child/signals.ts";
-import { Suspension } from "../child/suspension.ts";
+import { handleSuspension } from "../child/suspension.ts";
 import { plain } from "../terminal/text.ts";
 
 /** The options of one call. */
@@ -70,7 +70,7 @@ async function runUnder(
   const begunAt = performance.now();
   const deadlineMs = Date.now() + Math.floor(lock.remainingMs);
   // Before the start, so that no Ctrl-Z can stop this program alone.
-  const suspension = new Suspension(lock, onLost);
+  const suspension = handleSuspension(lock, onLost);
   let command: Command;
   try {
     if (signals.first !== undefined) throw new Interruption(signals.first);

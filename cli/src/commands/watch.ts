@@ -33,6 +33,8 @@ const OUTAGE_MS = 5_000;
 const RETRY_MS = 250;
 /** For how long the output may hold up the end after a signal. */
 const OUTPUT_MS = 1_000;
+const HIDE_CURSOR = "\x1b[?25l";
+const SHOW_CURSOR = "\x1b[?25h";
 
 /** Shows held locks and updates them, until a signal ends it. */
 export async function watch(
@@ -58,9 +60,11 @@ export async function watch(
     );
   };
   let isFirst = true;
+  /** Ends the current pause early. */
   let wake = () => {};
+  /** Ends the current wait for the server early. */
+  let end = () => {};
   let ended: string | undefined;
-  let end = (): void => {};
   const stop = (signal: string) => {
     ended = signal;
     end();
@@ -76,7 +80,7 @@ export async function watch(
   if (isLive) process.on("SIGWINCH", () => wake());
   // The reader of a pipe may close it.
   stdout.on("error", () => stop("SIGPIPE"));
-  screen.begin();
+  if (isLive) print(HIDE_CURSOR);
   try {
     while (ended === undefined) {
       // A signal ends the program at once, even if the server does not answer.
@@ -97,7 +101,7 @@ export async function watch(
       });
     }
   } finally {
-    screen.end();
+    if (isLive) print(SHOW_CURSOR);
   }
   return ended === "SIGINT" ? 0 : codeOf(ended ?? "");
 }
@@ -149,10 +153,6 @@ class Screen {
     this.#render = render;
   }
 
-  begin(): void {
-    print("\x1b[?25l");
-  }
-
   show(locks: readonly LockInfo[]): void {
     const rows = Math.max(3, (stdout.rows || 24) - 1);
     const lines = this.#render(locks, widthOf());
@@ -164,10 +164,6 @@ class Screen {
     print(`${back}\r${shown.map((line) => `${line}\x1b[K\n`).join("")}\x1b[J`);
     this.#height = shown.length;
   }
-
-  end(): void {
-    print("\x1b[?25h");
-  }
 }
 
 /** Prints a line for each lock that was acquired or released, or got another holder. */
@@ -178,8 +174,6 @@ class Changes {
   constructor(json: boolean) {
     this.#json = json;
   }
-
-  begin(): void {}
 
   show(locks: readonly LockInfo[]): void {
     const held = locks.filter((info) => info.held);
@@ -202,8 +196,6 @@ class Changes {
       });
     }
   }
-
-  end(): void {}
 
   /** The keys that were last shown as held, but for those of `locks`. */
   heldBesides(locks: readonly LockInfo[]): string[] {

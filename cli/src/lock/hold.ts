@@ -48,8 +48,6 @@ export interface Wanted {
   readonly label: string;
   /** The exit code if it is taken. */
   readonly takenCode: number;
-  /** Whether a taken lock is fine, so that it is not reported. */
-  readonly isTakenFine: boolean;
   /** Whether it is renewed until it is released. */
   readonly isRenewed: boolean;
 }
@@ -74,7 +72,7 @@ const LOOK_LIMIT_MS = 2_000;
 const WITHDRAW_MS = 1_000;
 /** Shorter waits are not reported. */
 const SHORT_MS = 1_000;
-const LONGEST_LABEL = 200;
+export const LONGEST_LABEL = 200;
 
 /** Acquires the lock. Returns it, or the exit code. */
 export async function obtain(
@@ -101,15 +99,13 @@ export async function obtain(
   try {
     waiting.begin(servers);
     const { waitMs, keepMs, keys: [key] } = wanted;
-    const attempt = (waitMs: number, signals: AbortSignal[]) =>
-      acquire({ ...wanted, waitMs }, servers, AbortSignal.any(signals));
+    const attempt = (waitMs: number, ends: AbortSignal[] = []) => {
+      const signal = AbortSignal.any([signals.waiting, ...ends]);
+      return acquire({ ...wanted, waitMs }, servers, signal);
+    };
     lock = keepMs === undefined
-      ? await attempt(waitMs, [signals.waiting])
-      : await acquireOnce(
-        servers.on,
-        { key, keepMs, waitMs },
-        (waitMs, ends) => attempt(waitMs, [signals.waiting, ...ends]),
-      );
+      ? await attempt(waitMs)
+      : await acquireOnce(servers.on, { key, keepMs, waitMs }, attempt);
   } catch (error) {
     waiting.end();
     // A signal ends the program at once, even if the server does not answer.
@@ -202,8 +198,9 @@ async function refused(
   if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
     const info = await within(LOOK_LIMIT_MS, findHeld(wanted.keys, servers));
     const key = info?.key ?? wanted.keys[0];
+    const isOnce = wanted.keepMs !== undefined;
     // Otherwise the command would never run, and nobody would be told.
-    if (isEndless(info) && wanted.isTakenFine) {
+    if (isEndless(info) && isOnce) {
       throw new Failure(EXIT.unavailable, `"${plain(key)}" ${ENDLESS}`);
     }
     const isRun = error instanceof RunByAnother;
@@ -230,7 +227,7 @@ async function refused(
       ...{ event: "taken", key, label, heldMs, remainingMs, place },
       waitedMs,
     };
-    if (wanted.isTakenFine && !isLate) reporter.mention(text, happening);
+    if (isOnce && !isLate) reporter.mention(text, happening);
     else reporter.say(text, happening);
     // After a timeout, the request is just being withdrawn from the queue.
     if (wanted.waitMs > 0) await within(WITHDRAW_MS, cleanUp(servers));

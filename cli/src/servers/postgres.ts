@@ -32,13 +32,7 @@ const URL_ERRORS: Record<string, string> = {
 interface Pool extends PgPool {
   readonly waitingCount: number;
   connect(): Promise<{ release(): void }>;
-  on(event: "connect", listener: (client: Failing) => void): unknown;
-  on(event: "error", listener: () => void): unknown;
-}
-
-/** One of its connections. */
-interface Failing {
-  on(event: "error", listener: () => void): unknown;
+  on(event: string, listener: (client: Pick<Pool, "on">) => void): unknown;
 }
 
 /** @param cacert The file with the certificates to trust, if not those of the system. */

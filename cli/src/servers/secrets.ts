@@ -1,6 +1,7 @@
 /** Hides a password in the arguments from other users, who can list processes. */
 import { closeSync, openSync, readFileSync, writeSync } from "node:fs";
 
+import { statusOf } from "../child/processes.ts";
 import process from "../process.ts";
 
 /** The index of `arg_start` in `/proc/self/stat`, counted after the name of the process. */
@@ -18,9 +19,7 @@ export function hideArguments(title: string): boolean {
   if (process.platform !== "linux") return !("Bun" in globalThis);
   try {
     if (isHidden()) return true;
-    const stat = readFileSync("/proc/self/stat", "utf8");
-    const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
-    const [start, end] = fields.slice(ARG_START, ARG_START + 2).map(Number);
+    const [start, end] = statusOf("self")!.slice(ARG_START).map(Number);
     const bytes = new Uint8Array(end - start);
     bytes.set(new TextEncoder().encode(title).subarray(0, end - start - 1));
     const memory = openSync("/proc/self/mem", "r+");

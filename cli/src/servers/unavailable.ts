@@ -7,6 +7,10 @@ import { LockBackendError } from "@dreamer/utils/lock";
 import { EXIT, Failure } from "../failure.ts";
 import type { Servers } from "./connected.ts";
 import { plain } from "../terminal/text.ts";
+import { within } from "../timers.ts";
+
+/** How long to wait for the reply to a request. */
+const REPLY_MS = 10_000;
 
 export const TIMED_OUT = "the server did not reply in time";
 export const CLOSED = "the connection was closed";
@@ -62,6 +66,28 @@ const BY_TEXT: readonly (readonly [RegExp, string])[] = [
 /** The first word of a Redis error reply, if `error` is one. */
 export function replyOf(error: unknown): string | undefined {
   return /^([A-Z]{4,}|ERR) /.exec(Object(error).message)?.[1];
+}
+
+/**
+ * Makes a request, and waits a limited time for its result.
+ *
+ * @throws {Failure} The server failed, or did not reply in time.
+ */
+export async function ask<T>(
+  servers: Servers,
+  request: () => Promise<T>,
+): Promise<T> {
+  const reply = await within(REPLY_MS, request().then((result) => ({ result })))
+    .catch((error) => Promise.reject(explained(servers, error)));
+  if (reply === undefined) throw unavailable(servers);
+  return reply.result;
+}
+
+/** Turns a `LockBackendError` into a `Failure`, and leaves other errors as they are. */
+export function explained(servers: Servers, error: unknown): unknown {
+  return error instanceof LockBackendError
+    ? unavailable(servers, error)
+    : error;
 }
 
 /**

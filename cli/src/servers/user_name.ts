@@ -2,6 +2,7 @@
 import { readFileSync } from "node:fs";
 import { userInfo } from "node:os";
 
+import { attempt } from "../failure.ts";
 import process from "../process.ts";
 
 /**
@@ -9,20 +10,12 @@ import process from "../process.ts";
  * it.
  */
 export function userName(): string | undefined {
-  try {
-    const uid = `${process.getuid?.()}`;
-    for (const line of readFileSync("/etc/passwd", "utf8").split("\n")) {
-      const fields = line.split(":");
-      if (fields[2] === uid) return fields[0];
-    }
-  } catch {
-    // Not every system has that file.
+  const passwd = attempt(() => readFileSync("/etc/passwd", "utf8")) ?? "";
+  for (const line of passwd.split("\n")) {
+    const [name, , uid] = line.split(":");
+    if (uid === `${process.getuid?.()}`) return name;
   }
-  try {
-    const { username } = userInfo();
-    if (username !== "unknown") return username;
-  } catch {
-    // A container's user may have no name.
-  }
-  return process.env.LOGNAME;
+  // A container's user may have no name.
+  const name = attempt(() => userInfo().username) ?? "unknown";
+  return name === "unknown" ? process.env.LOGNAME : name;
 }
