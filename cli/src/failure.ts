@@ -1,4 +1,4 @@
-/** The exit codes of this program, and the error that ends it. */
+/** The exit codes of lock-cli, and how it reports or ignores failures. */
 
 /** Exit codes, from sysexits.h where it has one. */
 export const EXIT = {

@@ -1,4 +1,4 @@
-/** Reads the command line and calls the command. */
+/** Parses the command line and dispatches to the subcommand. */
 import { basename } from "node:path";
 
 import { completionFor } from "./arguments/completion.ts";
@@ -89,7 +89,7 @@ async function dispatch(all: readonly string[]): Promise<number> {
   }
   if (!isSubcommand(name)) {
     return misused(
-      `there is no command "${redact(name)}": ${insteadOf(name, args)}`,
+      `unknown command "${redact(name)}"; ${insteadOf(name, args)}`,
     );
   }
   const subcommand = SUBCOMMANDS[name];
@@ -100,7 +100,7 @@ async function dispatch(all: readonly string[]): Promise<number> {
   }
   if (name === "completion") {
     const script = completionFor(said.operands[0]);
-    if (script === undefined) misused("completion knows bash and zsh");
+    if (script === undefined) misused("the shell must be bash or zsh");
     print(script);
     return 0;
   }
@@ -118,7 +118,7 @@ async function dispatch(all: readonly string[]): Promise<number> {
     after(limitMs),
   ]);
   if (servers === undefined) {
-    throw new Failure(EXIT.unavailable, "no server answered within --limit");
+    throw new Failure(EXIT.unavailable, "no server replied within --limit");
   }
   const [operand = "*", token] = said.operands;
   const view = {
@@ -152,10 +152,11 @@ function insteadOf(name: string, args: readonly string[]): string {
   const similar = names.find((one) =>
     isTypo(name, one) && takesCommand(SUBCOMMANDS[one]) === hasCommand
   );
-  if (similar !== undefined) return `lock-cli ${toLine([similar, ...args])}`;
+  if (similar) return `try lock-cli ${toLine([similar, ...args])}`;
   // Without another word before the command, this is the key, and `run` is missing.
   const isKey = hasCommand && args[0].startsWith("-");
-  return isKey ? `lock-cli run ${toLine([name, ...args])}` : names.join(", ");
+  if (isKey) return `try lock-cli run ${toLine([name, ...args])}`;
+  return `the commands are ${names.join(", ")}`;
 }
 
 function placesOf(said: Said): Place[] {
@@ -190,7 +191,7 @@ function readWanted(
   }
   const wait = said.duration("wait");
   if (wait !== undefined && said.has("no-wait")) {
-    misused("--wait and --no-wait contradict each other");
+    misused("--wait and --no-wait cannot be used together");
   }
   const places = placesOf(said);
   const keys = said.operands;
@@ -216,15 +217,15 @@ function readSharing(
   const isShared = said.has("shared");
   if (permits !== undefined && !/^[1-9]\d{0,8}$/.test(permits)) {
     misused(
-      `--permits must be a whole number from 1, got "${redact(permits)}"`,
+      `--permits must be a positive integer, got "${redact(permits)}"`,
     );
   }
   if (permits !== undefined && isShared) {
-    misused("--permits and --shared contradict each other");
+    misused("--permits and --shared cannot be used together");
   }
   if ((permits !== undefined || isShared) && hasOneHolder) {
     const option = isShared ? "--shared" : "--permits";
-    misused(`${option} is for one KEY on one server`);
+    misused(`${option} works only with one KEY on one server`);
   }
   return {
     permits: permits === undefined ? undefined : Number(permits),
@@ -236,7 +237,7 @@ function readLabel(said: Said): string | undefined {
   const label = said.text("label");
   return label === undefined || label.length <= LONGEST_LABEL
     ? label
-    : misused(`--label must be of at most ${LONGEST_LABEL} characters`);
+    : misused(`--label must be at most ${LONGEST_LABEL} characters`);
 }
 
 function readAcquire(said: Said): Wanted & Verbosity {
@@ -256,7 +257,7 @@ function readErrand(name: string, said: Said): Errand {
   const graceMs = said.duration("grace") ??
     Math.min(DEFAULT_GRACE_MS, longestMs);
   if (graceMs > longestMs) {
-    misused("--grace must be at most a third of --ttl: it is taken from there");
+    misused("--grace must be at most a third of --ttl");
   }
   const onLost = said.text("on-lost") ?? "stop";
   if (onLost !== "stop" && onLost !== "ignore") {
@@ -264,13 +265,13 @@ function readErrand(name: string, said: Said): Errand {
   }
   const keepMs = said.duration("keep");
   if (name === "once" && !keepMs) {
-    misused("once needs --keep TIME: for how long others are kept out");
+    misused("once needs --keep TIME: how long to keep other hosts out");
   }
   const { command } = said;
   const path = command.slice(1).find((word) => /^\/dev\/fd\/\d+$/.test(word));
   if (path !== undefined && !passesDescriptors) {
     misused(
-      `cannot pass "${path}" to the command on this system: use a file, or Deno`,
+      `cannot pass "${path}" to the command on this system; use a regular file, or run lock-cli with Deno`,
     );
   }
   return {

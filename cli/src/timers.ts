@@ -1,4 +1,4 @@
-/** Timers, for a program that may be suspended. */
+/** Timers that still work after the process has been suspended. */
 import { FURTHEST_MS } from "./terminal/text.ts";
 
 /** A timer that is later than this shows that the program did not run. */

@@ -220,11 +220,17 @@ testFew([
 
   ["a wrong call is 64 and one line that says what is wrong", async () => {
     const calls: [args: string[], says: RegExp][] = [
-      [["walk"], /there is no command "walk": run, once/],
-      [["k", "--", "a b"], /no command "k": lock-cli run k -- 'a b'\n$/],
-      [["rnu", "k", "--", "x"], /command "rnu": lock-cli run k -- x\n$/],
-      [["sho", "k"], /no command "sho": lock-cli show k\n$/],
-      [["start", "k", "--", "x"], /no command "start": run, once/],
+      [["walk"], /unknown command "walk"; the commands are run, once/],
+      [
+        ["k", "--", "a b"],
+        /unknown command "k"; try lock-cli run k -- 'a b'\n$/,
+      ],
+      [["rnu", "k", "--", "x"], /command "rnu"; try lock-cli run k -- x\n$/],
+      [["sho", "k"], /unknown command "sho"; try lock-cli show k\n$/],
+      [
+        ["start", "k", "--", "x"],
+        /unknown command "start"; the commands are run, once/,
+      ],
       [["--now", "run"], /unknown option "--now"; see lock-cli --help\n$/],
       [["--sever", "x", "ls"], /option "--sever"; did you mean --server\?\n$/],
       [
@@ -246,13 +252,13 @@ testFew([
         ["run", "--wait", "5", "k", "make", "-j4", "all"],
         /: lock-cli run --wait 5 k -- make -j4 all\n$/,
       ],
-      [["run", "k", "-c", "true", "--", "true"], /either by -c or after --/],
+      [["run", "k", "-c", "true", "--", "true"], /with -c or after --/],
       [["run", "k", "-c", " "], /-c needs a command/],
       [["run", "--", "true"], /run needs a KEY/],
-      [["run", "key"], /run needs a command, after --/],
-      [["run", "", "--", "true"], /a key must not be empty/],
-      [["release", "key", ""], /a token must not be empty/],
-      [["run", "key", "--", "", "x"], /a command must not be empty/],
+      [["run", "key"], /run needs a command after --/],
+      [["run", "", "--", "true"], /the key must not be empty/],
+      [["release", "key", ""], /the token must not be empty/],
+      [["run", "key", "--", "", "x"], /the command must not be empty/],
       [
         ["run", "key", "--now", "--", "true"],
         /Unknown option '--now'.*--help/,
@@ -273,14 +279,20 @@ testFew([
       [["run", "key", "--grace", "20s", "--", "true"], /a third of --ttl/],
       [["run", "key", "--on-lost", "cry", "--", "true"], /stop or ignore/],
       [["run", "key", "-E", "256", "--", "true"], /from 0 to 255/],
-      [["run", "-n", "--wait", "1s", "key", "--", "true"], /contradict/],
+      [
+        ["run", "-n", "--wait", "1s", "key", "--", "true"],
+        /cannot be used together/,
+      ],
       [["run", "--label", "x".repeat(201), "k", "--", "true"], /200/],
-      [["once", "a", "b", "--keep", "1h", "--", "true"], /comes after --/],
+      [
+        ["once", "a", "b", "--keep", "1h", "--", "true"],
+        /put the command after --/,
+      ],
       [["show"], /show needs a KEY/],
-      [["ls", "a.txt", "b.txt"], /"b\.txt": quote a pattern/],
+      [["ls", "a.txt", "b.txt"], /"b\.txt"; quote the pattern/],
       [["ls", "--limit", "0"], /--limit must be greater than 0/],
       [["watch", "--every", "1ms"], /at least 100ms/],
-      [["completion", "fish"], /bash and zsh/],
+      [["completion", "fish"], /bash or zsh/],
     ];
     await Promise.all(calls.map(async ([args, says]) => {
       const { code, stdout, stderr } = await asked(args);
@@ -306,9 +318,9 @@ testFew([
       return path;
     };
     const programs: [program: string, code: number, says: RegExp][] = [
-      ["ls -la", 127, /there is no such command; for a line .* there is -c/],
+      ["ls -la", 127, /command not found; use -c/],
       [write("a", "#!/no/python", 0o755), 127, /"\/no\/python" does not exist/],
-      [write("b", "#!/bin/sh\r\n", 0o755), 127, /a carriage return/],
+      [write("b", "#!/bin/sh\r\n", 0o755), 127, /Windows line endings/],
       [write("c", "#!/bin/sh\n", 0o644), 126, /not executable \(see chmod/],
       [ROOT, 126, /it is not a file/],
     ];

@@ -211,7 +211,7 @@ testFew([
     const { stdout } = await look("ls", "--all", "c:*");
     assertMatch(
       stdout,
-      /^KEY +HOLDER.*\nc:\?\[2J +another program +for good +0\nc:cache +another program +\d+s +0\n$/,
+      /^KEY +HOLDER.*\nc:\?\[2J +another program +no expiry +0\nc:cache +another program +\d+s +0\n$/,
     );
     const [, cache] = JSON.parse(
       (await look("ls", "-a", "--json", "c:*")).stdout,
@@ -258,13 +258,14 @@ testFew([
     assertEquals(code, 1);
     assertMatch(
       stdout,
-      /^result {5}of once\(\), remembered for another \d+s$/m,
+      /^result {5}stored by once\(\), expires in \d+s$/m,
     );
   }],
 
   ["show and free name the lock that may be meant", async () => {
     await using _ = await hold("lock:customer:17", "web-1");
-    const hint = 'lock-cli: but "lock:customer:17" is held\n';
+    const hint =
+      'lock-cli: did you mean "lock:customer:17"? That lock is held\n';
     for (const args of [["show"], ["free", "-y"]]) {
       const { code, stderr } = await look(...args, "customer:17");
       assertEquals([code, stderr], [1, hint]);
@@ -278,7 +279,10 @@ testFew([
     await server.command("SET", "customer:18", "Ann");
     const { code, stderr } = await look("free", "-y", "customer:18");
     assertEquals(code, 69);
-    assertMatch(stderr, /"lock:customer:18" is held\n.*has no expiry/);
+    assertMatch(
+      stderr,
+      /"lock:customer:18"\? That lock is held\n.*has no expiry/,
+    );
     assertEquals(await server.command("GETDEL", "customer:18"), "Ann");
   }],
 
@@ -315,7 +319,7 @@ testFew([
     assertEquals(await server.command("EXISTS", "freed"), 1);
     const { code, stdout } = await look("free", "freed", "--yes");
     assertEquals(code, 0);
-    assertMatch(stdout, /^"freed" taken from web-1 for \S+\n$/);
+    assertMatch(stdout, /^freed "freed", which was held by web-1 for \S+\n$/);
     assertEquals(await cli.exited, 76);
     const again = await look("free", "freed", "--yes", "--json");
     assertEquals([again.code, again.stdout], [

@@ -387,6 +387,6 @@ testFew([
     wire.refuse(true);
     const { code, stderr } = await acquiring;
     assertEquals(code, 69, stderr);
-    assertStringIncludes(stderr, "it may have granted the lock");
+    assertStringIncludes(stderr, "the lock may have been granted");
   }],
 ]);

@@ -123,8 +123,7 @@ testFew([
     // That is more than half of --keep ago.
     const { code, stderr } = await run("1ms");
     assertEquals(code, 0);
-    const line =
-      /^lock-cli: "often" is not run again: \d+m?s ago it was run by web-1, .*\n$/;
+    const line = /^lock-cli: skipping "often": web-1 ran it \d+m?s ago, .*\n$/;
     assertMatch(stderr, line);
   }],
 
@@ -148,7 +147,8 @@ testFew([
       return second.stderr;
     };
     const said = await Promise.all([wait(0), wait(3)]);
-    const line = 'lock-cli: "ends with 3" was run by another host, and ended ' +
+    const line =
+      'lock-cli: "ends with 3" was run by another host, and exited ' +
       "with 3\n";
     assertEquals(said, ["", line]);
   }],
@@ -219,7 +219,7 @@ testFew([
     own.freeze();
     assertEquals(await cli.end(), 76, cli.stderr);
     const text =
-      'lock-cli: "away" may not have been kept: the server can\'t be asked';
+      'lock-cli: "away" may expire before --keep is over: the server is unavailable';
     assertEquals(cli.stderr, `${text}\n`);
     own.thaw();
   }],
@@ -232,7 +232,7 @@ testFew([
         ["once", key, ...keep, ...more],
         "echo up $$; read x; exit $x",
       );
-    const asks = "may not have been kept: the server can't be asked";
+    const asks = "may expire before --keep is over: the server is unavailable";
     await using own = await startRedis();
     const away = await hold("away", own.url);
     await own.kill();
@@ -249,7 +249,7 @@ testFew([
     await redis("DEL", "freed");
     freed.write("0\n");
     assertEquals(await freed.exited, 76, freed.stderr);
-    const lost = "was lost (deleted) before the command had ended";
+    const lost = "was lost (deleted) before the command finished";
     assertEquals(freed.stderr, `lock-cli: "freed" ${lost}\n`);
     // One that failed had nothing to keep: its own code says more.
     const failed = await hold("failed", env.REDIS_URL, "--ttl", "10m");
@@ -260,7 +260,7 @@ testFew([
     // What was said as it happened is not said again.
     const told = await hold("told", env.REDIS_URL, "--ttl", "900ms");
     await redis("DEL", "told");
-    await told.says(/the command goes on\n/);
+    await told.says(/the command continues\n/);
     told.write("0\n");
     assertEquals(await told.exited, 76, told.stderr);
     assertEquals(told.stderr.split("\n").length, 2, told.stderr);

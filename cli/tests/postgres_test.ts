@@ -264,7 +264,7 @@ testFew([
         .map(({ stdout }) => stdout.trim());
       assertEquals((await ask("run", "-n", key, "--", "true")).code, 75);
       const { stdout } = await ask("show", key);
-      assertMatch(stdout, /^ {2}2 .* for \w+, another \d+s left$/m);
+      assertMatch(stdout, /^ {2}2 .* for \w+, \d+s left$/m);
       const [token] = tokens;
       assertEquals((await ask("extend", key, token, "--ttl", "1h")).code, 0);
       for (const token of tokens) {
@@ -452,9 +452,9 @@ testFew([
       [`lock@127.0.0.1:${plain}/x?sslmode=prefer`, 69, "?sslmode=disable"],
       [`lock:hunter2/x@${here}/lock`, 64, "is not a valid server URL"],
       [`lock:2/hunter2@${here}/lock`, 64, "is not a valid server URL"],
-      [`lock@${here},${here}/lock`, 64, "name one host"],
-      [`lock@localhost,127.0.0.1:${port}/lock`, 64, "name one host"],
-      [`/lock?host=localhost,127.0.0.1&port=${port}`, 64, "name one host"],
+      [`lock@${here},${here}/lock`, 64, "specify one host"],
+      [`lock@localhost,127.0.0.1:${port}/lock`, 64, "specify one host"],
+      [`/lock?host=localhost,127.0.0.1&port=${port}`, 64, "specify one host"],
       [`lock@${here}/lock?hostaddr=127.0.0.1`, 64, "hostaddr is not"],
       [`lock@${here}/?dbname=private`, 64, "dbname is not"],
       [`lock@${here}/lock?service=app`, 64, "service is not"],
@@ -485,6 +485,6 @@ testFew([
     const three = [1, 2, 3].flatMap(() => ["--server", server.url]);
     const quorum = await ask("ls", ...three);
     assertEquals(quorum.code, 64);
-    assertStringIncludes(quorum.stderr, "only Redis servers make a quorum");
+    assertStringIncludes(quorum.stderr, "a quorum needs Redis servers");
   }],
 ]);

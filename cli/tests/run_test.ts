@@ -216,7 +216,7 @@ testFew([
     assertEquals(none.code, 127);
     assertStringIncludes(
       none.stderr,
-      'cannot run "no-such-thing": there is no such command',
+      'cannot run "no-such-thing": command not found',
     );
     const file = await ask("run", "none", "--", "/etc/passwd");
     assertEquals(file.code, 126, file.stderr);
@@ -235,15 +235,15 @@ testFew([
     try {
       for (
         const [program, code, why] of [
-          ["/etc/passwd/x", 126, "a part of its path is not a folder"],
+          ["/etc/passwd/x", 126, "a part of its path is not a directory"],
           [loop, 126, "too many symbolic links"],
-          [busy, 126, "somebody is writing to it"],
+          [busy, 126, "another process is writing to it"],
           [
             outer,
             127,
-            "a file that it needs is missing, such as the loader of another system",
+            "a file that it needs is missing; it may be built for another system",
           ],
-          ["x".repeat(300), 127, "there is no such command"],
+          ["x".repeat(300), 127, "command not found"],
         ] as const
       ) {
         const outcome = await ask("run", "refused", "--", program);
@@ -261,10 +261,14 @@ testFew([
     const calls: [args: string[], exitCode: number, says: RegExp][] = [
       [["run", "k", "--json", ...nowhere, "--", "true"], 69, /cannot connect/],
       [["show", "k", "--json", ...nowhere], 69, /cannot connect/],
-      [["run", "--json", "failed", "--", "no-such-thing"], 127, /no such/],
+      [["run", "--json", "failed", "--", "no-such-thing"], 127, /not found/],
       [["run", "--json", "k", "--ttl", "1ms", "--", "true"], 64, /100ms/],
       [["run", "--json", "--no-such", "k", "--", "true"], 64, /no-such/],
-      [["run", "--json", "failed", "--label", "a", "b"], 64, /put -- or -c before/],
+      [
+        ["run", "--json", "failed", "--label", "a", "b"],
+        64,
+        /put -- or -c before/,
+      ],
     ];
     for (const [args, exitCode, says] of calls) {
       const { code, stdout, stderr } = await ask(...args);
@@ -317,7 +321,7 @@ testFew([
     const args = ["run", "--on-lost", "ignore", "--ttl", "900ms", "ignored"];
     await using cli = await holdOn(env, args, "echo up $$; read x; exit 5");
     await ask("free", "--yes", "ignored");
-    await cli.says(/"ignored" was lost \(\w+\); the command goes on\n/);
+    await cli.says(/"ignored" was lost \(\w+\); the command continues\n/);
     assertEquals(await cli.end(), 5);
   }],
 
@@ -454,7 +458,7 @@ testFew([
       assertEquals(await words.exited, 76, words.stderr);
       assertMatch(
         words.stderr,
-        /\nlock-cli: the command was ended by SIGTERM\n$/,
+        /\nlock-cli: the command was killed by SIGTERM\n$/,
       );
     },
   ],
@@ -601,7 +605,7 @@ else {
     [
       "kill -9 at a terminal takes the command and its children along",
       async () => {
-        // Nor may the end of the terminal be what ends them.
+        // Nor may the end of the terminal be what terminates them.
         const shell = `trap '' TERM HUP; echo cli $PPID; sh -c ${
           word(WAITER)
         } & sh -c ${word(WAITER)}`;

@@ -299,7 +299,7 @@ testFew([
     for (const REDIS_URL of ["", " "]) {
       const { code, stdout, stderr } = await at(REDIS_URL);
       assertEquals([code, stdout], [64, ""]);
-      assertStringIncludes(stderr, "REDIS_URL is set, but empty");
+      assertStringIncludes(stderr, "REDIS_URL is set but empty");
     }
     const args = ["ls", "--redis", "env:EMPTY"];
     const { code, stderr } = await asked(args, { env: { EMPTY: "" } });
@@ -316,7 +316,7 @@ testFew([
       const args = ["show", "key", "--server", "env:QUOTED"];
       assertEquals(await asked(args, { env: { QUOTED: quoted } }), free);
     }
-    assertStringIncludes((await at('""')).stderr, "set, but empty");
+    assertStringIncludes((await at('""')).stderr, "set but empty");
   }],
 
   ["-v names the server, without its password", async () => {
@@ -585,13 +585,13 @@ testFew([
       );
       const two = await asked(["ls", "--redis", urls[0], "--redis", urls[1]]);
       assertEquals(two.code, 64);
-      assertStringIncludes(two.stderr, "two servers are no quorum");
+      assertStringIncludes(two.stderr, "two servers cannot form a quorum");
       const env = { REDIS_URL: [...urls.slice(0, 2), urls[0]].join(" ") };
       const twice = await asked(["run", "q", "--", "true"], { env });
       assertEquals(twice.code, 64);
       assertStringIncludes(
         twice.stderr,
-        `different servers, and 127.0.0.1:${servers[0].port} is named twice`,
+        `different servers, but 127.0.0.1:${servers[0].port} is listed twice`,
       );
     } finally {
       await Promise.all(servers.map((server) => server.stop()));

@@ -17,7 +17,7 @@ testFew([
     const { stdout } = await ask("show", "three");
     assertMatch(
       stdout,
-      /^holders {4}2\n {2}1 +web-\d for \w+, another \d+s left\n/m,
+      /^holders {4}2\n {2}1 +web-\d for \w+, \d+s left\n/m,
     );
     await using third = start("run", "-v", ...args, "--", "true");
     await third.says(/waiting for "three", position 1/);
@@ -52,10 +52,16 @@ testFew([
   ["they are for one key, on one server, and not for both", async () => {
     const quorum = [1, 2, 3].flatMap(() => ["--redis", env.REDIS_URL]);
     const calls: [args: string[], says: RegExp][] = [
-      [["--permits", "0", "k"], /a whole number from 1, got "0"/],
-      [["--permits", "2", "-s", "k"], /contradict each other/],
-      [["--permits", "2", "k", "l"], /--permits is for one KEY on one server/],
-      [["-s", ...quorum, "k"], /--shared is for one KEY on one server/],
+      [["--permits", "0", "k"], /a positive integer, got "0"/],
+      [["--permits", "2", "-s", "k"], /cannot be used together/],
+      [
+        ["--permits", "2", "k", "l"],
+        /--permits works only with one KEY on one server/,
+      ],
+      [
+        ["-s", ...quorum, "k"],
+        /--shared works only with one KEY on one server/,
+      ],
     ];
     for (const [args, says] of calls) {
       const { code, stderr } = await ask("run", ...args, "--", "true");

@@ -41,7 +41,7 @@ testFew([
   ["a lock whose token can't be printed is released", async () => {
     await using cli = toFullDisk("acquire", "full", "--ttl", "1h");
     assertEquals(await cli.exited, 74, cli.stderr);
-    assertMatch(cli.stderr, /cannot print the token .*"full" is released/);
+    assertMatch(cli.stderr, /cannot print the token .*"full" was released/);
     assertEquals(await redis("EXISTS", "full"), 0);
   }],
 
@@ -85,7 +85,7 @@ testFew([
     for (const args of [["release"], ["extend", "--ttl", "1m"]]) {
       const { code, stderr } = await ask(...args, "late", first);
       assertEquals(code, 76);
-      assertMatch(stderr, /somebody else has it\n$/);
+      assertMatch(stderr, /someone else holds the lock\n$/);
     }
     assertEquals((await ask("release", "late", next)).code, 0);
   }],
@@ -120,7 +120,7 @@ testFew([
       [["acquire", "k"], /acquire needs --ttl TIME, because/],
       [["extend", "k", "0".repeat(32)], /extend needs --ttl TIME/],
       [["release", "k"], /release needs a TOKEN/],
-      [["release", "k", "hello"], /a token is what acquire has printed/],
+      [["release", "k", "hello"], /invalid token/],
     ];
     for (const [args, says] of calls) {
       const { code, stdout, stderr } = await ask(...args);

@@ -1,4 +1,4 @@
-/** Scripts for the completion of commands in a shell. */
+/** Generates the completion scripts for bash and zsh. */
 
 import { ALL_OPTIONS, SUBCOMMANDS } from "./subcommands.ts";
 

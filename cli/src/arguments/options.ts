@@ -1,4 +1,4 @@
-/** Reads the arguments of a command, by the table of commands. */
+/** Parses the options and operands of a subcommand, using the table in `subcommands.ts`. */
 import { parseArgs } from "node:util";
 
 import { misused } from "../failure.ts";
@@ -141,31 +141,31 @@ export function readArguments(
     }
     const line = values.command as string | undefined;
     if (line !== undefined) {
-      if (at >= 0) misused("give a command either by -c or after --, not both");
+      if (at >= 0) misused("pass the command with -c or after --, not both");
       if (line.trim() === "") misused("-c needs a command");
       askForSeparator();
       command = ["/bin/sh", "-c", line];
     }
     if (hasCommand && command.length === 0) {
       askForSeparator();
-      misused(`${name} needs a command, after --`);
+      misused(`${name} needs a command after --`);
     }
     if (positionals.length > most) {
       const extra = redact(positionals[most]);
       const hint = hasCommand
-        ? ": the command comes after --"
+        ? "; put the command after --"
         : operands[0] === "PATTERN"
-        ? `: quote a pattern, or the shell makes files of it: ${name} 'a*'`
+        ? `; quote the pattern so the shell does not expand it: ${name} 'a*'`
         : "";
-      misused(`${name} does not know what to do with "${extra}"${hint}`);
+      misused(`unexpected argument "${extra}"${hint}`);
     }
     const empty = positionals.indexOf("");
     if (empty >= 0) {
       // The last operand may be repeated.
       const [what] = (operands[empty] ?? operands.at(-1)).split(":");
-      misused(`a ${what.toLowerCase()} must not be empty`);
+      misused(`the ${what.toLowerCase()} must not be empty`);
     }
-    if (command[0] === "") misused("a command must not be empty");
+    if (command[0] === "") misused("the command must not be empty");
   }
   return {
     operands: positionals,

@@ -1,4 +1,4 @@
-/** The table of commands and their options, for parsing, help and completion. */
+/** The table of subcommands and their options. Parsing, help and completion all use it. */
 
 /** One option. */
 export interface Option {
@@ -37,7 +37,7 @@ export function takesCommand({ options }: Subcommand): boolean {
 const ANYWHERE: Record<string, Option> = {
   server: {
     value: "URL",
-    help: "the server; three or more: a quorum",
+    help: "server URL, repeatable",
     preset: "$LOCK_SERVER",
     multiple: true,
   },
@@ -47,77 +47,81 @@ const ANYWHERE: Record<string, Option> = {
     multiple: true,
     isHidden: true,
   },
-  cacert: { value: "FILE", help: "certificates to trust for TLS" },
-  json: { help: "output for programs" },
-  help: { short: "h", help: "this page" },
+  cacert: { value: "FILE", help: "CA certificates to trust for TLS" },
+  json: { help: "print JSON instead of text" },
+  help: { short: "h", help: "show this help" },
 };
 
 const WAIT: Option = {
   short: "w",
   value: "TIME",
   help: "how long to wait for the lock",
-  preset: "no limit",
+  preset: "forever",
 };
 
-const NO_WAIT: Option = { short: "n", help: "fail at once if it is taken" };
+const NO_WAIT: Option = {
+  short: "n",
+  help: "fail immediately if the lock is taken",
+};
 
 const CONFLICT: Option = {
   short: "E",
   value: "N",
-  help: "exit code if it is taken",
+  help: "exit code if the lock is taken",
   preset: "75",
 };
 
 const SHARING: Record<string, Option> = {
   permits: {
     value: "N",
-    help: "how many may hold the lock at the same time",
+    help: "allow up to N holders at the same time",
   },
-  shared: { short: "s", help: "hold it along with others that are --shared" },
+  shared: { short: "s", help: "share the lock with other --shared holders" },
 };
 
-const LABEL: Option = { value: "TEXT", help: "who holds it, shown to others" };
-const VERBOSE: Option = { short: "v", help: "tell what happens" };
+const LABEL: Option = { value: "TEXT", help: "holder name that others see" };
+const VERBOSE: Option = { short: "v", help: "print progress to stderr" };
 
 const COMMAND: Record<string, Option> = {
   command: {
     short: "c",
     value: "LINE",
-    help: "a line for /bin/sh, in place of -- COMMAND",
+    help: "run LINE with /bin/sh instead of -- COMMAND",
   },
   wait: WAIT,
   ttl: {
     value: "TIME",
-    help: "how long a crashed host keeps the lock",
+    help: "lock expiry if this host crashes",
     preset: "30s",
   },
   "on-lost": {
     value: "stop|ignore",
-    help: "the command, if the lock is lost",
+    help: "what to do if the lock is lost",
     preset: "stop",
     choices: ["stop", "ignore"],
   },
   grace: {
     value: "TIME",
-    help: "from SIGTERM to SIGKILL",
-    preset: "5s, at most ttl/3",
+    help: "time from SIGTERM to SIGKILL",
+    preset: "5s",
   },
   label: LABEL,
   "conflict-exit-code": CONFLICT,
   verbose: VERBOSE,
 };
 
-const ALL: Option = { short: "a", help: "keys of other programs, too" };
-const WAITING: Option = { help: "only locks that somebody waits for" };
+const ALL: Option = { short: "a", help: "include keys set by other programs" };
+const WAITING: Option = { help: "list only locks that have waiters" };
 
 export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
   run: {
     usage: "KEY... -- COMMAND [ARGS]",
     help: "run a command while holding a lock",
     more: [
-      "The exit code is the command's, or 64 usage, 69 no server, 75 taken,",
-      "76 lock lost, 126/127 no such command, 128+N signal N.",
-      "The command has LOCK_KEY, LOCK_FENCING_TOKEN and LOCK_DEADLINE_MS.",
+      "Exits with the command's code, or with 64 (usage), 69 (server unavailable),",
+      "75 (lock taken), 76 (lock lost), 126 or 127 (cannot run), 128+N (signal N).",
+      "The command receives LOCK_KEY, LOCK_FENCING_TOKEN and LOCK_DEADLINE_MS.",
+      "If the lock is lost, the command is stopped. --grace is at most --ttl / 3.",
     ],
     options: { ...COMMAND, "no-wait": NO_WAIT, ...SHARING, ...ANYWHERE },
     operands: ["KEY"],
@@ -125,14 +129,18 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
   },
   once: {
     usage: "KEY --keep TIME -- COMMAND",
-    help: "run it on one of several hosts",
+    help: "run a command on only one of several hosts",
     more: [
-      "If another host was first, it says nothing and exits with 0.",
-      "A command that fails releases the lock, unless --keep-failed.",
+      "If another host has already started the command, once exits with 0.",
+      "If the command fails, the lock is released so that another host can try.",
+      "If the lock is lost, the command is stopped. --grace is at most --ttl / 3.",
     ],
     options: {
-      keep: { value: "TIME", help: "from the start: hold it at least" },
-      "keep-failed": { help: "also if the command fails" },
+      keep: {
+        value: "TIME",
+        help: "keep other hosts out for TIME from the start",
+      },
+      "keep-failed": { help: "keep them out even if the command fails" },
       ...COMMAND,
       wait: { ...WAIT, preset: "0" },
       "conflict-exit-code": { ...CONFLICT, preset: "0" },
@@ -142,13 +150,13 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
   },
   acquire: {
     usage: "KEY --ttl TIME",
-    help: "take a lock, and print its token",
+    help: "acquire a lock and print its token",
     more: [
-      "Nobody renews it: it expires after --ttl, unless extend or release",
-      "come first. Exits with 75 if it is taken.",
+      "The lock is not renewed: it expires after --ttl. Pass the token to extend or",
+      "release. Exits with 75 if the lock is taken.",
     ],
     options: {
-      ttl: { value: "TIME", help: "how long to hold it" },
+      ttl: { value: "TIME", help: "time until the lock expires" },
       wait: WAIT,
       "no-wait": NO_WAIT,
       ...SHARING,
@@ -161,36 +169,30 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
   },
   extend: {
     usage: "KEY TOKEN --ttl TIME",
-    help: "hold it for longer",
-    more: ["Exits with 76 if it has expired, or was taken away."],
+    help: "extend a lock that you acquired",
+    more: ["Exits with 76 if the lock has expired or was released."],
     options: {
-      ttl: { value: "TIME", help: "how long to hold it from now" },
+      ttl: { value: "TIME", help: "time from now until the lock expires" },
       ...ANYWHERE,
     },
     operands: ["KEY", "TOKEN"],
   },
   release: {
     usage: "KEY TOKEN",
-    help: "release what acquire took",
-    more: ["Exits with 76 if it had expired, or was taken away."],
+    help: "release a lock that you acquired",
+    more: ["Exits with 76 if the lock had already expired or been released."],
     options: ANYWHERE,
     operands: ["KEY", "TOKEN"],
   },
   ls: {
     usage: "[PATTERN]",
     help: "list locks and their holders",
-    more: [
-      "PATTERN is a glob: *, ?, [a-z]. Without one all keys are looked at.",
-    ],
+    more: ["PATTERN is a glob (*, ?, [a-z]). Without it, ls scans all keys."],
     options: {
       all: ALL,
       waiting: WAITING,
-      quiet: { short: "q", help: "the keys alone" },
-      limit: {
-        value: "TIME",
-        help: "list what is found in that time",
-        preset: "no limit",
-      },
+      quiet: { short: "q", help: "print only the keys" },
+      limit: { value: "TIME", help: "stop after TIME and list what was found" },
       ...ANYWHERE,
     },
     operands: ["PATTERN"],
@@ -199,16 +201,20 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
   show: {
     usage: "KEY",
     help: "show one lock and its wait queue",
-    more: ["Exits with 1 if nobody holds it."],
+    more: ["Exits with 1 if the lock is free."],
     options: ANYWHERE,
     operands: ["KEY"],
   },
   watch: {
     usage: "[KEY|PATTERN]",
-    help: "the same as ls or show, live",
-    more: ["Not at a terminal it prints what changes, line by line."],
+    help: "show locks and keep the view up to date",
+    more: ["If stdout is not a terminal, watch prints a line for each change."],
     options: {
-      every: { value: "TIME", help: "how often to look", preset: "1s" },
+      every: {
+        value: "TIME",
+        help: "how often to poll the server",
+        preset: "1s",
+      },
       all: ALL,
       waiting: WAITING,
       ...ANYWHERE,
@@ -218,21 +224,23 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
   },
   free: {
     usage: "KEY",
-    help: "take a lock away from its holder",
+    help: "release a lock by force",
     more: [
-      "The holder is told, and stops its command. Exits with 1 if nobody",
-      "held it.",
+      "If the holder is lock-cli, it stops its command when it notices the loss.",
+      "Exits with 1 if the lock was already free.",
     ],
     options: {
-      yes: { short: "y", help: "do not ask" },
+      yes: { short: "y", help: "do not ask for confirmation" },
       ...ANYWHERE,
     },
     operands: ["KEY"],
   },
   completion: {
     usage: "bash|zsh",
-    help: "a script that completes all this",
-    more: ['For example, in .bashrc:  eval "$(lock-cli completion bash)"'],
+    help: "print a shell completion script",
+    more: [
+      'For example, add this to .bashrc: eval "$(lock-cli completion bash)"',
+    ],
     options: { help: ANYWHERE.help },
     operands: ["shell: bash or zsh"],
   },

@@ -1,10 +1,10 @@
 /**
- * Starts the command, passes signals to it, and ends it when the lock is lost.
+ * Starts the command, forwards signals to it, and terminates it when the lock is lost.
  *
- * Without a terminal the command leads a process group of its own. With a terminal it
- * stays in the group of the shell's job. Otherwise it could not ask for a password there,
- * and Ctrl-Z would not stop it. Then the terminal sends Ctrl-C to that group, and we pass
- * it on to the processes that have left the group.
+ * Without a terminal, the command gets its own process group. With a terminal, it stays in the
+ * group of the shell's job, so that it can prompt for a password and Ctrl-Z can stop it. In that
+ * case the terminal sends Ctrl-C to the whole group, and lock-cli forwards the signal only to
+ * processes that have left the group.
  */
 import { constants } from "node:os";
 

@@ -1,6 +1,4 @@
-/**
- * Ends a command if this program is killed: a small shell that waits for our end.
- */
+/** The guard: a small shell script that terminates the command if lock-cli itself is killed. */
 import { spawn } from "node:child_process";
 
 import { MARK } from "./job.ts";

@@ -1,6 +1,6 @@
 /**
- * Lets the command inherit open file descriptors and ignored signals from the caller of
- * this program. The runtimes drop both when they start a process.
+ * Passes the caller's open file descriptors and ignored signals on to the command. The runtimes
+ * would drop both when they start a process.
  */
 import type { StdioOptions } from "node:child_process";
 import { readdirSync, readlinkSync } from "node:fs";

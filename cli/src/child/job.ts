@@ -1,10 +1,10 @@
 /**
- * Finds the processes of a command, and sends signals to them.
+ * Finds all processes of a command, and sends signals to them.
  *
- * They may leave the command's process group, as under timeout(1), its session, as under
- * setsid(1), and lose their parent. So the command gets a variable that all of them
- * inherit. Where the environment of others can't be read, as on macOS, a process is found
- * by its parent and its group.
+ * A process can leave the command's process group (timeout(1) does), leave its session
+ * (setsid(1) does), or outlive its parent. To find it anyway, lock-cli sets an environment
+ * variable that every descendant inherits. On systems that hide the environment of other
+ * processes, such as macOS, lock-cli has to rely on parents and process groups.
  */
 import { randomUUID } from "node:crypto";
 

@@ -1,4 +1,4 @@
-/** Starts a process as a shell does, where each runtime has ways of its own. */
+/** Starts a process the way a shell would, working around the differences between runtimes. */
 import { type ChildProcess, spawn, spawnSync } from "node:child_process";
 
 import { ignoredSignals, inheritedStdio } from "./inherited.ts";

@@ -1,4 +1,4 @@
-/** Lists processes, sends signals to them, and tells about the terminal. */
+/** Reads the state of processes and of the terminal from the operating system, and sends signals. */
 import { spawnSync } from "node:child_process";
 import {
   closeSync,

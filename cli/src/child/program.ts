@@ -1,4 +1,4 @@
-/** Finds the program of a command, and explains why one can't be run. */
+/** Finds a command's executable, and explains why it can't be run. */
 import {
   accessSync,
   closeSync,
@@ -67,8 +67,8 @@ export function whyNot(program: string): Failure | undefined {
     return code === "ENOENT" || code === "ENAMETOOLONG"
       ? failure(
         program,
-        "there is no such command" +
-          (/\s/.test(program) ? "; for a line of a shell there is -c" : ""),
+        "command not found" +
+          (/\s/.test(program) ? "; use -c to run a shell command line" : ""),
         EXIT.notFound,
       )
       : failure(program, reasonOf(code));
@@ -81,7 +81,7 @@ export function whyNot(program: string): Failure | undefined {
   const interpreter = /^#![ \t]*([^ \t]+)/.exec(line)?.[1];
   if (interpreter === undefined || existsSync(interpreter)) return undefined;
   if (interpreter.endsWith("\r")) {
-    const why = "its lines end with a carriage return, as on Windows";
+    const why = "it has Windows line endings (CRLF); convert them to LF";
     return failure(program, why, EXIT.notFound);
   }
   return failure(
@@ -103,7 +103,7 @@ export function unstarted(program: string, error: unknown): Failure {
 }
 
 const NO_LOADER =
-  "a file that it needs is missing, such as the loader of another system";
+  "a file that it needs is missing; it may be built for another system";
 
 /** The name of a system error. In Deno, some errors have its number in their text only. */
 function codeOf(error: unknown): string {
@@ -133,14 +133,14 @@ function errorOf(path: string): string {
 const REASONS: Record<string, string> = {
   EACCES: "permission denied",
   ELOOP: "too many symbolic links",
-  ENOTDIR: "a part of its path is not a folder",
-  ENOENT: "the folder in which we run does not exist",
-  ETXTBSY: "somebody is writing to it",
+  ENOTDIR: "a part of its path is not a directory",
+  ENOENT: "the working directory does not exist",
+  ETXTBSY: "another process is writing to it",
   E2BIG: "its arguments are too long",
   ENOMEM: "out of memory",
   EAGAIN: "there are too many processes",
 };
 
 function reasonOf(code: string): string {
-  return REASONS[code] ?? (code || "the system refuses it");
+  return REASONS[code] ?? (code || "the system refused to start it");
 }

@@ -1,4 +1,4 @@
-/** Handles signals: they end the waiting, and later are passed to the command. */
+/** Handles signals: they cancel the wait for the lock, and later are forwarded to the command. */
 
 import { codeOf, SIGNALS } from "./command.ts";
 import { ignoredSignals } from "./inherited.ts";

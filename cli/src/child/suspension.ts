@@ -1,6 +1,6 @@
 /**
- * Handles Ctrl-Z and `kill -TSTP`: stops the command first, and then this program. If
- * only this program stopped, the lock would expire while the command runs.
+ * Handles Ctrl-Z and `kill -TSTP` by stopping the command first, and then lock-cli. If only
+ * lock-cli stopped, the lock would expire while the command kept running.
  */
 
 import type { DistributedLock } from "@dreamer/utils/lock";

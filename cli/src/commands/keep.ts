@@ -1,4 +1,7 @@
-/** `once`: what has to reach the server after the command, so that no other host runs it. */
+/**
+ * The end of `once`: stores the exit code and holds the lock for the rest of `--keep`, so that
+ * no other host repeats the command.
+ */
 import {
   type Backend,
   type DistributedLock,

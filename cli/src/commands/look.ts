@@ -1,4 +1,4 @@
-/** The commands `ls`, `show` and `free`. */
+/** The subcommands `ls`, `show` and `free`, which inspect locks or release one by force. */
 import { createInterface } from "node:readline";
 import { isatty } from "node:tty";
 
@@ -67,8 +67,8 @@ export async function ls(
   const hint = setTimeout(() => {
     if (!isatty(2) || view.limitMs < Infinity) return;
     const advice = pattern === "*"
-      ? "a PATTERN is faster"
-      : "--limit 5s lists what is found in that time";
+      ? "pass a PATTERN to speed up the search"
+      : "pass --limit 5s to stop the search early";
     stderr.write(`lock-cli: there are many keys; ${advice}\n`);
   }, HINT_MS);
   const locks = await locksOf(servers, pattern, view, view.limitMs);
@@ -112,7 +112,7 @@ async function hintAt(
   stderr.write(
     json
       ? jsonLine({ event: "hint", key: other })
-      : `lock-cli: but "${plain(other)}" is held\n`,
+      : `lock-cli: did you mean "${plain(other)}"? That lock is held\n`,
   );
   return true;
 }
@@ -130,7 +130,7 @@ export async function free(
   }
   if (before.held && !yes) {
     if (!isatty(0)) {
-      misused("free asks before it does so: at a terminal, or say --yes");
+      misused("free needs confirmation: run it in a terminal, or pass --yes");
     }
     const state = `"${plain(key)}" is held by ${showHolder(before)}` +
       (isEndless(before) ? `; it ${ENDLESS}` : "");
@@ -143,11 +143,11 @@ export async function free(
   const freed = (await inBatches(idsOf(before), release)).includes(true);
   // The waiters of a quorum may be on a server that has not answered yet.
   if (freed) await releaseAll(servers.on);
-  if (json) {
-    print(jsonLine({ key, freed, label: before.label }));
-  } else if (freed) print(`"${plain(key)}" taken from ${showHolder(before)}\n`);
-  else if (before.held) print(`${showHolder(before)} has released it\n`);
-  else print(`nobody holds "${plain(key)}"\n`);
+  const [name, holder] = [`"${plain(key)}"`, showHolder(before)];
+  if (json) print(jsonLine({ key, freed, label: before.label }));
+  else if (freed) print(`freed ${name}, which was held by ${holder}\n`);
+  else if (before.held) print(`${name} was already released by its holder\n`);
+  else print(`nobody holds ${name}\n`);
   if (!before.held) await hintAt(servers, key, json);
   return freed ? 0 : EXIT.notHeld;
 }
@@ -189,7 +189,7 @@ export async function locksOf(
 ): Promise<LockInfo[]> {
   const { on } = servers;
   if (waiting && on.servers !== undefined) {
-    misused("--waiting needs one server: a quorum can't tell");
+    misused("--waiting is not supported on a quorum");
   }
   const until = performance.now() + limitMs;
   const locks: LockInfo[] = [];
@@ -255,7 +255,7 @@ export function tableOf(locks: readonly LockInfo[], width: number): string[] {
     nameOf(info),
     heldFor(info),
     info.remainingMs === undefined
-      ? "for good"
+      ? "no expiry"
       : showDuration(info.remainingMs),
     info.waiting === undefined ? "" : `${info.waiting}`,
   ]);
@@ -277,7 +277,7 @@ export function page(info: LockInfo): string[] {
       const left = showDuration(remainingMs);
       rows.push([
         `  ${i + 1}`,
-        `${nameOf(holder)}${held}, another ${left} left`,
+        `${nameOf(holder)}${held}, ${left} left`,
       ]);
     }
   } else rows.push(["holder", held ? nameOf(info) : "nobody"]);
@@ -294,7 +294,7 @@ export function page(info: LockInfo): string[] {
   }
   if (info.resultMs !== undefined) {
     const left = showDuration(info.resultMs);
-    rows.push(["result", `of once(), remembered for another ${left}`]);
+    rows.push(["result", `stored by once(), expires in ${left}`]);
   }
   if (fencingToken !== undefined) rows.push(["token", `${fencingToken}`]);
   if (waiting !== undefined) {

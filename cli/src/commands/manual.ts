@@ -1,6 +1,6 @@
 /**
- * The commands `acquire`, `extend` and `release`, for scripts that acquire and release a
- * lock in separate steps. The lock outlives this program.
+ * The subcommands `acquire`, `extend` and `release`, for scripts that hold a lock across several
+ * steps. The lock stays held after lock-cli exits.
  */
 import { Buffer } from "node:buffer";
 
@@ -36,7 +36,7 @@ function tokenOf(owner: string): string {
 
 function ownerOf(token: string): string {
   if (!/^[0-9a-f]{32}[\w-]+$/.test(token)) {
-    misused("a token is what acquire has printed, as a whole");
+    misused("invalid token; pass the whole token that acquire printed");
   }
   const rest = Buffer.from(token.slice(DIGITS), "base64url").toString();
   return token.slice(0, DIGITS) + rest;
@@ -77,8 +77,8 @@ export async function acquire(
   await releaseAndFinish(servers, { key, owner });
   throw new Failure(
     EXIT.unwritten,
-    `cannot print the token (${error.code ?? error.name}): ` +
-      `${quoted([key])} is released again`,
+    `cannot print the token (${error.code ?? error.name}), ` +
+      `so ${quoted([key])} was released`,
   );
 }
 
@@ -135,8 +135,8 @@ function conclude(
   }
   const reason = verdict === "taken" ? "taken" : "expired";
   const why = verdict === "taken"
-    ? "somebody else has it"
-    : "it has expired, or was released";
+    ? "someone else holds the lock"
+    : "the lock has expired or was released";
   stderr.write(
     json
       ? jsonLine({ event: "lost", keys: [key], reason })

@@ -1,8 +1,8 @@
 /**
- * `once`: finds out whether another host has run the command already.
+ * The start of `once`: finds out whether another host has already run the command.
  *
- * The host that runs it keeps the lock for `--keep`, and stores the exit code beside it.
- * The others learn from that whether the holder still runs it, and how it ended.
+ * The host that runs the command holds the lock for `--keep`, and stores the exit code next to
+ * the lock. Other hosts read it to learn whether the command has finished, and with what result.
  */
 import {
   type Backend,
@@ -35,7 +35,7 @@ export class RunByAnother extends Error {
   readonly exitCode: number;
 
   constructor(exitCode: number) {
-    super(`It was run by another host, and ended with ${exitCode}`);
+    super(`Another host ran the command, which exited with ${exitCode}`);
     this.exitCode = exitCode;
   }
 }
@@ -129,7 +129,7 @@ async function acquireUnlessHeld(
       if (isLast) {
         throw new Failure(
           EXIT.unavailable,
-          `nobody has a majority of the servers for "${plain(key)}"`,
+          `no host got a majority of the servers for "${plain(key)}"`,
         );
       }
     }

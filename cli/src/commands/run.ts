@@ -1,4 +1,4 @@
-/** The commands `run` and `once`. */
+/** The subcommands `run` and `once`: they acquire a lock, and run a command while holding it. */
 import type { DistributedLock } from "@dreamer/utils/lock";
 
 import { codeOf, type Command, start } from "../child/command.ts";
@@ -39,8 +39,8 @@ const TO_END = ["SIGINT", "SIGQUIT", "SIGTERM", "SIGHUP"];
 /** How many processes are named in a message. */
 const MOST_LISTED = 5;
 
-const OTHER_USER = "it runs as another user, for whom lock-cli has to run " +
-  "as well: sudo lock-cli run …";
+const OTHER_USER =
+  "it runs as another user. Start lock-cli as that user: sudo lock-cli run …";
 
 /** Acquires the lock and runs the command. Returns the exit code. */
 export async function run(errand: Errand): Promise<number> {
@@ -106,7 +106,7 @@ async function runUnder(
     const cause = reason === "unreachable" ? whyRefused() : undefined;
     reporter.say(
       `${quoted(keys)} ${text}${
-        cause ? `; the server has refused to extend it: ${cause}` : ""
+        cause ? `; the server refused to extend it: ${cause}` : ""
       }`,
       { event: "lost", keys, reason, cause },
     );
@@ -116,7 +116,7 @@ async function runUnder(
   const endWatch = watchLease(lock, neededMs, (reason) => {
     const leftMs = lock.remainingMs;
     if (onLost === "ignore") {
-      return sayLost(`was lost (${reason}); the command goes on`, reason);
+      return sayLost(`was lost (${reason}); the command continues`, reason);
     }
     const what = leftMs > 0 ? "could not be renewed" : `was lost (${reason})`;
     sayLost(`${what}: stopping the command`, reason);
@@ -126,7 +126,7 @@ async function runUnder(
       : graceMs;
     stopped = command.stop(givenMs, () =>
       reporter.say(
-        `cannot stop the command, which goes on without the lock: ${OTHER_USER}`,
+        `cannot stop the command, which continues without the lock: ${OTHER_USER}`,
         { event: "denied", keys, signal: "SIGKILL" },
       ));
   });
@@ -140,9 +140,11 @@ async function runUnder(
       reporter.say(
         `${
           quoted(keys)
-        } is held until all processes of the command have ended` +
+        } is held until all processes of the command have exited` +
           `${
-            reporter.isWatched && hearsCtrlC() ? " (Ctrl-C ends them)" : ""
+            reporter.isWatched && hearsCtrlC()
+              ? " (Ctrl-C terminates them)"
+              : ""
           }: ${listed(left)}`,
         { event: "finishing", keys, pids: left.map(({ pid }) => pid) },
       )
@@ -155,8 +157,8 @@ async function runUnder(
   const tellEnd = () =>
     reporter.mention(
       signal === undefined
-        ? `the command ended with ${code}`
-        : `the command was ended by ${signal}`,
+        ? `the command exited with ${code}`
+        : `the command was killed by ${signal}`,
       { event: "ended", keys, exitCode: code, signal },
     );
   if (stopped !== undefined) {
@@ -185,8 +187,8 @@ async function runUnder(
     const { reason } = loss;
     sayLost(
       reason === "unreachable" && isToBeKept
-        ? "may not have been kept: the server can't be asked"
-        : `was lost (${reason}) before the command had ended`,
+        ? "may expire before --keep is over: the server is unavailable"
+        : `was lost (${reason}) before the command finished`,
       reason,
     );
   }

@@ -1,4 +1,4 @@
-/** The command `watch`. */
+/** The subcommand `watch`, which polls locks and shows how they change. */
 import type { LockInfo } from "@dreamer/utils/lock";
 
 import { codeOf } from "../child/command.ts";

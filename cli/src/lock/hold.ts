@@ -1,4 +1,4 @@
-/** Acquires the lock for one call, or reports why that failed. */
+/** Acquires and releases the lock of one call, and reports why if either fails. */
 import { hostname } from "node:os";
 
 import {
@@ -139,8 +139,8 @@ function warnOfPrefix(
   const key = keys.find((key) => !key.startsWith(prefix));
   if (key === undefined) return;
   reporter.say(
-    "the keyPrefix of the URL is not added: to exclude programs that use it, " +
-      `write ${quoted([prefix + key])}`,
+    "the URL's keyPrefix is not added to keys; to use the same lock as " +
+      `programs with that prefix, write ${quoted([prefix + key])}`,
     { event: "unprefixed", key },
   );
 }
@@ -188,7 +188,7 @@ async function refused(
   if (error instanceof RunByAnother && wanted.waitMs > 0) {
     await within(WITHDRAW_MS, cleanUp(servers));
     const { exitCode } = error;
-    const text = `${quoted(wanted.keys)} was run by another host, and ended ` +
+    const text = `${quoted(wanted.keys)} was run by another host, and exited ` +
       `with ${exitCode}`;
     const happening = { event: "remembered", keys: wanted.keys, exitCode };
     if (exitCode === 0) reporter.mention(text, happening);
@@ -211,10 +211,8 @@ async function refused(
     const isLate = isRun && heldMs !== undefined &&
       heldMs > wanted.keepMs! / 2;
     const text = isLate
-      ? `"${plain(key)}" is not run again: ${
-        showDuration(heldMs)
-      } ago it was ` +
-        `run by ${nameOf(info!)}, and --keep is not over`
+      ? `skipping "${plain(key)}": ${nameOf(info!)} ran it ` +
+        `${showDuration(heldMs)} ago, and --keep has not expired`
       : `"${plain(key)}" is taken: held by ${showHolderSince(info)}` +
         (reached !== undefined
           ? `; position in the queue: ${reached}`
@@ -245,7 +243,7 @@ async function refused(
     await releaseAll(servers.on);
     // Without an answer, that may have failed, too. Other locks expire soon.
     if (!wanted.isRenewed && error.reply === undefined) {
-      failure.message += "; it may have granted the lock: see lock-cli show";
+      failure.message += "; the lock may have been granted: see lock-cli show";
     }
     throw failure;
   }

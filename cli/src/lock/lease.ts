@@ -1,4 +1,4 @@
-/** Sets the lease of a lock that this program does not renew. */
+/** Changes when a lock expires, for locks that lock-cli does not renew. */
 import {
   type Backend,
   type Claim,

@@ -1,4 +1,4 @@
-/** Finds out when a command has to be stopped, so that it ends before its lease does. */
+/** Decides when a command must be stopped so that it exits before its lease expires. */
 import type { DistributedLock, LockLostError } from "@dreamer/utils/lock";
 
 import { UNCERTAIN_MS } from "../child/suspension.ts";

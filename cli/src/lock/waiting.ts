@@ -1,4 +1,4 @@
-/** Shows the progress while the program waits for a lock. */
+/** Shows the holder and the position in the queue while lock-cli waits for a lock. */
 import {
   inspectLock,
   type LockEvent,

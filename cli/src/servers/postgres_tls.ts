@@ -1,6 +1,6 @@
 /**
- * Translates the settings of `psql` that protect a connection for `pg`, which ignores some of
- * them, most of their environment variables, and values that are misspelled.
+ * Translates the security settings of `psql` for the `pg` client. On its own, `pg` silently
+ * ignores some of these settings, most of their environment variables, and misspelled values.
  */
 import { misused } from "../failure.ts";
 import type { PostgresPlace } from "./places.ts";
@@ -136,8 +136,8 @@ function modeOf(
     : cacert && "--cacert";
   if (strict && (mode === "disable" || mode === "no-verify")) {
     misused(
-      `${strict} needs a checked certificate here, ` +
-        `and sslmode=${mode} checks none: remove one of them`,
+      `${strict} requires certificate verification, ` +
+        `but sslmode=${mode} turns it off; remove one of them`,
     );
   }
   if (strict) return "verify-full";

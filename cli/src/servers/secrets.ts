@@ -1,4 +1,4 @@
-/** Hides a password in the arguments from other users, who can list processes. */
+/** Removes a password from the command line, which other users can see in the process list. */
 import { closeSync, openSync, readFileSync, writeSync } from "node:fs";
 
 import { statusOf } from "../child/processes.ts";

@@ -1,4 +1,4 @@
-/** The name of the user who runs this program. */
+/** Looks up the name of the user who runs lock-cli. */
 import { readFileSync } from "node:fs";
 import { userInfo } from "node:os";
 

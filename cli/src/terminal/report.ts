@@ -1,4 +1,4 @@
-/** Writes reports to stderr while the program waits, or its command runs. */
+/** Writes progress messages to stderr, as text or JSON, and describes the holder of a lock. */
 
 import type { LockInfo } from "@dreamer/utils/lock";
 
@@ -135,11 +135,11 @@ export function nameOf(
   }
   const name = label ?? first?.label ?? "";
   if (name !== "") return safe(name);
-  return isForeign ? "another program" : "somebody without a label";
+  return isForeign ? "another program" : "an unlabeled holder";
 }
 
 /** What is said of a key that {@linkcode isEndless}. */
-export const ENDLESS = "has no expiry, so it may hold other data than a lock";
+export const ENDLESS = "has no expiry, so it may hold data rather than a lock";
 
 /** Whether the key is set, and never expires. */
 export function isEndless(info: LockInfo | undefined): boolean {

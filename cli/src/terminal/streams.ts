@@ -1,10 +1,12 @@
 /**
- * stdout and stderr, without changing them for others. Node and Bun make inherited pipes
- * non-blocking as soon as a program reads `process.stdout` or `process.stderr`. That holds
- * for all processes that share the pipe. Most of them fail then if its reader is slow.
+ * Writes to stdout and stderr, avoiding two problems with the runtimes' own streams.
  *
- * And without blocking this program, as the runtime's own streams do after Ctrl-S, and in
- * Deno at a full pipe: it could neither renew the lock nor stop the command then.
+ * Node and Bun make an inherited pipe non-blocking as soon as a program reads `process.stdout`
+ * or `process.stderr`. This affects every process that shares the pipe, and most programs then
+ * fail if the reader is slow.
+ *
+ * The runtimes' streams also block after Ctrl-S, and Deno's block on a full pipe. While blocked,
+ * lock-cli could neither renew the lock nor stop the command.
  */
 import { write } from "node:fs";
 import { Writable } from "node:stream";

@@ -1,4 +1,4 @@
-/** Formats text for terminals: durations, tables, and labels and keys of others. */
+/** Parses and formats text for the terminal: durations, tables, and untrusted keys and labels. */
 
 const UNITS: readonly [names: RegExp, ms: number][] = [
   [/^(?:ms|milliseconds?)$/, 1],
