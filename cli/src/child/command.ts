@@ -162,6 +162,8 @@ export async function start(
     async waitForSignal() {
       // Among hundreds of processes, a search would add a third to a short run.
       if (!mayHaveNew(guard?.pid)) return;
+      // The first search blocks, and on a busy machine it would use up the whole wait.
+      if (job.look() === "gone") return;
       await waitUntil(() => job.look() === "gone", SIGNAL_MS);
     },
     async finish(onWait) {
