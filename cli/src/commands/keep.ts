@@ -50,7 +50,7 @@ export async function keep(
   }
   let isKept = false;
   const loss = await whenReady(async () => {
-    await lock.extend(msUntil(endsAt) / 1_000);
+    await lock.extend({ ttlMs: msUntil(endsAt) });
     isKept = true;
     letGo(lock);
   });

@@ -154,7 +154,7 @@ async function acquire(
   const lock = await acquireLock(on, keys.length === 1 ? keys[0] : keys, {
     permits,
     shared: isShared,
-    ttl: ttlMs / 1_000,
+    ttlMs,
     waitMs,
     autoExtend: isRenewed,
     fencing: true,
