@@ -45,7 +45,7 @@ export async function bringDemoPackages() {
 
 /** What only the benchmark needs: the peers, and a bundler. */
 export async function bringBenchPackages() {
-  const folder = join(ROOT, "bench");
+  const folder = join(ROOT, "tools", "bench");
   await install(folder, "the benchmark's packages");
   return join(folder, "node_modules");
 }

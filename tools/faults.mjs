@@ -24,10 +24,10 @@ import {
 } from "./bring.mjs";
 import { compile } from "./compile.mjs";
 
-const MAIN = "faults/main.ts";
+const MAIN = "tests/stress/main.ts";
 const PROCESSES = [
-  "faults/client_process.ts",
-  "faults/soak/worker_process.ts",
+  "tests/stress/client_process.ts",
+  "tests/stress/soak/worker_process.ts",
 ];
 const PAGES = ["docs/guarantees.md", "README.md"];
 
@@ -36,7 +36,7 @@ await bringRedis();
 await bringPostgres();
 // A soak may run while something else is looked at.
 const name = `faults-${process.pid}`;
-const places = await compile([MAIN, ...PROCESSES], "bench", name);
+const places = await compile([MAIN, ...PROCESSES], "tools/bench", name);
 const args = process.argv.slice(2);
 const code = await run(
   process.execPath,

@@ -8,7 +8,7 @@ import { join } from "node:path";
 import process from "node:process";
 
 import { lockPage } from "../src/page.ts";
-import { openScene } from "../demo/scene.ts";
+import { openScene } from "./demo/scene.ts";
 import { startBrowser } from "../tests/support/browser.ts";
 import { servePage } from "../tests/support/page_server.ts";
 import { until } from "../tests/support/until.ts";

@@ -14,7 +14,7 @@ import { pathToFileURL } from "node:url";
 import { bringPackages, bringRedis } from "./bring.mjs";
 import { compile } from "./compile.mjs";
 
-const MAIN = "faults/simulation/main.ts";
+const MAIN = "tests/stress/simulation/main.ts";
 
 const packages = await bringPackages();
 await bringRedis();

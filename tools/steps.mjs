@@ -98,7 +98,7 @@ const CHECKS = [
   {
     name: "types",
     deno: [
-      ...["check", "--doc", "examples", "demo", "bench", "faults", "tools"],
+      ...["check", "--doc", "examples", "tests/stress", "tools"],
       ...inPackages("mod.ts", "src"),
     ],
     needs: ["denoPackages"],
@@ -126,7 +126,7 @@ const CHECKS = [
   },
   {
     name: "install",
-    deno: ["run", "-A", "--no-check", "tools/try_install.ts"],
+    deno: ["run", "-A", "--no-check", "tools/release/try_install.ts"],
     needs: ["redis", "bun", "packages"],
   },
   {
@@ -145,7 +145,7 @@ const CHECKS = [
 export function stepsOf({ only, files, full }) {
   const wants = (name) => only?.includes(name) ?? true;
   // Those of the members last: the cores are busy to the end if that is short.
-  const scripts = ["demo", "faults", ...inPackages("tests")]
+  const scripts = ["tools/demo", ...inPackages("tests")]
     .flatMap((path) => filesUnder(path, ".ts"));
   const suites = new Map();
   for (const file of scripts.filter((path) => path.endsWith("_test.ts"))) {

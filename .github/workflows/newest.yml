@@ -35,5 +35,5 @@ jobs:
           sudo apt-get install -y postgresql-common
           sudo /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
           sudo apt-get install -y postgresql
-      - run: node tools/newest.mjs
+      - run: node tools/release/newest.mjs
       - run: npm run test:full

@@ -1,5 +1,5 @@
 /** Our column of the fault comparison where another server takes over. */
-import { failover } from "../../faults/scenarios/failover.ts";
+import { failover } from "../stress/scenarios/failover.ts";
 import { runAll, surviveOnPostgres, survives } from "../support/scenarios.ts";
 import { isFull } from "../support/test.ts";
 

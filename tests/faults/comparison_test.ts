@@ -4,10 +4,10 @@
  */
 import { assert, assertEquals, assertMatch } from "@std/assert";
 
-import type { Scenario } from "../../faults/scenario.ts";
-import { scenarios } from "../../faults/scenarios/all.ts";
-import { failover } from "../../faults/scenarios/failover.ts";
-import { failureOf } from "../../faults/verdict.ts";
+import type { Scenario } from "../stress/scenario.ts";
+import { scenarios } from "../stress/scenarios/all.ts";
+import { failover } from "../stress/scenarios/failover.ts";
+import { failureOf } from "../stress/verdict.ts";
 import {
   type NamedTest,
   run,

@@ -1,11 +1,11 @@
 /** A few schedules of `npm run simulate`. */
 import { assert, assertEquals } from "@std/assert";
 
-import { MISTAKES, withMistake } from "../../faults/simulation/mistakes.ts";
-import { programOf, readSources } from "../../faults/simulation/program.ts";
-import { runSchedule } from "../../faults/simulation/schedule.ts";
-import { SETUPS } from "../../faults/simulation/site.ts";
-import { Store } from "../../faults/simulation/store.ts";
+import { MISTAKES, withMistake } from "../stress/simulation/mistakes.ts";
+import { programOf, readSources } from "../stress/simulation/program.ts";
+import { runSchedule } from "../stress/simulation/schedule.ts";
+import { SETUPS } from "../stress/simulation/site.ts";
+import { Store } from "../stress/simulation/store.ts";
 import { isFull, test } from "../support/test.ts";
 
 const sources = await readSources();

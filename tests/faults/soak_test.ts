@@ -1,9 +1,9 @@
 /** A short round of `npm run faults -- --seconds N`. */
 import { assertEquals } from "@std/assert";
 
-import { saveHistory } from "../../faults/soak/history.ts";
-import { runRound } from "../../faults/soak/round.ts";
-import { sites } from "../../faults/soak/soak.ts";
+import { saveHistory } from "../stress/soak/history.ts";
+import { runRound } from "../stress/soak/round.ts";
+import { sites } from "../stress/soak/soak.ts";
 import { redisMissing } from "../support/redis_server.ts";
 import { isFull, test } from "../support/test.ts";
 

@@ -12,7 +12,7 @@ import {
   overlaps,
   overtakings,
   turnsOf,
-} from "../../demo/check.ts";
+} from "../../tools/demo/check.ts";
 import { type Script, spawnScript } from "../support/process.ts";
 import {
   redisMissing,
@@ -21,7 +21,7 @@ import {
 } from "../support/redis_server.ts";
 import { test } from "../support/test.ts";
 
-const main = new URL("../../demo/main.ts", import.meta.url);
+const main = new URL("../../tools/demo/main.ts", import.meta.url);
 /** No program is here to be found. */
 const NOWHERE = { PATH: "/nonexistent", REDIS_URL: "" };
 const PASSWORD = "p4ss of nobody";

@@ -1,9 +1,9 @@
 /** Runs scenarios of the fault comparison as tests. */
 import { assert, assertEquals } from "@std/assert";
 
-import { type Result, runScenario } from "../../faults/run_scenario.ts";
-import type { Scenario } from "../../faults/scenario.ts";
-import { failureOf } from "../../faults/verdict.ts";
+import { type Result, runScenario } from "../stress/run_scenario.ts";
+import type { Scenario } from "../stress/scenario.ts";
+import { failureOf } from "../stress/verdict.ts";
 import { redisMissing, type RedisServer, startRedis } from "./redis_server.ts";
 import { test } from "./test.ts";
 

@@ -2,10 +2,10 @@
 import { assertEquals } from "@std/assert";
 import { readFileSync } from "node:fs";
 
-import { documents, readResults } from "../../bench/document.ts";
+import { documents, readResults } from "../../tools/bench/document.ts";
 import { test } from "../support/test.ts";
 
-test("tables and chart show bench/results.json; else: npm run bench:docs", () => {
+test("tables and chart show tools/bench/results.json; else: npm run bench:docs", () => {
   for (const [path, text] of documents(readResults())) {
     const file = new URL(`../../${path}`, import.meta.url);
     assertEquals(readFileSync(file, "utf8"), text, path);

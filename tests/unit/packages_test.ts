@@ -4,7 +4,7 @@ import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join, normalize } from "node:path";
 import { fileURLToPath } from "node:url";
 
-import { versions } from "../../tools/version.mjs";
+import { versions } from "../../tools/release/version.mjs";
 import { test } from "../support/test.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
@@ -39,7 +39,7 @@ for (const folder of [".", "cli", "nest"]) {
   });
 }
 
-test("all places have the same version: node tools/version.mjs", () => {
+test("all places have the same version: node tools/release/version.mjs", () => {
   const { version } = read("package.json");
   for (const { file, version: there } of versions()) {
     assertEquals(there, version, String(file));

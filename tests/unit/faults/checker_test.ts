@@ -1,9 +1,9 @@
 /** What the checker takes for two holders, and what not. */
 import { assertEquals } from "@std/assert";
 
-import { check } from "../../../faults/checker.ts";
-import type { Write } from "../../../faults/register.ts";
-import { failureOf } from "../../../faults/verdict.ts";
+import { check } from "../../stress/checker.ts";
+import type { Write } from "../../stress/register.ts";
+import { failureOf } from "../../stress/verdict.ts";
 import { test } from "../../support/test.ts";
 
 /**

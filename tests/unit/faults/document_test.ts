@@ -1,10 +1,10 @@
 /** What `npm run faults -- --write` puts into the pages. */
 import { assertEquals, assertStringIncludes, assertThrows } from "@std/assert";
 
-import type { Results } from "../../../faults/compare.ts";
-import { withSection } from "../../../faults/document.ts";
-import { scenarios } from "../../../faults/scenarios/all.ts";
-import { summary } from "../../../faults/table.ts";
+import type { Results } from "../../stress/compare.ts";
+import { withSection } from "../../stress/document.ts";
+import { scenarios } from "../../stress/scenarios/all.ts";
+import { summary } from "../../stress/table.ts";
 import { test } from "../../support/test.ts";
 
 const BEGIN = "<!-- begin: npm run faults -- --write -->";

@@ -3,12 +3,8 @@ import { rmSync } from "node:fs";
 
 import { assertEquals } from "@std/assert";
 
-import { type SoakEntry, violations } from "../../../faults/soak/checker.ts";
-import {
-  judge,
-  readHistory,
-  saveHistory,
-} from "../../../faults/soak/history.ts";
+import { type SoakEntry, violations } from "../../stress/soak/checker.ts";
+import { judge, readHistory, saveHistory } from "../../stress/soak/history.ts";
 import { test } from "../../support/test.ts";
 
 type Written = SoakEntry & { isRefused: boolean };

@@ -1,0 +1,328 @@
+/** Uses the public API at random, and tells the checker what it is told. */
+import type {
+  DistributedLock,
+  LockLostError,
+  LockOptions,
+} from "../../../mod.ts";
+import type { Checker, Hold, Participant, Wanted } from "./checker.ts";
+import type { Dice } from "./dice.ts";
+import type { Modules } from "./program.ts";
+import type { Site } from "./site.ts";
+import type { Timeline } from "./timeline.ts";
+
+/** A participant with the library that it has loaded. */
+export interface Process extends Participant {
+  readonly library: Modules["library"];
+  readonly ownersOf: Modules["ownersOf"];
+}
+
+/** What all callers of a schedule share. */
+export interface Stage {
+  readonly timeline: Timeline;
+  readonly site: Site;
+  readonly checker: Checker;
+  readonly processes: readonly Process[];
+  /** The keys that they compete for, and the leases that they choose from, in seconds. */
+  readonly keys: readonly string[];
+  readonly ttls: readonly number[];
+  /** The result of `once()` for each key. */
+  readonly results: Map<string, number>;
+  /** Has the schedule wait for `work` of a process, unless that dies. */
+  waitFor(process: Process, work: Promise<void>): void;
+}
+
+/** A request, for the library and for the checker. */
+interface Request {
+  readonly wanted: Wanted;
+  readonly key: string | readonly string[];
+  readonly options: LockOptions & { throwOnFail?: true };
+}
+
+/** How long a caller works under a lock between two extensions, at most. */
+const LONGEST_WORK_MS = 3_000;
+
+/** One caller, which makes one call after the other. */
+export class Caller {
+  readonly #stage: Stage;
+  readonly #process: Process;
+  readonly #dice: Dice;
+
+  constructor(stage: Stage, process: Process, dice: Dice) {
+    this.#stage = stage;
+    this.#process = process;
+    this.#dice = dice;
+  }
+
+  /** Begins calls until the time `until`. */
+  async run(until: number): Promise<void> {
+    const { timeline, site } = this.#stage;
+    const ways = [
+      { name: "withLock", call: () => this.#withLock() },
+      { name: "several calls", call: () => this.#withLock(3) },
+      { name: "acquireLock", call: () => this.#acquireLock() },
+      { name: "lead", call: () => this.#lead() },
+      ...site.setup === "quorum"
+        ? []
+        : [{ name: "once", call: () => this.#once() }],
+    ];
+    await this.#process.machine.wait(this.#dice.span(1, 1_000));
+    while (timeline.now < until) {
+      await this.#dice.pickAllowed(ways).call();
+      await this.#process.machine.wait(this.#dice.span(1, 2_000));
+    }
+  }
+
+  #request(isRenewed: boolean): Request {
+    const dice = this.#dice;
+    const { site, keys: all, ttls } = this.#stage;
+    const isQuorum = site.setup === "quorum";
+    const keys = dice.uses("several keys") ? all : [dice.pick(all)];
+    const sharing = keys.length === 1 && !isQuorum && dice.uses("sharing", 0.6)
+      ? dice.pick<LockOptions>([{ permits: 2 }, { shared: true }])
+      : {};
+    const options = {
+      ...sharing,
+      ttl: dice.pick(ttls),
+      waitMs: dice.pick([0, 30, 400, 3_000, 12_000]),
+      autoExtend: isRenewed,
+      ...dice.uses("fencing") && { fencing: true },
+      ...dice.uses("localTurns") && { localTurns: 0 },
+      ...dice.uses("signal") &&
+        { signal: this.#abortIn(dice.span(0.1, 3_000)) },
+      ...this.#process.client.canAskReplicas && dice.uses("replicas", 0.2) &&
+        { replicas: 1 },
+      throwOnFail: true as const,
+    };
+    const wanted = {
+      keys,
+      room: sharing.permits ?? (sharing.shared ? Infinity : 1),
+      ttlMs: options.ttl * 1000,
+      waitMs: options.waitMs,
+      isRenewed,
+      holdsMeanwhile: keys.length > 1 || "replicas" in options || isQuorum,
+    };
+    return { wanted, key: keys.length === 1 ? keys[0] : keys, options };
+  }
+
+  #abortIn(ms: number): AbortSignal {
+    const controller = new AbortController();
+    this.#process.machine.after(ms, () => {
+      this.#trace("aborts");
+      controller.abort();
+    });
+    return controller.signal;
+  }
+
+  #trace(text: string, more?: unknown): void {
+    this.#stage.timeline.trace(() => {
+      const detail = more instanceof Error
+        ? more.message
+        : JSON.stringify(more);
+      return `${this.#process.machine.name} ${text} ${detail ?? ""}`;
+    });
+  }
+
+  /** Makes a call that runs a function under a lock. */
+  async #scoped(
+    wanted: Wanted,
+    call: (work: (lock: DistributedLock) => Promise<void>) => Promise<unknown>,
+    mostMs = LONGEST_WORK_MS,
+  ): Promise<void> {
+    const { checker } = this.#stage;
+    const pending = checker.beginCall(this.#process, wanted);
+    let hold: Hold | undefined;
+    try {
+      await call(async (lock) => {
+        checker.endCall(pending);
+        hold = this.#beginHold(wanted, lock);
+        await this.#work(hold, mostMs);
+        checker.endHold(hold);
+      });
+      checker.endCall(pending);
+    } catch (error) {
+      this.#trace("fails:", error);
+      if (hold === undefined) checker.endCall(pending, error as Error);
+      else this.#failed(hold, error);
+    }
+  }
+
+  /** Several calls at once hold briefly, so that the lock passes between them without a command. */
+  async #withLock(count = 1): Promise<void> {
+    const { library, client } = this.#process;
+    const { wanted, key, options } = this.#request(true);
+    this.#trace(`withLock ${key}, ${count} times`, options);
+    await Promise.all(Array.from({ length: count }, () =>
+      this.#scoped(
+        wanted,
+        (work) => library.withLock(client.target, key, work, options),
+        count > 1 ? 20 : LONGEST_WORK_MS,
+      )));
+  }
+
+  #lead(): Promise<void> {
+    const { library, client } = this.#process;
+    const { wanted, options: { ttl } } = this.#request(true);
+    const [key] = wanted.keys;
+    const waitMs = this.#dice.span(100, 15_000);
+    const options = { ttl, signal: this.#abortIn(waitMs) };
+    this.#trace(`lead ${key}`, options);
+    const holdsMeanwhile = this.#stage.site.setup === "quorum";
+    return this.#scoped(
+      {
+        ...wanted,
+        keys: [key],
+        room: 1,
+        waitMs,
+        holdsMeanwhile,
+        isRenewed: false,
+      },
+      (work) => library.lead(client.target, key, work, options),
+    );
+  }
+
+  #once(): Promise<void> {
+    const { library, client } = this.#process;
+    const { timeline, results, checker, site } = this.#stage;
+    const { wanted, options: { ttl, waitMs, signal } } = this.#request(true);
+    const key = `lock:once${Math.floor(timeline.now / 2_000)}`;
+    const options = { ttl, waitMs, signal, keep: 3_600 };
+    this.#trace(`once ${key}`, options);
+    return this.#scoped(
+      { ...wanted, keys: [key], room: 1, holdsMeanwhile: true, steps: 4 },
+      async (work) => {
+        const result = await library.once(client.target, key, async (lock) => {
+          await work(lock);
+          return timeline.now;
+        }, options);
+        const first = results.get(key) ?? result;
+        results.set(key, result);
+        const mayBeLost = site.shards.some(({ hasLostData }) => hasLostData);
+        if (first !== result && !mayBeLost) {
+          checker.report("once() has two results", key);
+        }
+      },
+    );
+  }
+
+  async #acquireLock(): Promise<void> {
+    const { library, client } = this.#process;
+    const { wanted, key, options } = this.#request(this.#dice.chance(0.4));
+    this.#trace(`acquireLock ${key}`, options);
+    await this.#byHand(
+      wanted,
+      () => library.acquireLock(client.target, key, options),
+    );
+  }
+
+  /** Gets a lock by `get`, and then releases it or hands it over. */
+  async #byHand(
+    wanted: Wanted,
+    get: () => Promise<DistributedLock | undefined>,
+  ): Promise<void> {
+    const { checker } = this.#stage;
+    const call = checker.beginCall(this.#process, wanted);
+    const lock = await get().catch((error) => {
+      this.#trace("fails:", error);
+      checker.endCall(call, error);
+    });
+    checker.endCall(call);
+    if (lock === undefined) return;
+    const hold = this.#beginHold(wanted, lock);
+    await this.#work(hold);
+    const again = { ...wanted, waitMs: 0, isResumed: false };
+    if (this.#dice.uses("resume") && this.#handOver(hold, again)) return;
+    await this.#release(hold);
+    if (!this.#dice.uses("acquire again")) return;
+    this.#trace("acquires again");
+    await this.#byHand(again, async () => {
+      const isHeld = await lock.acquire();
+      return isHeld ? lock : undefined;
+    });
+  }
+
+  async #release(hold: Hold): Promise<void> {
+    const { checker } = this.#stage;
+    const { remainingMs } = hold.lock;
+    checker.endHold(hold);
+    const call = checker.beginCall(this.#process, { ...hold, waitMs: 0 });
+    try {
+      const isFreed = await hold.lock.release();
+      this.#trace(`has released ${hold.owners}`, isFreed);
+      checker.endCall(call);
+      const tookMs = this.#stage.timeline.now - call.begunAt;
+      if (!isFreed) checker.noteNotFreed(hold, remainingMs, tookMs);
+    } catch (error) {
+      this.#trace("fails to release:", error);
+      checker.endCall(call, error as Error);
+    }
+  }
+
+  /** Has another process go on with the lock. Returns whether it could be given up. */
+  #handOver(hold: Hold, wanted: Wanted): boolean {
+    const { checker, processes } = this.#stage;
+    let json: string;
+    try {
+      json = JSON.stringify(hold.lock);
+    } catch (error) {
+      this.#failed(hold, error);
+      return false;
+    }
+    checker.endHold(hold);
+    // If it is not resumed, it stays until its lease ends.
+    checker.excuse(hold.owners);
+    const next = this.#dice.pick(processes);
+    const heir = new Caller(this.#stage, next, this.#dice.fork());
+    this.#stage.waitFor(next, heir.#resume(json, wanted));
+    return true;
+  }
+
+  async #resume(json: string, wanted: Wanted): Promise<void> {
+    const { library, client, machine } = this.#process;
+    await machine.wait(this.#dice.span(0.1, 300));
+    this.#trace("resumes", JSON.parse(json).owner);
+    await this.#byHand(
+      { ...wanted, holdsMeanwhile: true, isRenewed: false, isResumed: true },
+      () =>
+        library.DistributedLock.resume(client.target, json).catch((error) => {
+          if (error.code !== "LOCK_LOST") throw error;
+          return undefined;
+        }),
+    );
+  }
+
+  #beginHold(wanted: Wanted, lock: DistributedLock): Hold {
+    const owners = this.#process.ownersOf(lock);
+    this.#trace(`holds ${wanted.keys} ${owners}`, lock.remainingMs);
+    return this.#stage.checker.beginHold(this.#process, wanted, lock, owners);
+  }
+
+  /** Holds a lock for a while, and now and then extends or shortens it. */
+  async #work(hold: Hold, mostMs = LONGEST_WORK_MS): Promise<void> {
+    const dice = this.#dice;
+    const { lock, ttlMs } = hold;
+    const signal = dice.chance(0.5) ? lock.signal : undefined;
+    do {
+      await this.#process.machine.wait(dice.span(0.5, mostMs), signal);
+      if (!dice.uses("extend")) continue;
+      const ttl = dice.pick([0.5, 1, 1, 3]) * ttlMs / 1000;
+      hold.wasExtended = true;
+      this.#trace(`extends ${hold.owners}`, ttl);
+      const extending = lock.extend(ttl)
+        .catch((error) => this.#failed(hold, error));
+      if (dice.chance(0.8)) await extending;
+    } while (dice.chance(0.3));
+    if (lock.signal.reason?.code === "LOCK_LOST") {
+      this.#failed(hold, lock.signal.reason);
+    }
+  }
+
+  #failed(hold: Hold, error: unknown): void {
+    const { checker } = this.#stage;
+    const { code, stack } = error as Partial<LockLostError>;
+    this.#trace(`is told of ${hold.owners}:`, error);
+    if (code === "LOCK_LOST") checker.noteLoss(hold, error as LockLostError);
+    else if (!code?.startsWith("LOCK_")) {
+      checker.report("an error of another class", `${stack}`);
+    }
+  }
+}

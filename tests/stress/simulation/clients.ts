@@ -1,0 +1,168 @@
+/** The clients of a machine: the real libraries, with the options that the docs ask for. */
+import { Buffer } from "node:buffer";
+import type { Duplex } from "node:stream";
+
+import type { CommandFunction, LockTarget } from "../../../mod.ts";
+import { encode, parseReply } from "../../support/resp.ts";
+import type { Dice } from "./dice.ts";
+import type { Modules } from "./program.ts";
+import { ENTRY, GROUP, HOST, type Site } from "./site.ts";
+
+/** A client, or a quorum of them. */
+export interface Client {
+  readonly name: string;
+  readonly target: LockTarget;
+  /** Whether it tells of a reconnect, so that lost releases are repeated. */
+  readonly showsReconnects: boolean;
+  /** Whether it supports the option `replicas`. */
+  readonly canAskReplicas: boolean;
+  /** Whether it goes on by other connections if one is silent. */
+  readonly hasSpareConnections: boolean;
+  close(): void;
+}
+
+/** What it takes to open one. */
+export interface Means {
+  readonly modules: Modules;
+  readonly dice: Dice;
+  connect(port: number): Duplex;
+}
+
+type Emitter = { on(event: "error", listener: () => void): unknown };
+type Ioredis = LockTarget & Emitter & { disconnect(): void };
+type NodeRedis = LockTarget & Emitter & {
+  connect(): Promise<unknown>;
+  destroy(): unknown;
+};
+type IoredisModule = Record<
+  "Redis" | "Cluster",
+  new (...options: unknown[]) => Ioredis
+>;
+type NodeRedisModule = Record<
+  "createClient" | "createClientPool" | "createCluster" | "createSentinel",
+  (...options: unknown[]) => NodeRedis
+>;
+
+/** Opens a client of any kind that can reach `site`. */
+export function openClient(site: Site, means: Means): Client {
+  const { dice, modules } = means;
+  const node = { host: HOST, port: site.shards[0].primary.port };
+  const entry = { host: HOST, port: ENTRY };
+  switch (site.setup) {
+    case "managed":
+      return openSingle(ENTRY, means);
+    case "sentinel":
+      return dice.chance(0.6)
+        ? ioredis(means, "Redis", {
+          sentinels: [entry],
+          name: GROUP,
+          failoverDetector: true,
+        })
+        : nodeRedis(means, "createSentinel", {
+          sentinelRootNodes: [entry],
+          name: GROUP,
+          reserveClient: true,
+        });
+    case "cluster":
+      return dice.chance(0.6)
+        ? ioredis(means, "Cluster", [node])
+        : nodeRedis(means, "createCluster", { rootNodes: [{ socket: node }] });
+    case "quorum": {
+      const all = site.shards.map(({ primary }) =>
+        openSingle(primary.port, means)
+      );
+      return {
+        name: all.map(({ name }) => name).join(" + "),
+        target: modules.library.redlock(all.map(({ target }) => target)),
+        showsReconnects: false,
+        canAskReplicas: false,
+        hasSpareConnections: false,
+        close: () => all.forEach((client) => client.close()),
+      };
+    }
+  }
+}
+
+function openSingle(port: number, means: Means): Client {
+  const socket = { host: HOST, port };
+  const reconnectOnError = ({ message }: Error) =>
+    /\b(READONLY|LOADING|MASTERDOWN) /.test(message) && 2;
+  return means.dice.pick([
+    () => ioredis(means, "Redis", socket),
+    () => ioredis(means, "Redis", { ...socket, reconnectOnError }),
+    () => ioredis(means, "Redis", { ...socket, commandTimeout: 1_000 }),
+    () => ioredis(means, "Redis", { ...socket, enableOfflineQueue: false }),
+    () => nodeRedis(means, "createClient", { socket }),
+    () => nodeRedis(means, "createClientPool", { socket }, { maximum: 32 }),
+    () => byRequests(port, means),
+  ])();
+}
+
+function ioredis(
+  { modules, dice }: Means,
+  kind: keyof IoredisModule,
+  options: object,
+): Client {
+  // Version 5 may end at a failover that it is told of.
+  const isOld = !("failoverDetector" in options) && dice.chance(0.5);
+  const name = isOld ? "ioredis5" : "ioredis";
+  const client = new (modules.load<IoredisModule>(name)[kind])(options);
+  client.on("error", () => {});
+  return {
+    name: `${name} ${kind} ${Object.keys(options).at(-1)}`,
+    target: client,
+    showsReconnects: kind === "Redis",
+    canAskReplicas: true,
+    hasSpareConnections: false,
+    close: () => client.disconnect(),
+  };
+}
+
+function nodeRedis(
+  { modules }: Means,
+  kind: keyof NodeRedisModule,
+  ...options: object[]
+): Client {
+  const client = modules.load<NodeRedisModule>("@redis/client")[kind](
+    ...options,
+  );
+  client.on("error", () => {});
+  client.connect().catch(() => {});
+  return {
+    name: `node-redis ${kind}`,
+    target: client,
+    showsReconnects: kind === "createClient" || kind === "createSentinel",
+    canAskReplicas: true,
+    hasSpareConnections: kind === "createClientPool",
+    close: () => void client.destroy(),
+  };
+}
+
+/** A function with a connection for each command under way, as over HTTP. */
+function byRequests(port: number, { connect }: Means): Client {
+  const open = new Set<Duplex>();
+  const idle: Duplex[] = [];
+  const target: CommandFunction = (words) =>
+    new Promise((resolve, reject) => {
+      const socket = idle.pop() ?? connect(port);
+      open.add(socket);
+      socket.removeAllListeners("error").on("error", (error) => {
+        if (idle.includes(socket)) idle.splice(idle.indexOf(socket), 1);
+        reject(error);
+      });
+      socket.once("data", (bytes) => {
+        const { value } = parseReply(Buffer.from(bytes))!;
+        idle.push(socket);
+        (value instanceof Error ? reject : resolve)(value);
+      });
+      socket.write(encode(words));
+    });
+  return {
+    name: "function",
+    target,
+    showsReconnects: false,
+    canAskReplicas: false,
+    hasSpareConnections: true,
+    close: () => open.forEach((socket) => socket.destroy()),
+  };
+}

@@ -1,0 +1,108 @@
+/** The globals and the modules by which a program would reach the real time or network. */
+import { createHash } from "node:crypto";
+import { createRequire } from "node:module";
+import type { Duplex } from "node:stream";
+
+import type { Dice } from "./dice.ts";
+import type { Machine } from "./machine.ts";
+
+/** Where a program runs. The members are read at each use. */
+export interface Host {
+  readonly machine: Machine;
+  readonly dice: Dice;
+  /** Opens a socket. */
+  connect(port: number): Duplex;
+}
+
+/** The folder with the packages. */
+export const TESTS: URL = new URL("../../", import.meta.url);
+
+/** Loads one of those, or a module of the runtime. */
+export const requireReal: (name: string) => unknown = createRequire(
+  new URL("package.json", TESTS),
+);
+
+/** A timer, as Node has them. */
+interface Timer {
+  cancel(): void;
+  ref(): Timer;
+  unref(): Timer;
+}
+
+type Callback = (...args: unknown[]) => void;
+
+/** Those of a program on `host`, by their names. */
+export function globalsOf(host: Host): Record<string, unknown> {
+  const timers = timersOf(host);
+  const performance = { now: () => host.machine.now() };
+  const createConnection = ({ port }: { port: number }) => host.connect(+port);
+  const replaced: Record<string, object> = {
+    "net": { createConnection },
+    "perf_hooks": { performance },
+    "timers/promises": { setTimeout: (ms = 1) => host.machine.wait(ms) },
+  };
+  const globals = {
+    ...timers,
+    performance,
+    Date: like(Date, { now: () => host.machine.wall() }),
+    Math: like(Math, { random: () => host.dice.random() }),
+    AbortSignal: like(AbortSignal, {
+      timeout(ms: number) {
+        const controller = new AbortController();
+        host.machine.after(ms, () => controller.abort());
+        return controller.signal;
+      },
+    }),
+    crypto: {
+      getRandomValues(bytes: Uint8Array) {
+        const { random } = host.dice;
+        for (let i = 0; i < bytes.length; i++) bytes[i] = random() * 256;
+      },
+      // The real one takes real time.
+      subtle: {
+        digest: (_: string, bytes: Uint8Array) =>
+          Promise.resolve(createHash("sha1").update(bytes).digest()),
+      },
+    },
+    require(name: string) {
+      const members = replaced[name.replace(/^node:/, "")];
+      const real = requireReal(name) as object;
+      return members === undefined ? real : { ...real, ...members };
+    },
+  };
+  return { ...globals, globalThis: like(globalThis, globals) };
+}
+
+/** `real`, but for some `members`. */
+function like<T extends object>(real: T, members: object): T {
+  return new Proxy(real, {
+    get: (_, name) =>
+      Reflect.get(Object.hasOwn(members, name) ? members : real, name),
+  });
+}
+
+function timersOf(host: Host) {
+  const start = (ms: number, run: () => void, repeats = false): Timer => {
+    const fire = () => {
+      if (repeats) timer.cancel = host.machine.after(ms, fire);
+      run();
+    };
+    const timer: Timer = {
+      cancel: host.machine.after(ms, fire),
+      ref: () => timer,
+      unref: () => timer,
+    };
+    return timer;
+  };
+  const clear = (timer?: Timer) => timer?.cancel?.();
+  return {
+    setTimeout: (run: Callback, ms = 1, ...args: unknown[]) =>
+      start(Math.max(1, ms), () => run(...args)),
+    setInterval: (run: Callback, ms = 1) => start(Math.max(1, ms), run, true),
+    setImmediate: (run: Callback, ...args: unknown[]) =>
+      start(0, () => run(...args)),
+    clearTimeout: clear,
+    clearInterval: clear,
+    clearImmediate: clear,
+  };
+}

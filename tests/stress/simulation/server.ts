@@ -1,0 +1,179 @@
+/** What all simulated servers share: the protocol, the handshake, and subscriptions. */
+import { Buffer } from "node:buffer";
+import { createHash } from "node:crypto";
+
+import { parseReply, type Reply } from "../../support/resp.ts";
+import type { Connection, Listener } from "./network.ts";
+import type { Timeline } from "./timeline.ts";
+
+/** A reply, which may have maps. */
+export type Answer = Reply | Answer[] | { readonly [name: string]: Answer };
+
+/** What a server knows of one connection. */
+export interface Peer {
+  readonly connection: Connection;
+  protocol: number;
+  /** Its channels, and its patterns. */
+  readonly channels: Set<string>;
+  /** The commands that it has not answered, and what follows them. */
+  readonly commands: string[][];
+  rest: Buffer;
+}
+
+/** A server. */
+export abstract class Server implements Listener {
+  readonly name: string;
+  readonly port: number;
+  isDown = false;
+  frozenUntil = 0;
+  protected readonly timeline: Timeline;
+  readonly #peers = new Set<Peer>();
+
+  constructor(port: number, timeline: Timeline) {
+    this.name = `:${port}`;
+    this.port = port;
+    this.timeline = timeline;
+  }
+
+  /** The answer to a command; `undefined` if `answer()` is called later. */
+  protected abstract execute(
+    words: readonly string[],
+    peer: Peer,
+  ): Answer | undefined | Promise<Answer | undefined>;
+
+  /** The channels that have a subscriber. */
+  get channels(): string[] {
+    return [...this.#peers].flatMap(({ channels }) => [...channels]);
+  }
+
+  accept(connection: Connection): (bytes: Buffer | undefined) => unknown {
+    const peer: Peer = {
+      connection,
+      protocol: 2,
+      channels: new Set(),
+      commands: [],
+      rest: Buffer.alloc(0),
+    };
+    this.#peers.add(peer);
+    return (bytes) => {
+      if (bytes === undefined) return this.#peers.delete(peer);
+      const isBlocked = peer.commands.length > 0;
+      peer.rest = Buffer.concat([peer.rest, bytes]);
+      for (let next; (next = parseReply(peer.rest));) {
+        peer.rest = peer.rest.subarray(next.end);
+        peer.commands.push(next.value as string[]);
+      }
+      return isBlocked || this.#work(peer);
+    };
+  }
+
+  /** Ends all connections. */
+  hangUp(): void {
+    for (const { connection } of [...this.#peers]) connection.hangUp();
+  }
+
+  /** Sends a message to the subscribers of `channel`, and to those of a `pattern` for it. */
+  publish(channel: string, text: string, pattern?: string): void {
+    for (const peer of this.#peers) {
+      if (peer.channels.has(channel)) push(peer, ["message", channel, text]);
+      if (pattern !== undefined && peer.channels.has(pattern)) {
+        push(peer, ["pmessage", pattern, channel, text]);
+      }
+    }
+  }
+
+  /** Answers a command that has blocked its connection. */
+  protected async answer(peer: Peer, answer: Answer): Promise<void> {
+    this.#reply(peer, answer);
+    await this.#work(peer);
+  }
+
+  async #work(peer: Peer): Promise<void> {
+    while (peer.commands.length > 0 && this.#peers.has(peer)) {
+      const [first, ...args] = peer.commands[0];
+      const name = first.toUpperCase();
+      if (name.endsWith("SUBSCRIBE")) {
+        this.#subscribe(peer, name.toLowerCase(), args);
+        continue;
+      }
+      const answer = greet(peer, name, args) ??
+        await this.execute([name, ...args], peer);
+      if (answer === undefined) return;
+      this.#reply(peer, answer);
+    }
+  }
+
+  #reply(peer: Peer, answer: Answer): void {
+    const words = peer.commands.shift()!;
+    this.timeline.trace(() =>
+      `${peer.connection.name} ${this.name} ${describe(words)} -> ` +
+      (answer instanceof Error ? answer.message : JSON.stringify(answer))
+    );
+    peer.connection.reply(encode(answer, peer.protocol));
+  }
+
+  #subscribe(peer: Peer, verb: string, named: readonly string[]): void {
+    const { channels, commands, connection } = peer;
+    commands.shift();
+    this.timeline.trace(() => `${connection.name} ${this.name} ${verb}`);
+    const all = named.length > 0 ? named : [...channels];
+    if (all.length === 0) push(peer, [verb, null, 0]);
+    for (const channel of all) {
+      if (verb.includes("un")) channels.delete(channel);
+      else channels.add(channel);
+      connection.isSubscribed ||= channel.startsWith("lock:");
+      push(peer, [verb, channel, channels.size]);
+    }
+  }
+}
+
+/** The answer to a command of the handshake. */
+function greet(
+  peer: Peer,
+  name: string,
+  [first]: readonly string[],
+): Answer | undefined {
+  if (name === "HELLO") return { proto: peer.protocol = Number(first) };
+  if (name === "CLIENT") return first === "ID" ? 1 : "OK";
+  if (name === "PING") return "PONG";
+  return name === "QUIT" || name === "READONLY" ? "OK" : undefined;
+}
+
+function push({ connection, protocol }: Peer, message: Answer[]): void {
+  const text = encode(message, protocol);
+  connection.reply(protocol === 3 ? `>${text.slice(1)}` : text);
+}
+
+function encode(answer: Answer, protocol: number): string {
+  if (answer === null) return protocol === 3 ? "_\r\n" : "$-1\r\n";
+  if (answer instanceof Error) return `-${answer.message}\r\n`;
+  if (typeof answer === "number") return `:${answer}\r\n`;
+  if (typeof answer === "string") {
+    return `$${Buffer.byteLength(answer)}\r\n${answer}\r\n`;
+  }
+  const items = Array.isArray(answer) ? answer : Object.entries(answer).flat();
+  const head = Array.isArray(answer) || protocol === 2
+    ? `*${items.length}`
+    : `%${items.length / 2}`;
+  return `${head}\r\n${items.map((item) => encode(item, protocol)).join("")}`;
+}
+
+const hashes = new Map<string, string>();
+
+/** The hash of a script. */
+export function hashOf(lua: string): string {
+  if (!hashes.has(lua)) {
+    hashes.set(lua, createHash("sha1").update(lua).digest("hex"));
+  }
+  return hashes.get(lua)!;
+}
+
+/** A command for the trace: a script by its hash, and without derived keys. */
+function describe([name, ...args]: readonly string[]): string {
+  if (!/^eval/i.test(name)) return [name, ...args].join(" ");
+  const [script, , ...words] = args;
+  return [
+    `#${(/sha/i.test(name) ? script : hashOf(script)).slice(0, 4)}`,
+    ...words.filter((word) => word[0] !== "{").map((word) => word || '""'),
+  ].join(" ");
+}

@@ -1,0 +1,90 @@
+/** One round of a soak: everything that it uses is its own. */
+import { randomBy } from "../../support/overlap.ts";
+import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { openRegister, type Register } from "../register.ts";
+import type { SoakEntry } from "./checker.ts";
+import { causeFaults, networkFaults, processFaults } from "./faults.ts";
+import { type History, judge } from "./history.ts";
+import type { Random } from "./kinds.ts";
+import type { Site } from "./site.ts";
+import { startWorker, type Worker } from "./worker.ts";
+
+const WORKERS = 3;
+/** How long calls may take to end once all faults are over. */
+const FINISH_MS = 120_000;
+
+/** What happened in a round. */
+export interface Round {
+  readonly history: History;
+  /** What should not have happened. */
+  readonly problems: readonly string[];
+  /**
+   * By how many milliseconds the clock of this machine was set meanwhile. Leases end sooner
+   * or later then, and the times of the processes can't be compared.
+   */
+  readonly clockSetMs: number;
+}
+
+/**
+ * Runs it on servers that `startSite` starts; the choices of all processes and the faults
+ * follow from `seed`.
+ */
+export async function runRound(
+  startSite: () => Promise<Site>,
+  seed: number,
+  seconds: number,
+): Promise<Round> {
+  const random = randomBy(seed);
+  const problems: string[] = [];
+  const onProblem = (text: string) => void problems.push(text);
+  await using server = await startRedis();
+  const registerUrl = server.url;
+  await using site = await startSite();
+  const register = await openRegister<SoakEntry>(registerUrl);
+  const workers: Worker[] = [];
+  try {
+    const start = (random: Random) => {
+      const seed = Math.floor(random() * 2 ** 31);
+      return startWorker({ seed, registerUrl, site }, onProblem);
+    };
+    for (let i = 0; i < WORKERS; i++) workers.push(await start(random));
+    const replace = async (worker: Worker, random: Random) => {
+      await worker[Symbol.asyncDispose]();
+      workers[workers.indexOf(worker)] = await start(random);
+    };
+    const endsAt = performance.now() + seconds * 1_000;
+    // One of each list may be under way: two of one could undo each other.
+    const lists = [
+      networkFaults(workers),
+      processFaults(workers, replace),
+      site.faults,
+    ];
+    const faults = await Promise.all(
+      lists.map((list, nth) =>
+        causeFaults(list, randomBy(seed + nth + 1), endsAt, register.now)
+      ),
+    );
+    await Promise.all(workers.map((worker) => worker.finish(FINISH_MS)))
+      .catch((error) => onProblem(`a call never ended: ${error}`));
+    await site.nothingLeft().catch((error) => onProblem(String(error)));
+    const writes = await readAll(server, register);
+    const clockSetMs = await register.clockSetMs();
+    const history = { seed, seconds, faults: faults.flat(), writes };
+    problems.push(...judge(history));
+    return { history, problems, clockSetMs };
+  } finally {
+    register.close();
+    for (const worker of workers) await worker[Symbol.asyncDispose]();
+  }
+}
+
+/** What was written for each key. */
+async function readAll(
+  server: RedisServer,
+  register: Register<SoakEntry>,
+): Promise<History["writes"]> {
+  const names = await server.command("KEYS", "soak:*:writes") as string[];
+  const keys = names.map((name) => name.slice(0, -":writes".length));
+  const writes = keys.map(async (key) => [key, await register.read(key)]);
+  return Object.fromEntries(await Promise.all(writes));
+}

@@ -1,0 +1,65 @@
+/** A process of a soak, as seen from the program that runs it. */
+import { spawnScript } from "../../support/process.ts";
+import { type Proxy, startProxy } from "../../support/proxy.ts";
+import { START_MS } from "../client.ts";
+import type { Site } from "./site.ts";
+import type { Order } from "./worker_process.ts";
+
+const PROCESS = new URL("./worker_process.ts", import.meta.url);
+
+/** How a worker is started. */
+export interface WorkerSettings {
+  /** What its choices follow from. */
+  readonly seed: number;
+  readonly registerUrl: string;
+  readonly site: Site;
+}
+
+/** A running worker, with a network link of its own to each server. */
+export interface Worker extends AsyncDisposable {
+  readonly links: readonly Proxy[];
+  suspend(): void;
+  resume(): void;
+  /** Blocks its event loop for so long. */
+  block(ms: number): void;
+  /** Has it finish what it does; rejects if that takes longer than `limitMs`. */
+  finish(limitMs: number): Promise<void>;
+}
+
+/** Starts a worker, which reports each problem that it meets. */
+export async function startWorker(
+  { seed, registerUrl, site: { protocol, ports } }: WorkerSettings,
+  onProblem: (text: string) => void,
+): Promise<Worker> {
+  const links = await Promise.all(ports.map((port) => startProxy(port)));
+  const urls = links.map(({ host, port }) => `${protocol}://${host}:${port}`);
+  const script = spawnScript(PROCESS, [seed, registerUrl, ...urls]);
+  await script.next("ready", START_MS);
+  let isStopped = false;
+  const listen = async () => {
+    for (;;) {
+      const { text } = await script.next("problem", 2 ** 31 - 1);
+      onProblem(String(text));
+    }
+  };
+  listen().catch((error) => {
+    if (!isStopped) onProblem(`a process ended: ${error}`);
+  });
+  const order = (message: Order) => script.send(message);
+  return {
+    links,
+    suspend: () => script.kill("SIGSTOP"),
+    resume: () => script.kill("SIGCONT"),
+    block: (ms) => order({ do: "block", ms }),
+    async finish(limitMs) {
+      order({ do: "stop" });
+      await script.next("stopped", limitMs);
+    },
+    async [Symbol.asyncDispose]() {
+      isStopped = true;
+      script.kill();
+      await script.exited;
+      await Promise.all(links.map((link) => link.stop()));
+    },
+  };
+}

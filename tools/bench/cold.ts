@@ -1,0 +1,97 @@
+/**
+ * What does a process pay that takes a single lock: for the import, for the first lock, and
+ * to learn that a lock is taken?
+ */
+import { execFile } from "node:child_process";
+import process from "node:process";
+import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
+
+import { runtime } from "../../tests/support/process.ts";
+import { startProxy } from "../../tests/support/proxy.ts";
+import {
+  type Cell,
+  inRounds,
+  quantile,
+  type Report,
+  type Settings,
+} from "./harness.ts";
+import { type IoredisPackage, load } from "./packages.ts";
+
+const ROOT = fileURLToPath(new URL("../../", import.meta.url));
+const WORKER = fileURLToPath(new URL("./cold_worker.mjs", import.meta.url));
+const SUBJECTS = ["redlock 5", "ours", "redis-semaphore"];
+
+/** How long an answer takes where round trips are counted. */
+const DELAY_MS = 200;
+
+/** What a worker prints. */
+interface Cost {
+  readonly importMs: number;
+  readonly lockMs: number;
+  readonly sinceStartMs: number;
+  readonly isTaken: boolean;
+}
+
+/** Starts a process for each figure. */
+export async function cold({ url, quick }: Settings): Promise<Report> {
+  const rounds = quick ? 1 : 15;
+  const { Redis } = await load<IoredisPackage>("ioredis");
+  const client = new Redis(url);
+  const far = await startProxy(Number(new URL(url).port));
+  far.delayReplies(DELAY_MS);
+  let serial = 0;
+  const take = async (subject: string, url: string, isTaken = false) => {
+    const key = `bench:cold:${process.pid}:${++serial}`;
+    // redis-semaphore puts a word before the key.
+    for (const name of isTaken ? [key, `mutex:${key}`] : []) {
+      await client.set(name, "somebody else", "PX", 60_000);
+    }
+    const cost = await run(subject, url, key);
+    if (cost.isTaken !== isTaken) {
+      throw new Error(`${subject}: ${cost.isTaken}`);
+    }
+    return cost;
+  };
+  try {
+    const costs = new Map<string, Cost[]>(SUBJECTS.map((name) => [name, []]));
+    const imports = await inRounds(SUBJECTS, rounds, async (subject) => {
+      const cost = await take(subject, url);
+      costs.get(subject)!.push(cost);
+      return cost.importMs;
+    });
+    const rows: Record<string, Cell>[] = [];
+    for (const [i, lock] of SUBJECTS.entries()) {
+      const trips = async (isTaken: boolean) =>
+        Math.round((await take(lock, far.url, isTaken)).lockMs / DELAY_MS);
+      rows.push({
+        lock,
+        "import, CPU ms": imports[i].absolute.median,
+        "import, times redlock": imports[i].ratio,
+        "first lock, round trips": await trips(false),
+        "first refusal, round trips": await trips(true),
+        "ms from start to lock": quantile(
+          costs.get(lock)!.map(({ sinceStartMs }) => sinceStartMs),
+          0.5,
+        ),
+      });
+    }
+    const title =
+      `New processes that take one lock; medians of ${rounds} rounds`;
+    return { name: "cold", title, rows };
+  } finally {
+    await far.stop();
+    client.disconnect();
+  }
+}
+
+async function run(subject: string, url: string, key: string): Promise<Cost> {
+  const args = [...runtime === "deno" ? ["run", "-A"] : [], WORKER];
+  const options = { cwd: ROOT };
+  const { stdout } = await promisify(execFile)(
+    process.execPath,
+    [...args, subject, url, key],
+    options,
+  );
+  return JSON.parse(stdout);
+}

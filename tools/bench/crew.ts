@@ -1,0 +1,147 @@
+/** Processes that do what contended_worker.ts can, and the clock that they share. */
+import { type ChildProcess, spawn } from "node:child_process";
+import { rm } from "node:fs/promises";
+import process from "node:process";
+import { createInterface } from "node:readline";
+import { fileURLToPath } from "node:url";
+
+import { runtime } from "../../tests/support/process.ts";
+import type { Answer, Order } from "./contended_worker.ts";
+import { type Esbuild, load } from "./packages.ts";
+
+/** Some processes; each is started when it is first needed. */
+export class Crew implements AsyncDisposable {
+  readonly #file: string;
+  readonly #url: string;
+  readonly #origin = Date.now();
+  readonly #workers: (Worker | undefined)[] = [];
+
+  private constructor(file: string, url: string) {
+    this.#file = file;
+    this.#url = url;
+  }
+
+  /** Processes with clients of the server at `url`. */
+  static async of(url: string): Promise<Crew> {
+    return new Crew(await bundleWorker("./contended_worker.ts"), url);
+  }
+
+  /** Milliseconds of the shared clock. */
+  now(): number {
+    return performance.timeOrigin - this.#origin + performance.now();
+  }
+
+  /** Has those workers connect, load, and be ready for `subject`. */
+  async open(subject: string, workers: readonly number[]): Promise<void> {
+    await Promise.all(
+      workers.map((worker) => this.#worker(worker).ask({ subject })),
+    );
+  }
+
+  /** Rejects if one of its waiters failed. */
+  order(worker: number, order: Omit<Order, "id">): Promise<Answer> {
+    return this.#worker(worker).ask(order);
+  }
+
+  #worker(index: number): Worker {
+    return this.#workers[index] ??= new Worker([
+      this.#file,
+      this.#url,
+      String(this.#origin),
+    ]);
+  }
+
+  /** Ends all processes; the next order starts new ones. */
+  async restart(): Promise<void> {
+    const workers = this.#workers.splice(0);
+    await Promise.all(workers.map((worker) => worker?.close()));
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.restart();
+    await rm(this.#file, { force: true });
+  }
+}
+
+/** One process; orders and answers are lines of JSON. */
+class Worker {
+  readonly #child: ChildProcess;
+  readonly #answers: ((answer: Answer | Error) => void)[] = [];
+  readonly #ended: Promise<void>;
+  #end: Error | undefined;
+
+  constructor(args: readonly string[]) {
+    const options = {
+      deno: [
+        ...["run", "-A", "--quiet", "--no-config", "--no-lock"],
+        "--node-modules-dir=manual",
+      ],
+      bun: ["run"],
+      // Not through tsx: see ours.ts.
+      node: [],
+    }[runtime];
+    const child = spawn(process.execPath, [...options, ...args], {
+      stdio: ["pipe", "pipe", "inherit"],
+    });
+    this.#child = child;
+    // Writing to a process that has ended is no fault of its own.
+    child.stdin!.on("error", () => {});
+    createInterface({ input: child.stdout! }).on("line", (line) => {
+      // A library may log something.
+      if (!line.startsWith("{")) return;
+      const answer: Answer = JSON.parse(line);
+      this.#answers[answer.id]?.(answer);
+      delete this.#answers[answer.id];
+    });
+    this.#ended = new Promise((resolve) => {
+      const ended = (reason: unknown) => {
+        this.#end = new Error(`A process of the benchmark ended: ${reason}`);
+        this.#answers.forEach((answer) => answer(this.#end!));
+        resolve();
+      };
+      child.on("error", ended);
+      child.on("close", (code, signal) => ended(signal ?? code));
+    });
+  }
+
+  /** Rejects if the answer tells of a failure. */
+  ask(order: Omit<Order, "id"> | { subject: string }): Promise<Answer> {
+    return new Promise((resolve, reject) => {
+      if (this.#end !== undefined) return reject(this.#end);
+      const id = this.#answers.length;
+      this.#answers.push((answer) => {
+        if (answer instanceof Error) reject(answer);
+        else if (answer.failure !== undefined) {
+          reject(new Error(answer.failure));
+        } else resolve(answer);
+      });
+      this.#child.stdin!.write(JSON.stringify({ id, ...order }) + "\n");
+    });
+  }
+
+  /** Ends it; by force if it takes longer than two seconds. */
+  async close(): Promise<void> {
+    this.#child.stdin!.end();
+    const limit = setTimeout(() => this.#child.kill("SIGKILL"), 2_000);
+    await this.#ended;
+    clearTimeout(limit);
+  }
+}
+
+/** A worker and the library in one file of JavaScript, beside the packages. */
+export async function bundleWorker(worker: string): Promise<string> {
+  const path = `./node_modules/.cache/worker-${crypto.randomUUID()}.mjs`;
+  const file = fileURLToPath(new URL(path, import.meta.url));
+  const { build, stop } = await load<Esbuild>("esbuild");
+  await build({
+    entryPoints: [fileURLToPath(new URL(worker, import.meta.url))],
+    bundle: true,
+    format: "esm",
+    target: "es2022",
+    platform: "node",
+    packages: "external",
+    outfile: file,
+  });
+  await stop();
+  return file;
+}

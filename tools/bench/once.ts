@@ -1,0 +1,64 @@
+/**
+ * How soon does everybody have the result of a run? Many callers in several
+ * processes want it at the same time: the time from the end of the run until the
+ * last of them has it, and the commands that it took.
+ */
+import { rm } from "node:fs/promises";
+import { pathToFileURL } from "node:url";
+
+import { spawnScript } from "../../tests/support/process.ts";
+import { bundleWorker } from "./crew.ts";
+import {
+  type Cell,
+  inRounds,
+  quantile,
+  type Report,
+  type Settings,
+} from "./harness.ts";
+import type { Answer, Order } from "./once_worker.ts";
+
+const SUBJECTS = ["once()", "a loop, every 100 ms", "a loop, every 10 ms"];
+const PROCESSES = 5;
+const CALLERS = 500;
+const RUN_MS = 300;
+
+export async function onceForAll({ url, quick }: Settings): Promise<Report> {
+  const rounds = quick ? 3 : 31;
+  const file = await bundleWorker("./once_worker.ts");
+  const workers = Array.from(
+    { length: PROCESSES },
+    () => spawnScript(pathToFileURL(file), [url]),
+  );
+  const commands = new Map<string, number[]>();
+  let serial = 0;
+  const measure = async (subject: string) => {
+    const key = `bench:once:${++serial}`;
+    const callers = CALLERS / PROCESSES;
+    const order: Order = { subject, key, callers, runMs: RUN_MS };
+    const answers = await Promise.all(workers.map(async (worker) => {
+      worker.send(order);
+      return await worker.next("served") as unknown as Answer;
+    }));
+    const ends = answers.flatMap(({ endedAt }) => endedAt ?? []);
+    if (ends.length !== 1) throw new Error(`${subject}: ${ends.length} runs`);
+    const sum = answers.reduce((sum, { commands }) => sum + commands, 0);
+    commands.set(subject, [...commands.get(subject) ?? [], sum]);
+    return Math.max(...answers.map(({ servedAt }) => servedAt)) - ends[0];
+  };
+  try {
+    await Promise.all(workers.map((worker) => worker.next("ready")));
+    const outcomes = await inRounds(SUBJECTS, rounds, measure);
+    const rows = outcomes.map(({ absolute }, i): Record<string, Cell> => ({
+      "": SUBJECTS[i],
+      "ms to the last caller": absolute,
+      commands: quantile(commands.get(SUBJECTS[i])!, 0.5),
+    }));
+    const title = `One run for ${CALLERS} callers in ${PROCESSES} processes: ` +
+      "from its end until the last of them has the result, less is better; " +
+      `median (quartiles) of ${rounds} rounds with a run of ${RUN_MS} ms`;
+    return { name: "once", title, rows };
+  } finally {
+    for (const worker of workers) await worker[Symbol.asyncDispose]();
+    await rm(file);
+  }
+}

@@ -1,0 +1,89 @@
+/** A process whose callers all want one result: the far side of once.ts. */
+import process from "node:process";
+
+import { once } from "../../mod.ts";
+import { args, lines, say } from "../../tests/support/child.ts";
+import { type Ioredis, type IoredisPackage, load } from "./packages.ts";
+
+/** What to do. */
+export interface Order {
+  readonly subject: string;
+  readonly key: string;
+  readonly callers: number;
+  /** How long the function takes, in milliseconds. */
+  readonly runMs: number;
+}
+
+/** What came of it; times are in milliseconds of the clock that all share. */
+export interface Answer {
+  /** When the function ended, if it ran here. */
+  readonly endedAt: number | undefined;
+  /** When the last caller had the result. */
+  readonly servedAt: number;
+  /** How many commands this process has sent. */
+  readonly commands: number;
+}
+
+type Run = () => Promise<string>;
+type Get = (client: Ioredis, key: string, run: Run) => Promise<unknown>;
+
+const subjects: Readonly<Record<string, Get>> = {
+  "once()": (client, key, run) => once(client, key, run, { ttl: 10 }),
+  "a loop, every 100 ms": (client, key, run) => loop(client, key, run, 100),
+  "a loop, every 10 ms": (client, key, run) => loop(client, key, run, 10),
+};
+
+/** What people write by hand: whoever gets the lock runs, and the others look. */
+async function loop(
+  client: Ioredis,
+  key: string,
+  run: Run,
+  pauseMs: number,
+): Promise<unknown> {
+  const look = () => client.get(`${key}:result`);
+  let stored = await look();
+  while (stored === null) {
+    if (await client.set(key, "owner", "PX", 10_000, "NX") === "OK") {
+      // A run may have ended between the two commands.
+      stored = await look();
+      if (stored === null) {
+        stored = JSON.stringify(await run());
+        await client.set(`${key}:result`, stored, "PX", 2_000);
+      }
+      await client.del(key);
+    } else {
+      await pause(pauseMs);
+      stored = await look();
+    }
+  }
+  return JSON.parse(stored);
+}
+
+const pause = (ms: number) => new Promise((done) => setTimeout(done, ms));
+const now = () => performance.timeOrigin + performance.now();
+
+const [url] = args;
+const { Redis } = await load<IoredisPackage>("ioredis");
+let commands = 0;
+const { sendCommand } = Redis.prototype;
+Redis.prototype.sendCommand = function (command, more) {
+  commands++;
+  return sendCommand.call(this, command, more);
+};
+const client = new Redis(url);
+await client.ping();
+say({ type: "ready" });
+for await (const { subject, key, callers, runMs } of lines<Order>()) {
+  commands = 0;
+  let endedAt: number | undefined;
+  const run = async () => {
+    await pause(runMs);
+    endedAt = now();
+    return "result";
+  };
+  const call = () => subjects[subject](client, key, run);
+  await Promise.all(Array.from({ length: callers }, call));
+  const answer: Answer = { endedAt, servedAt: now(), commands };
+  say({ type: "served", ...answer });
+}
+process.exit();

@@ -1,0 +1,22 @@
+/**
+ * Has the tests use the newest version of each client, whatever the manifests say: for the
+ * weekly run, whose working copy is thrown away.
+ */
+import { spawnSync } from "node:child_process";
+import process from "node:process";
+
+import { bringDeno, ROOT } from "../bring.mjs";
+
+const CLIENTS = [
+  ...["ioredis", "redis", "@upstash/redis", "@valkey/valkey-glide"],
+  ...["pg", "postgres", "@electric-sql/pglite"],
+];
+
+const latest = CLIENTS.map((name) => `${name}@latest`);
+run("npm", ["install", "--prefix", "tests", "--no-audit", ...latest]);
+run(await bringDeno(), ["outdated", "--update", "--latest", ...CLIENTS]);
+
+function run(program, args) {
+  const { status } = spawnSync(program, args, { cwd: ROOT, stdio: "inherit" });
+  if (status !== 0) process.exit(1);
+}
