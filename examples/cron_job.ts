@@ -1,20 +1,19 @@
 /**
- * A cron job runs on every server, and should run on one. Here the others wait until it is
- * done. If the server dies that runs it, another one runs it again from the start. A server
- * whose clock is late finds that it was done.
+ * Runs a cron job on only one of the hosts that start it. The others wait, and one of them
+ * restarts the job if that host dies. A host that starts late finds the job already done.
  *
- *     0 3 * * *  REDIS_URL=redis://localhost:6379 deno run -A examples/cron_job.ts
+ *     0 3 * * *  deno run --allow-net=localhost:6379 --allow-env examples/cron_job.ts
  */
 import { lockKey, once } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
 import process from "node:process";
 import { setTimeout } from "node:timers/promises";
 
-/** Stands for the work of a night. */
+/** Stands in for the nightly job. */
 async function writeReport(signal: AbortSignal): Promise<{ pages: number }> {
   const pages = 3;
   for (let page = 1; page <= pages; page++) {
-    // Aborted if the lock is lost: then another host may have begun.
+    // The signal aborts if the lock is lost, because another host may take over.
     await setTimeout(500, undefined, { signal });
     console.log(`wrote page ${page}`);
   }
@@ -22,7 +21,7 @@ async function writeReport(signal: AbortSignal): Promise<{ pages: number }> {
 }
 
 const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
-  // After a failover, the connection may stay open at the former primary.
+  // Reconnect if a failover has demoted this server.
   reconnectOnError: (e) =>
     /\b(READONLY|LOADING|MASTERDOWN) /.test(e.message) && 2,
 });
@@ -32,8 +31,8 @@ try {
     redis,
     lockKey("cron", "report", date),
     (lock) => writeReport(lock.signal),
-    // For how many seconds the job counts as done; and how long it takes until
-    // another host takes over from one that died. The job itself may take longer.
+    // Remember the result for a day, and take over from a dead host after 10 seconds.
+    // The job itself can take longer than that.
     { keep: 86_400, ttl: 10 },
   );
   console.log(`the report of ${date} has ${pages} pages`);

@@ -1,8 +1,8 @@
 /**
- * Several servers run, and one of them should poll, consume or schedule: the leader. If
- * it dies, another one takes over within `ttl`; if it stops, at once.
+ * Elects one of several servers to poll, consume or schedule. If the leader crashes, another
+ * server takes over within `ttl`. If it shuts down, another takes over immediately.
  *
- *     REDIS_URL=redis://localhost:6379 deno run -A examples/leader.ts
+ *     deno run --allow-net=localhost:6379 --allow-env --allow-sys=hostname examples/leader.ts
  */
 import { lead } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
@@ -11,12 +11,12 @@ import process from "node:process";
 import { setTimeout } from "node:timers/promises";
 
 const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
-  // After a failover, the connection may stay open at the former primary.
+  // Reconnect if a failover has demoted this server.
   reconnectOnError: (e) =>
     /\b(READONLY|LOADING|MASTERDOWN) /.test(e.message) && 2,
-  // While Redis is silent, a command that never ends would keep SIGTERM waiting.
+  // Without a timeout, a command to an unresponsive Redis would delay the shutdown.
   commandTimeout: 5_000,
-  // Replaces a connection whose host has died, or nobody would lead.
+  // Replace a dead connection, so that this server can lead again.
   socketTimeout: 5_000,
 });
 redis.on("error", (error) => console.error(error.message));
@@ -24,20 +24,20 @@ const shutdown = new AbortController();
 process.once("SIGTERM", () => shutdown.abort());
 process.once("SIGINT", () => shutdown.abort());
 
-/** Stands for the work of the leader. What it starts, it starts again after a crash. */
+/** Stands in for the leader's work, which must be safe to repeat after a crash. */
 async function startWhatIsDue(): Promise<void> {
   const count = await redis.incr("polls");
   console.log(`poll ${count} by ${process.pid}`);
 }
 
 await lead(redis, "lock:poller", async ({ signal }) => {
-  // Aborts when this server should stop, or may not be the leader any more.
+  // The signal aborts on shutdown, or when this server may no longer be the leader.
   while (!signal.aborted) {
-    // A poll that fails does not end the lead.
+    // Keep leading even if one poll fails.
     await startWhatIsDue().catch((error) => console.error(error.message));
-    // The pause ends early, with an error that lead() knows.
+    // On abort, this throws an AbortError, which lead() treats as a normal stop.
     await setTimeout(200, undefined, { signal });
   }
 }, { ttl: 10, label: `${hostname()} ${process.pid}`, signal: shutdown.signal });
 
-redis.disconnect(); // quit() would wait for an answer
+redis.disconnect(); // quit() would hang if Redis is down

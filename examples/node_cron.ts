@@ -1,10 +1,9 @@
 /**
- * A cron job runs on every server, and should run on one. With node-cron 4.6 or later,
- * a lock for each run decides which.
+ * Runs each tick of a node-cron task on only one server. This needs node-cron 4.6 or later.
  *
- *     REDIS_URL=redis://localhost:6379 deno run -A examples/node_cron.ts
+ *     deno run --allow-net=localhost:6379 --allow-env examples/node_cron.ts
  *
- * If that server dies, the run is not repeated. Where it must be, see cron_job.ts.
+ * If that server dies, no one repeats the run. If you need that, see cron_job.ts.
  */
 import { acquireLock, lockKey } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
@@ -12,7 +11,7 @@ import { schedule, setRunCoordinator } from "node-cron";
 import process from "node:process";
 
 const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
-  // After a failover, the connection may stay open at the former primary.
+  // Reconnect if a failover has demoted this server.
   reconnectOnError: (e) =>
     /\b(READONLY|LOADING|MASTERDOWN) /.test(e.message) && 2,
 });
@@ -21,18 +20,25 @@ setRunCoordinator({
   /** `run` is the name of the task and its time; `leaseMs` is `distributedLease`. */
   async shouldRun(run, leaseMs) {
     const lock = await acquireLock(redis, lockKey("cron", run), {
-      ttl: leaseMs / 1_000,
+      ttlMs: leaseMs,
       throwOnFail: false,
     });
-    // Never released: a server whose clock is late asks after the run has ended.
+    // Never release it, or a server with a slow clock would repeat the run.
     return lock !== null;
   },
 });
 
-schedule(process.env.SCHEDULE ?? "0 3 * * *", ({ date }) => {
+const task = schedule(process.env.SCHEDULE ?? "0 3 * * *", ({ date }) => {
   console.log(`run of ${date.toISOString()}`); // … your job …
 }, {
   name: "report",
   distributed: true,
-  distributedLease: 60_000, // more than the clocks of your servers differ
+  distributedLease: 60_000, // longer than the difference between your servers' clocks
 });
+
+async function stop(): Promise<void> {
+  await task.stop();
+  redis.disconnect();
+}
+process.once("SIGINT", stop);
+process.once("SIGTERM", stop);

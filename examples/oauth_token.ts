@@ -1,11 +1,12 @@
 /**
- * Two requests refresh the same OAuth token, and the provider revokes it: each refresh
- * token may be used once. Here the first request refreshes it, and the others wait.
+ * Refreshes an OAuth token only once, because providers revoke a refresh token that is used
+ * twice. The first request refreshes it, and the others wait.
  *
- *     TOKEN_URL=https://… CLIENT_ID=… deno run -A examples/oauth_token.ts ann
+ *     export TOKEN_URL=https://auth.example.com/token CLIENT_ID=…
+ *     deno run --allow-net=localhost:6379,auth.example.com --allow-env examples/oauth_token.ts ann
  *
- * If the process dies after the provider has answered and before the new token is stored,
- * the next one sends the old token again. Most providers accept that for some seconds.
+ * If the process dies before it has stored the new token, the next one sends the old token
+ * again. Many providers accept that for a few seconds.
  */
 import { lockKey, once } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
@@ -13,7 +14,7 @@ import { createHash } from "node:crypto";
 import process from "node:process";
 
 const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
-  // After a failover, the connection may stay open at the former primary.
+  // Reconnect if a failover has demoted this server.
   reconnectOnError: (e) =>
     /\b(READONLY|LOADING|MASTERDOWN) /.test(e.message) && 2,
 });
@@ -26,7 +27,7 @@ interface Tokens {
 }
 
 async function load(user: string): Promise<Tokens> {
-  const text = await redis.get(`tokens:${user}`); // … or from your database
+  const text = await redis.get(`tokens:${user}`); // or from your database
   if (text === null) throw new Error(`${user} has to log in`);
   return JSON.parse(text);
 }
@@ -55,8 +56,8 @@ async function refresh(user: string, { refresh }: Tokens): Promise<void> {
 async function accessToken(user: string): Promise<string> {
   const tokens = await load(user);
   if (tokens.expiresAt > Date.now() + 60_000) return tokens.access;
-  // Old and new tokens have different locks, so a request that still has the old ones
-  // finds that they were used. A hash, as the keys of locks are no secret.
+  // The key depends on the tokens, so a request that still has the old ones finds that
+  // they were already refreshed. It is a hash because lock keys are not secret.
   const hash = createHash("sha256").update(JSON.stringify(tokens)).digest(
     "hex",
   );

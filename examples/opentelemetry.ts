@@ -1,11 +1,10 @@
 /**
- * Locks as OpenTelemetry sees them: a span for each hold and each refusal, and
- * what a dashboard is made of: how long locks are waited for and held, how
- * often they are refused and lost.
+ * Reports locks to OpenTelemetry. Each hold and each refusal becomes a span. Metrics show how
+ * long locks are waited for and held, and how often they are refused or lost.
  *
- *     REDIS_URL=redis://… deno run -A examples/opentelemetry.ts
+ *     deno run --allow-net=localhost:6379 --allow-env examples/opentelemetry.ts
  *
- * It prints what an exporter would send. Without REDIS_URL it locks in memory().
+ * It prints what an exporter would send. Without REDIS_URL, it keeps its locks in memory().
  */
 import {
   type Attributes,
@@ -32,23 +31,23 @@ export interface Telemetry {
   tracer: Tracer;
   meter: Meter;
   /**
-   * What kind of lock a key is, for metrics: each value is a time series of its
-   * own, so never the key itself. By default the prefix given to `lockKey()`.
+   * Groups keys for metrics. Each value becomes a time series, so never return the
+   * key itself. Default: the prefix given to `lockKey()`.
    */
   kindOf?: (key: string) => string;
 }
 
-/** A hold that nobody has heard the end of. */
+/** A hold whose span hasn't ended yet. */
 interface OpenHold {
   key: string;
   span: Span;
   /** Milliseconds since 1970. */
   since: number;
-  /** When it was asked for. If it was free then, `heldMs` counts from there. */
+  /** When the lock was requested. If it was free, `heldMs` counts from this time. */
   asked: number;
 }
 
-/** How many spans of one key stay open. No event ends a hold that was handed over. */
+/** Limits the open spans per key, because no event ends a hold that was handed over. */
 const MOST_OPEN = 100;
 
 /** Seconds, from a round trip to a batch job. */
@@ -73,17 +72,17 @@ export function telemetry(
   const refusals = meter.createCounter("lock.refusals");
   const losses = meter.createCounter("lock.losses");
   const failures = meter.createCounter("lock.failures", {
-    description: "Extensions and releases without an answer",
+    description: "Extensions and releases that failed",
   });
 
-  // A key may have several holds: with `permits` or `shared`, or as the next one is granted
-  // before the release is answered.
+  // A key may have several holds: with `permits` or `shared`, or when the next one is granted
+  // before the reply to the release arrives.
   const open = new Map<string, OpenHold[]>();
 
   /**
-   * An event does not name its hold, so it is found by its start; or else it is the latest.
-   * Holds of one key that begin together may be confused, and the release of a lost one may
-   * end the span of another.
+   * Events don't identify their hold, so this picks the one with the closest start time. It can
+   * confuse holds of one key that started together, and the release of a lost hold can end
+   * another hold's span.
    */
   function holdOf(event: LockEvent | RefreshFailedEvent): OpenHold | undefined {
     const heldMs = "heldMs" in event ? event.heldMs : 0;
@@ -99,7 +98,7 @@ export function telemetry(
     outcome: string,
     heldMs?: number,
   ): void {
-    if (hold === undefined) return; // Ended before: lost, and then released.
+    if (hold === undefined) return; // It was lost before its release.
     const { key } = hold;
     const others = open.get(key)!.filter((other) => other !== hold);
     if (others.length > 0) open.set(key, others);
@@ -125,7 +124,7 @@ export function telemetry(
         if (event.fencingToken !== undefined) {
           attributes["lock.fencing_token"] = event.fencingToken;
         }
-        // Of the span that is active here: the request that wants the lock.
+        // Its parent is the active span, usually the request that wanted the lock.
         const options = { startTime: since, attributes };
         const span = tracer.startSpan("lock.hold", options);
         const asked = since - event.tookMs;
@@ -137,7 +136,7 @@ export function telemetry(
       case "refused": {
         acquiring.record(event.tookMs / 1000, { ...kind, outcome: type });
         refusals.add(1, kind);
-        // No error: that somebody else has it is what a lock is for.
+        // A refusal is normal, so the span is not marked as an error.
         const startTime = Date.now() - event.tookMs;
         if (event.retryAfterMs !== undefined) {
           attributes["lock.retry_after_ms"] = event.retryAfterMs;
@@ -183,7 +182,7 @@ export function telemetry(
   };
 }
 
-/** Something to look at: a hold, a refusal, and a hold that is lost. */
+/** Produces sample data: a hold, a refusal and a lost lock. */
 export async function showcase(on: LockTarget): Promise<void> {
   const key = lockKey("report", 7);
   await withLock(on, key, async (lock) => {
@@ -230,7 +229,7 @@ if (process.argv[1] === fileURLToPath(import.meta.url)) {
   } else {
     await showcase(memory({ onEvent }));
   }
-  // Both tell what they have been keeping back.
+  // Shutting down flushes whatever is still buffered.
   await metrics.shutdown();
   await spans.shutdown();
 }

@@ -1,25 +1,26 @@
 /**
- * An API allows four calls at a time, and one customer uses up all of them. Here each tenant
- * has at most two, and all tenants together four, over all servers.
+ * Shares an API that allows four calls at a time, so that no customer can use all of them. Across
+ * all servers, each tenant gets at most two calls, and all tenants together get four.
  *
- *     API_URL=https://… deno run -A examples/tenant_limit.ts ann bob
+ *     export API_URL=https://api.example.com
+ *     deno run --allow-net=localhost:6379,api.example.com --allow-env examples/tenant_limit.ts ann
  *
- * The permits of a server that dies are free again after `ttl`.
+ * If a server dies, its permits become free after `ttl`.
  */
 import { lockKey, withLock } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
 import process from "node:process";
 
 const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
-  // After a failover, the connection may stay open at the former primary.
+  // Reconnect if a failover has demoted this server.
   reconnectOnError: (e) =>
     /\b(READONLY|LOADING|MASTERDOWN) /.test(e.message) && 2,
 });
 
-/** Runs `call` as one of two for `tenant`, and of four in all. */
+/** Runs `call` within both the tenant's limit and the total limit. */
 function limited<T>(tenant: string, call: () => Promise<T>): Promise<T> {
   const options = { ttl: 10, waitMs: 60_000 };
-  // The narrow limit first: a tenant that waits for it is not in the queue of all others.
+  // Acquire the tenant's permit first, so that one tenant can't fill the common queue.
   return withLock(
     redis,
     lockKey("api", tenant),
