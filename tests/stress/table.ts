@@ -7,26 +7,25 @@ import { compared } from "./libraries/all.ts";
 import { describe, failureOf } from "./verdict.ts";
 
 const LEGEND =
-  `Each library runs as its own documentation shows, on a client with default
-settings, and ioredis with \`failoverDetector\` for Sentinel. A client that holds the lock writes to a register on
-another server every 10 ms, for as long as the library says that the lock is held.
-So two holders at once show in the register, by the times of their checks on one
-clock, and not by what a library reports.
+  `Each library is called as its documentation shows, on a client with default
+settings, except that ioredis has \`failoverDetector\` for Sentinel. While a library
+reports its lock as held, the client writes to a register on another server every
+10 ms. The register reveals overlapping holders, whatever the library reports.
 
-- **✓**: never two holders, and the next client got the lock. **✗**: the failure
-  follows. After **two holders** stands how many writes came from a client whose
-  successor already had the lock.
-- **told**: how long after the fault the holder was told that its lock was lost.
-  **kept**: it kept the lock until it released it.
-- **next**: how long after the fault the next client got the lock; or after the
-  release, if the holder released it.
+- **✓**: there were never two holders, and the next client got the lock.
+- **✗**: the library failed. After **two holders** comes the number of writes from a
+  client whose successor already had the lock.
+- **told**: how long after the fault the holder learned that it had lost the lock.
+- **kept**: the holder kept the lock until it released it.
+- **next**: how long the next client took to get the lock, counted from the release
+  if there was one, and otherwise from the fault.
 - **\\***: no lock on a single server can prevent a second holder here, but a
-  resource can refuse the writes of the first by their
-  [fencing tokens](fencing.md). Only writes that the register accepted count.
+  resource can reject the first holder's writes by checking
+  [fencing tokens](fencing.md). Only writes that the register accepted are counted.
 - **–**: the library can't cancel a wait, or PostgreSQL has no such fault.
 
-The results are of one run. Where only one or two writes are stale, another run may
-have none.`;
+These results come from a single run. Where only one or two writes were stale,
+another run may show none.`;
 
 /**
  * The section, without a heading.
@@ -51,19 +50,19 @@ export function section(results: Results, servers: string): string {
   });
   return [
     LEGEND,
-    table(["what happens", ...names], [...rows, ["**✓**", ...totals]]),
-    `Leases last 2 s, or 10 s where the holder has to keep its lock. Node ${process.versions.node}, ${servers}; \`npm run faults\` repeats it.`,
+    table(["Fault", ...names], [...rows, ["**✓**", ...totals]]),
+    `Leases last 2 s, or 10 s where the holder has to keep its lock. Measured with \`npm run faults\` on Node ${process.versions.node}, ${servers}.`,
     setup.join("\n"),
   ].join("\n\n");
 }
 
-/** What the README has of it. */
+/** The summary for the README. */
 export function summary(results: Results): string {
   const fenced = [...results.keys()].filter((it) => it.needsFencing).length;
   const names = Object.keys([...results.values()][0] ?? {});
-  return `How many faults each library withstood, such as a suspended process, a
-restarted server or a failover: there was never a second holder, and the next client got the lock. For
-${fenced} of them that takes [fencing tokens](docs/fencing.md).
+  return `We put each library through the same faults, such as a paused process, a server
+restart and a failover. A library passes if there is never a second holder and the next client gets the lock. For
+${fenced} of the faults, this requires [fencing tokens](docs/fencing.md).
 
 ${
     table(names.map((name) => name.replace("ours", "this library")), [
@@ -71,10 +70,10 @@ ${
     ])
   }
 
-What happened after each: [Seen under faults](docs/guarantees.md#seen-under-faults).`;
+See the [results for each fault](docs/guarantees.md#seen-under-faults).`;
 }
 
-/** `13 of 22`: without those that the library can't take part in. */
+/** For example, `13 of 22`. Faults that don't apply to the library are left out. */
 function passedBy(name: string, results: Results): string {
   const all = [...results].flatMap(([scenario, { [name]: result }]) =>
     result === undefined ? [] : [failureOf(scenario, result)]
@@ -91,7 +90,7 @@ function table(head: readonly string[], rows: readonly string[][]): string {
 /** `redlock 5.0.0-beta.2` */
 function withVersion(name: string): string {
   const manifest = new URL(
-    `../bench/node_modules/${name}/package.json`,
+    `../../tools/bench/node_modules/${name}/package.json`,
     import.meta.url,
   );
   const { version } = JSON.parse(readFileSync(manifest, "utf8"));

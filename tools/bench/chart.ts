@@ -77,7 +77,7 @@ export function chartOf(title: string, bars: readonly Bar[]): string {
     }" rx="8" />`,
     `  <text class="title" x="24" y="34">${title}</text>`,
     `  <text class="head" x="${LEFT}" y="70">Acquisitions per second</text>`,
-    `  <text class="head" x="${RIGHT}" y="70">Worst-off waiter, of an equal share</text>`,
+    `  <text class="head" x="${RIGHT}" y="70">Worst-off waiter, % of a fair share</text>`,
   ];
   for (const [i, bar] of bars.entries()) {
     const y = TOP + i * ROW;
