@@ -1,6 +1,8 @@
 /** Acquires a lock in the way of libraries that count retries instead of time. */
 
 import { connect } from "../connect.ts";
+import { runCall } from "../core/attempt/call.ts";
+import { CallStart } from "../core/attempt/disconnects.ts";
 import { type Backend, clockOf } from "../core/backend/backend.ts";
 import { responseMs } from "../core/backend/timeout.ts";
 import {
@@ -10,8 +12,6 @@ import {
 } from "../core/common/errors.ts";
 import type { LockOptions } from "../core/common/options.ts";
 import { readKeys, readOptions } from "../core/common/settings.ts";
-import { runCall } from "../core/attempt/call.ts";
-import { CallStart } from "../core/attempt/disconnects.ts";
 import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";
 import type { DistributedLock } from "../distributed_lock.ts";
 import { acquireOn, ACQUIRING } from "../lock/acquire.ts";

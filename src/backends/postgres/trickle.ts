@@ -1,7 +1,7 @@
 /** Hands background statements to a pool little by little, so that renewals get in between. */
 
-import { systemClock, within } from "../../core/util/clock.ts";
 import type { Registry } from "../../core/hold/registry.ts";
+import { systemClock, within } from "../../core/util/clock.ts";
 
 /** How many may be under way. Withdrawals for one key take about a millisecond each. */
 const MOST = 100;

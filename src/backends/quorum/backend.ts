@@ -13,10 +13,20 @@ import {
   type Verdict,
 } from "../../core/backend/backend.ts";
 import { awaitCleanUps } from "../../core/backend/clean_ups.ts";
-import type { Clock } from "../../core/util/clock.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
 import type { LockEvent } from "../../core/common/events.ts";
 import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
+import type { Clock } from "../../core/util/clock.ts";
+import { attempting, type Vote } from "./attempt.ts";
+import { extendAt } from "./extensions.ts";
+import { takeTurns } from "./gate.ts";
+import {
+  forceRelease,
+  freeTurn,
+  inspect,
+  inspectAll,
+  scan,
+} from "./inspect.ts";
 import {
   askAll,
   count,
@@ -28,17 +38,7 @@ import {
   type Question,
   verdictOf,
 } from "./quorum.ts";
-import { attempting, type Vote } from "./attempt.ts";
-import { extendAt } from "./extensions.ts";
-import {
-  forceRelease,
-  freeTurn,
-  inspect,
-  inspectAll,
-  scan,
-} from "./inspect.ts";
 import { renaming } from "./rename.ts";
-import { takeTurns } from "./gate.ts";
 import { type OpenRelease, Votes } from "./votes.ts";
 
 /** How a quorum is set up. */

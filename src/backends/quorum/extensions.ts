@@ -5,8 +5,8 @@
 
 import type { Backend, Claim } from "../../core/backend/backend.ts";
 import { hasNoReply, LockBackendError } from "../../core/common/errors.ts";
-import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
 import { mapKeyOf } from "../../core/common/map_key.ts";
+import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
 
 /** The extensions of each member that may shorten a lease, until they are answered. */
 const shortening = new WeakMap<Backend, Set<Claim>>();

@@ -4,12 +4,10 @@
  * on one server. Whoever has the turn asks the quorum, and later releases both.
  */
 
-import { reasonOf, unlessAborted } from "../../core/util/aborts.ts";
 import { attempt, claimFor } from "../../core/attempt/attempt.ts";
 import type { Refusal, Wanted } from "../../core/backend/backend.ts";
-import { responseMs } from "../../core/backend/timeout.ts";
 import { holdUp } from "../../core/backend/clean_ups.ts";
-import { pause, within } from "../../core/util/clock.ts";
+import { responseMs } from "../../core/backend/timeout.ts";
 import {
   hasNoReply,
   isLasting,
@@ -20,9 +18,11 @@ import {
   type QueueReturn,
   type Terms,
 } from "../../core/hold/hold_driver.ts";
+import { registryOf } from "../../core/hold/registry.ts";
+import { reasonOf, unlessAborted } from "../../core/util/aborts.ts";
+import { pause, within } from "../../core/util/clock.ts";
 import type { WaitOptions } from "../../core/wait/caller_queues.ts";
 import { driverOf } from "../../core/wait/queue_driver.ts";
-import { registryOf } from "../../core/hold/registry.ts";
 import { waitBy } from "../../core/wait/wait.ts";
 import {
   answeredInTime,

@@ -1,9 +1,10 @@
 /** What can be seen of locks over a quorum, and how they are released by force. */
 
 import type { Backend, Entry } from "../../core/backend/backend.ts";
-import { type LockBackendError, toFailure } from "../../core/common/errors.ts";
 import { pagesOf } from "../../core/backend/scan.ts";
+import { type LockBackendError, toFailure } from "../../core/common/errors.ts";
 import { registryOf } from "../../core/hold/registry.ts";
+import { turnOf } from "./gate.ts";
 import {
   askAll,
   count,
@@ -15,7 +16,6 @@ import {
   type Outcome,
   type Quorum,
 } from "./quorum.ts";
-import { turnOf } from "./gate.ts";
 
 /** The owner that a release sets for a moment, to keep the lock for a waiter. It holds nothing. */
 const RESERVED = /^next [\da-f*]+ /;

@@ -8,11 +8,11 @@ import {
   clockOf,
   type Hold,
 } from "../../core/backend/backend.ts";
+import { noAnswer } from "../../core/backend/timeout.ts";
+import { isTransient, LockBackendError } from "../../core/common/errors.ts";
 import { onAbort, reasonOf, type Signal } from "../../core/util/aborts.ts";
 import { whenLate } from "../../core/util/clock.ts";
-import { isTransient, LockBackendError } from "../../core/common/errors.ts";
 import { perObject } from "../../core/util/per_object.ts";
-import { noAnswer } from "../../core/backend/timeout.ts";
 import { leftToAnswerMs, noteAnswer } from "./quorum.ts";
 
 /** How often to ask a server on which somebody waits. */

@@ -5,7 +5,7 @@ import {
   clockOf,
   type Verdict,
 } from "../../core/backend/backend.ts";
-import { type Clock, whenLate } from "../../core/util/clock.ts";
+import { noAnswer, STALL_MS } from "../../core/backend/timeout.ts";
 import {
   asLasting,
   asTransient,
@@ -15,7 +15,7 @@ import {
   LockBackendError,
   toFailure,
 } from "../../core/common/errors.ts";
-import { noAnswer, STALL_MS } from "../../core/backend/timeout.ts";
+import { type Clock, whenLate } from "../../core/util/clock.ts";
 
 /**
  * The default timeout of one server: longer than a lost packet takes across an ocean,

@@ -1,6 +1,5 @@
 /** The channel on which a process is notified by one server, while it has waiters. */
 
-import type { Listener, Subscriber } from "./connections.ts";
 import type { Verdict } from "../../core/backend/backend.ts";
 import type {
   Notification,
@@ -10,8 +9,9 @@ import type {
   QueueRequest,
   Release,
 } from "../../core/backend/server_queue.ts";
-import { systemClock } from "../../core/util/clock.ts";
 import { drawOwner } from "../../core/common/owners.ts";
+import { systemClock } from "../../core/util/clock.ts";
+import type { Listener, Subscriber } from "./connections.ts";
 import { SubscriptionWatch } from "./subscription_watch.ts";
 
 /** The name of a channel is this, followed by that of the inbox. */

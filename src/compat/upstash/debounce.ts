@@ -17,9 +17,9 @@ import {
   clockOf,
   type Debouncer,
 } from "../../core/backend/backend.ts";
+import { withReplyLimit } from "../../core/backend/timeout.ts";
 import { pause } from "../../core/util/clock.ts";
 import { perObject } from "../../core/util/per_object.ts";
-import { withReplyLimit } from "../../core/backend/timeout.ts";
 
 /** A waiting call of this process, with the time when it asks. */
 interface WaitingCall {

@@ -1,9 +1,9 @@
 /** Finds out what kind of PostgreSQL client there is, by its methods. */
 
 import { kindOf, wrongType } from "../../../core/common/checks.ts";
+import type { PostgresAdapter } from "./adapter.ts";
 import { type PgPool, pgPool } from "./pg.ts";
 import { type PgLite, pgLite } from "./pglite.ts";
-import type { PostgresAdapter } from "./adapter.ts";
 import { type SqlFunction, sqlFunction } from "./sql_function.ts";
 
 export type { PgLite, PgPool, PostgresAdapter, SqlFunction };

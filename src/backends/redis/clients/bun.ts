@@ -1,12 +1,12 @@
 /** Port for Bun's built-in client. */
 
-import { command } from "./command.ts";
 import {
   type ConnectionListener,
   keepListening,
   track,
 } from "../../shared/connections.ts";
 import type { RedisAdapter } from "./adapter.ts";
+import { command } from "./command.ts";
 
 /** The members of Bun's `RedisClient` that are used. */
 export interface BunClient {

@@ -3,8 +3,8 @@
  * ones.
  */
 
-import { command, type CommandFunction, scan } from "./command.ts";
 import type { RedisAdapter } from "./adapter.ts";
+import { command, type CommandFunction, scan } from "./command.ts";
 
 /** The members of a client with callbacks that are used. */
 export interface CallbackClient {

@@ -3,10 +3,10 @@
  * clusters.
  */
 
-import { slotOf, tagFor } from "./slots.ts";
+import type { RedisAdapter } from "./adapter.ts";
 import { command, type CommandFunction, scan } from "./command.ts";
 import { keyAt, type Master, mastersOf } from "./masters.ts";
-import type { RedisAdapter } from "./adapter.ts";
+import { slotOf, tagFor } from "./slots.ts";
 
 /** The members of an `@db/redis` client that are used. */
 export interface DenoRedisClient {

@@ -1,9 +1,9 @@
 /** Port for Valkey GLIDE 2, for one server and for a Cluster. */
 
-import { command, scan } from "./command.ts";
-import { clustered, emptyWrite, keyAt, mastersOf } from "./masters.ts";
 import type { RedisAdapter } from "./adapter.ts";
 import { whenThereIsRoom } from "./backpressure.ts";
+import { command, scan } from "./command.ts";
+import { clustered, emptyWrite, keyAt, mastersOf } from "./masters.ts";
 
 /** How many random nodes are asked for the masters, as one may have been removed. */
 const MOST_ASKED = 8;

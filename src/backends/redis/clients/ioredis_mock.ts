@@ -1,8 +1,8 @@
 /** Port for ioredis-mock, which replaces ioredis in tests: Redis in memory. */
 
+import type { RedisAdapter } from "./adapter.ts";
 import { scan } from "./command.ts";
 import type { MinimalClient } from "./minimal.ts";
-import type { RedisAdapter } from "./adapter.ts";
 
 /** The members of an `ioredis-mock` client that are used. */
 export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
@@ -28,9 +28,7 @@ export function ioredisMock(client: IoredisMockClient): RedisAdapter {
     setIfAbsent: (key, value, unit, amount) =>
       client.set(key, value, unit, amount, "NX"),
     eval: async (lua, keys, args) =>
-      toReply(
-        await client.eval(withLists(lua), keys.length, ...keys, ...args),
-      ),
+      toReply(await client.eval(withLists(lua), keys.length, ...keys, ...args)),
     scan: (pattern) =>
       // Without the last option, TYPE.
       scan((words) => commands.scan(...words.slice(1, -2)), pattern, prefix),

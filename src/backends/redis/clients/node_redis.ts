@@ -6,13 +6,13 @@
  * `isPlain`.
  */
 
+import type { RedisAdapter } from "./adapter.ts";
+import { withBackpressure } from "./backpressure.ts";
 import { command, scan } from "./command.ts";
 import { byCluster, type Cluster } from "./node_redis/cluster.ts";
 import { type Chaining, evalAndWaitBy } from "./node_redis/replicas.ts";
 import { bySentinel, type Sentinel } from "./node_redis/sentinel.ts";
 import { type Duplicable, listening } from "./node_redis/subscriptions.ts";
-import type { RedisAdapter } from "./adapter.ts";
-import { withBackpressure } from "./backpressure.ts";
 
 /** The members of a node-redis client that are used. */
 export interface NodeRedisClient {

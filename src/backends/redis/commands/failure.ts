@@ -1,16 +1,16 @@
 /** Turns the errors of Redis and its clients into `LockBackendError`s. */
 
-import { NOT_LOCAL } from "../clients/masters.ts";
-import type { RedisAdapter } from "../clients/adapter.ts";
 import { disconnection } from "../../../core/backend/timeout.ts";
 import { isWrongType } from "../../../core/common/checks.ts";
-import { derivedKey } from "./keys.ts";
 import {
   asCut,
   asLasting,
   asTransient,
   LockBackendError,
 } from "../../../core/common/errors.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
+import { NOT_LOCAL } from "../clients/masters.ts";
+import { derivedKey } from "./keys.ts";
 
 /** The message of the ioredis Cluster when it gives up on redirections. */
 const REDIRECTED = /Too many Cluster redirections\. Last error: \w*Error: /;

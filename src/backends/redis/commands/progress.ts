@@ -3,8 +3,8 @@
  * server is up, although the operation has not finished.
  */
 
-import type { RedisAdapter } from "../clients/adapter.ts";
 import { systemClock } from "../../../core/util/clock.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 
 const repliedAt = new WeakMap<RedisAdapter, number>();
 

@@ -1,7 +1,7 @@
 /** Tells of the new connections of a client, with one listener for all that want to know. */
 
-import type { RedisAdapter } from "../clients/adapter.ts";
 import { perObject } from "../../../core/util/per_object.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 
 const reconnectsOf = perObject((redis: RedisAdapter) => {
   const reconnects = { count: 0, listeners: new Set<() => void>() };

@@ -1,10 +1,10 @@
 /** Repeats commands that the server refuses for a moment. */
 
-import { systemClock } from "../../../core/util/clock.ts";
 import {
   isTransient,
   type LockBackendError,
 } from "../../../core/common/errors.ts";
+import { systemClock } from "../../../core/util/clock.ts";
 import { retry } from "../../../core/util/retry.ts";
 import { isMoving } from "./failure.ts";
 

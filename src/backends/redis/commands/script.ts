@@ -1,10 +1,10 @@
 /** Defines Lua scripts, and runs them by their hash. */
 
+import type { Verdict } from "../../../core/backend/backend.ts";
+import { callAsync } from "../../../core/common/errors.ts";
+import { systemClock, within } from "../../../core/util/clock.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
-import type { Verdict } from "../../../core/backend/backend.ts";
-import { systemClock, within } from "../../../core/util/clock.ts";
-import { callAsync } from "../../../core/common/errors.ts";
 import { noteProgress } from "./progress.ts";
 
 /** The names of the keys or arguments of a script. */

@@ -1,7 +1,7 @@
 /** Splits a command for several keys if the server refuses those keys together. */
 
-import type { RedisAdapter } from "../clients/adapter.ts";
 import { LockBackendError } from "../../../core/common/errors.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { failure, isAboutSlots, isAboutSome } from "./failure.ts";
 
 /** The clients that turned out to have a proxy and several shards behind them. */

@@ -8,9 +8,9 @@ import {
 } from "../../../core/backend/debouncer.ts";
 import { drawId } from "../../../core/backend/results.ts";
 import { failing } from "../commands/failure.ts";
-import type { Feature } from "../feature.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { define, meaningOf, run, toNumber } from "../commands/script.ts";
+import type { Feature } from "../feature.ts";
 
 /** The server's time in µs. */
 const NOW = `local time = redis.call("TIME")

@@ -3,15 +3,15 @@
  * `fencedSet()`.
  */
 
-import type { RedisAdapter } from "../clients/adapter.ts";
 import type { Hold, Verdict } from "../../../core/backend/backend.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { failing } from "../commands/failure.ts";
-import type { Feature } from "../feature.ts";
 import { derivedKey } from "../commands/keys.ts";
-import { PRIMARY_ONLY } from "../scripts/primary.ts";
-import { FENCE_MS } from "../scripts/queue.ts";
 import { afterMove } from "../commands/retries.ts";
 import { define, isDone, run, toVerdict } from "../commands/script.ts";
+import type { Feature } from "../feature.ts";
+import { PRIMARY_ONLY } from "../scripts/primary.ts";
+import { FENCE_MS } from "../scripts/queue.ts";
 
 /**
  * Writes unless a greater token was seen. Value and token have the same expiry: if the

@@ -1,6 +1,5 @@
 /** Inspects and lists locks, and releases them by force. */
 
-import type { RedisAdapter } from "../clients/adapter.ts";
 import {
   type Backend,
   type Entry,
@@ -8,27 +7,24 @@ import {
   MOST_SHOWN,
 } from "../../../core/backend/backend.ts";
 import { isReleased } from "../../../core/backend/claim.ts";
-import {
-  drewToken,
-  OWNER_LENGTH,
-  permitsOf,
-} from "../../../core/common/owners.ts";
-import { LockBackendError } from "../../../core/common/errors.ts";
-import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { fromRecord, HEAD_LENGTH } from "../../../core/backend/results.ts";
 import {
   eachWithReplyLimit,
   withReplyLimit,
 } from "../../../core/backend/timeout.ts";
+import { LockBackendError } from "../../../core/common/errors.ts";
+import { leaseIn } from "../../../core/common/owner_lease.ts";
+import {
+  drewToken,
+  OWNER_LENGTH,
+  permitsOf,
+} from "../../../core/common/owners.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { failing, failure } from "../commands/failure.ts";
-import type { Feature } from "../feature.ts";
 import { derivedKey, isDerived, keysOf } from "../commands/keys.ts";
-import { INDEX, readIndex } from "../scripts/queue_index.ts";
-import { PRIMARY_ONLY } from "../scripts/primary.ts";
-import { toMs } from "../scripts/queue_replies.ts";
-import { NOTIFY, SEVERAL } from "../scripts/queue.ts";
-import { afterMove } from "../commands/retries.ts";
+import { noteProgress } from "../commands/progress.ts";
 import { connectionsOf } from "../commands/reconnects.ts";
+import { afterMove } from "../commands/retries.ts";
 import {
   define,
   isDone,
@@ -38,7 +34,11 @@ import {
   UnexpectedReply,
 } from "../commands/script.ts";
 import { sendAcrossShards } from "../commands/split.ts";
-import { noteProgress } from "../commands/progress.ts";
+import type { Feature } from "../feature.ts";
+import { PRIMARY_ONLY } from "../scripts/primary.ts";
+import { NOTIFY, SEVERAL } from "../scripts/queue.ts";
+import { INDEX, readIndex } from "../scripts/queue_index.ts";
+import { toMs } from "../scripts/queue_replies.ts";
 
 /**
  * Puts a character before the owners in a list, which are `step` apart. One that a caller or

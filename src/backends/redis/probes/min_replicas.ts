@@ -9,9 +9,9 @@
  * script.
  */
 
+import { systemClock } from "../../../core/util/clock.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
-import { systemClock } from "../../../core/util/clock.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { masterOrSlotOf } from "../commands/masters.ts";
 import { prepare, type Source } from "../commands/script.ts";

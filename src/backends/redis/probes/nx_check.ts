@@ -5,9 +5,9 @@
  * granted through it.
  */
 
+import { drawOwner } from "../../../core/common/owners.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
-import { drawOwner } from "../../../core/common/owners.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { noteProgress } from "../commands/progress.ts";
 

@@ -11,19 +11,20 @@
  * What is left in any other way ends with its lease.
  */
 
-import type { RedisAdapter } from "../clients/adapter.ts";
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
 import { HOLD_UP_MS } from "../../../core/backend/clean_ups.ts";
-import { systemClock, within } from "../../../core/util/clock.ts";
 import { mapKeyOf } from "../../../core/common/map_key.ts";
-import { drewToken, hasInbox, permitsOf } from "../../../core/common/owners.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
+import { drewToken, hasInbox, permitsOf } from "../../../core/common/owners.ts";
+import { systemClock, within } from "../../../core/util/clock.ts";
 import { perObject } from "../../../core/util/per_object.ts";
 import { CleanUps } from "../../shared/clean_up.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { failure, isAboutSome } from "../commands/failure.ts";
 import { derivedKey, keysAtRest, keysOf } from "../commands/keys.ts";
 import { followMasters } from "../commands/masters.ts";
-import { type Ended, MissedReleases } from "./missed_releases.ts";
+import { onReconnect } from "../commands/reconnects.ts";
+import { define, run, runInFull } from "../commands/script.ts";
 import { type HoldNotes, notesOf } from "../scripts/held_since.ts";
 import {
   memberOf,
@@ -31,9 +32,8 @@ import {
   RELEASE_TO_NEXT,
   SEVERAL,
 } from "../scripts/queue.ts";
-import { onReconnect } from "../commands/reconnects.ts";
 import { type EndRelease, releaseInFull } from "../scripts/release.ts";
-import { define, run, runInFull } from "../commands/script.ts";
+import { type Ended, MissedReleases } from "./missed_releases.ts";
 
 /**
  * How many owners one script looks for, as it blocks the server. For a client that caches, the

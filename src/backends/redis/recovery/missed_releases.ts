@@ -7,9 +7,9 @@
  */
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
-import { systemClock } from "../../../core/util/clock.ts";
 import { mapKeyOf } from "../../../core/common/map_key.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
+import { systemClock } from "../../../core/util/clock.ts";
 
 /**
  * For how long a former primary may answer: Sentinel changes its role after 10 s. A release

@@ -6,9 +6,9 @@
  * with it.
  */
 
-import type { RedisAdapter } from "../clients/adapter.ts";
 import type { Hold } from "../../../core/backend/backend.ts";
 import { mapKeyOf } from "../../../core/common/map_key.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { APART_MS } from "../scripts/leases.ts";
 
 /** How many holds to remember, and how many ends of each. */

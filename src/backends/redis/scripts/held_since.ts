@@ -4,15 +4,15 @@
  * cost nothing more.
  */
 
-import { mayBeDouble, type RedisAdapter } from "../clients/adapter.ts";
-import { systemClock } from "../../../core/util/clock.ts";
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
-import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { mapKeyOf } from "../../../core/common/map_key.ts";
+import { leaseIn } from "../../../core/common/owner_lease.ts";
+import { systemClock } from "../../../core/util/clock.ts";
 import { perObject } from "../../../core/util/per_object.ts";
+import { mayBeDouble, type RedisAdapter } from "../clients/adapter.ts";
 import { derivedKey } from "../commands/keys.ts";
-import { SEVERAL } from "./queue.ts";
 import { define, run } from "../commands/script.ts";
+import { SEVERAL } from "./queue.ts";
 
 /** How long a note lasts, should nobody remove it. It is renewed after half of that. */
 const NOTE_MS = 3_600_000;

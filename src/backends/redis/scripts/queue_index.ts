@@ -4,9 +4,9 @@
  * short waits cost nothing more.
  */
 
-import type { RedisAdapter } from "../clients/adapter.ts";
-import { systemClock } from "../../../core/util/clock.ts";
 import type { QueueRequest } from "../../../core/backend/server_queue.ts";
+import { systemClock } from "../../../core/util/clock.ts";
+import type { RedisAdapter } from "../clients/adapter.ts";
 import { define, run } from "../commands/script.ts";
 
 /** The name of the index. Users have the rights to keys that begin with `lock:`. */

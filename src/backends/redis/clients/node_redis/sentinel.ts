@@ -1,9 +1,9 @@
 /** What differs for a sentinel client of node-redis, which sends commands to the current primary. */
 
 import { pause, systemClock } from "../../../../core/util/clock.ts";
-import { scan } from "../command.ts";
 import type { RedisAdapter } from "../adapter.ts";
 import { withBackpressure } from "../backpressure.ts";
+import { scan } from "../command.ts";
 import { type Duplicable, listening } from "./subscriptions.ts";
 
 /** The members of a sentinel client that are used. */
