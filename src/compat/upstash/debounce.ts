@@ -42,11 +42,11 @@ export function debouncerOf(backend: Backend): Debouncer | undefined {
  */
 export async function debounce(
   backend: Backend,
-  debouncer: Debouncer,
   key: string,
   waitMs: number,
   run: () => unknown,
 ): Promise<void> {
+  const debouncer = debouncerOf(backend)!;
   const clock = clockOf(backend);
   const all = waitingOn(backend);
   const ours = all.get(key) ?? new Set();
