@@ -183,9 +183,8 @@ export class QuorumBackend implements Backend {
     const verdicts: Outcome<Verdict>[] = claims.map(() => undefined);
     /** Claims a lock anew on a server that lacks it, once a majority has extended it. */
     const reclaim = (i: number, answer: Outcome<Extended>, index: number) => {
-      if (
-        verdicts[i] === "done" && isAnswer(answer) && answer[i] === "absent"
-      ) {
+      const isAbsent = isAnswer(answer) && answer[i] === "absent";
+      if (isAbsent && verdicts[i] === "done") {
         this.#votes.reclaim(claims[i], votes[i], index);
       }
     };

@@ -148,16 +148,8 @@ function single(
  */
 function cluster(send: CommandFunction): RedisAdapter {
   let known: Promise<readonly Master[]> | undefined;
-  const evalAt = (
-    slot: number,
-    lua: string,
-    keys: readonly string[],
-    args: readonly string[],
-  ) => {
-    const script = `--{${tagFor(slot)}}\n${lua}`;
-    const count = String(keys.length);
-    return send(["EVAL", script, count, ...keys, ...args]);
-  };
+  const plain = command(send);
+  const routedTo = (slot: number, lua: string) => `--{${tagFor(slot)}}\n${lua}`;
   const evalFor: RedisAdapter["eval"] = async (lua, keys, args) => {
     const slot = slotOf(keys[0]);
     known ??= mastersOf(send).catch((error) => {
@@ -167,11 +159,12 @@ function cluster(send: CommandFunction): RedisAdapter {
     const master = (await known).find(({ ranges }) =>
       ranges.some(([from, to]) => from <= slot && slot <= to)
     );
-    return await evalAt(master?.ranges[0][0] ?? slot, lua, keys, args);
+    const script = routedTo(master?.ranges[0][0] ?? slot, lua);
+    return await plain.eval(script, keys, args);
   };
   return {
     isCluster: true,
-    setIfAbsent: command(send).setIfAbsent,
+    setIfAbsent: plain.setIfAbsent,
     async eval(lua, keys, args) {
       try {
         return await evalFor(lua, keys, args);
@@ -181,7 +174,7 @@ function cluster(send: CommandFunction): RedisAdapter {
         if (!/redirections/.test(String(error))) throw error;
         known = undefined;
         // By its own slot, to which the client is redirected: the next list may be old, too.
-        return await evalAt(slotOf(keys[0]), lua, keys, args);
+        return await plain.eval(routedTo(slotOf(keys[0]), lua), keys, args);
       }
     },
     async *scan(pattern) {
@@ -190,8 +183,8 @@ function cluster(send: CommandFunction): RedisAdapter {
         await send(["PTTL", keyAt(master)]).catch(() => {});
         const [[slot]] = master.ranges;
         // As a script, because its first argument selects the master.
-        const lua = 'return redis.call("SCAN", unpack(ARGV))';
-        yield* scan(([, ...words]) => evalAt(slot, lua, [], words), pattern);
+        const lua = routedTo(slot, 'return redis.call("SCAN", unpack(ARGV))');
+        yield* scan(([, ...words]) => plain.eval(lua, [], words), pattern);
       }
     },
   };

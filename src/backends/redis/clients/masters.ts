@@ -45,9 +45,7 @@ export async function mastersOf(
   }
   const masters = new Map<string, Master>();
   for (const [from, to, [host, port, id]] of slots) {
-    if (!masters.has(id)) {
-      masters.set(id, { id, host, port, ranges: [] });
-    }
+    if (!masters.has(id)) masters.set(id, { id, host, port, ranges: [] });
     masters.get(id)!.ranges.push([from, to]);
   }
   return [...masters.values()];

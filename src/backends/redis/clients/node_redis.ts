@@ -65,20 +65,16 @@ export function nodeRedis(client: NodeRedisClient): RedisAdapter {
   const adapter = adapterOf(client, extras);
   if (isSentinel(extras)) return bySentinel(adapter, extras);
   if (isCluster(extras)) {
-    return byCluster(
-      adapter,
-      extras,
-      (node, pattern) => scanAt(node as Extras, adapter.keyPrefix!, pattern),
-    );
+    const scanNode = (node: object, pattern: string) =>
+      scanAt(node as Extras, adapter.keyPrefix!, pattern);
+    return byCluster(adapter, extras, scanNode);
   }
   const best = isPlain(extras) ? { ...adapter, ...byWords(extras) } : adapter;
   const { commandsQueueMaxLength: most, disableOfflineQueue } =
     extras.options ?? {};
   if (!most) return best;
   const isAway = () => adapter.disconnected!() !== undefined;
-  return disableOfflineQueue
-    ? withBackpressure(best)
-    : withBackpressure(best, isAway);
+  return withBackpressure(best, disableOfflineQueue ? undefined : isAway);
 }
 
 /** A client that can send raw commands. */

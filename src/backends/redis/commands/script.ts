@@ -169,9 +169,8 @@ export function runInFull<Result, Keys extends Names, Args extends Names>(
   keys: Values<Keys>,
   args: Values<Args>,
 ): Promise<Result> {
-  return callAsync(() => redis.eval(script.lua, keys, args)).then(
-    script.decode,
-  );
+  return callAsync(() => redis.eval(script.lua, keys, args))
+    .then(script.decode);
 }
 
 /** Whether the server does not know the script. */
@@ -236,12 +235,7 @@ async function sha1(text: string): Promise<string> {
   if (globalThis.TextEncoder === undefined || crypto.subtle === undefined) {
     return NO_HASH;
   }
-  const digest = await crypto.subtle.digest(
-    "SHA-1",
-    new TextEncoder().encode(text),
-  );
-  return Array.from(
-    new Uint8Array(digest),
-    (byte) => byte.toString(16).padStart(2, "0"),
-  ).join("");
+  const bytes = new TextEncoder().encode(text);
+  const digest = new Uint8Array(await crypto.subtle.digest("SHA-1", bytes));
+  return [...digest].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 }

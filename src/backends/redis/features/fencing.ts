@@ -3,8 +3,6 @@
  * `fencedSet()`.
  */
 
-import type { Hold, Verdict } from "../../../core/backend/backend.ts";
-import type { RedisAdapter } from "../clients/adapter.ts";
 import { failing } from "../commands/failure.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { afterMove } from "../commands/retries.ts";
@@ -62,12 +60,10 @@ export const fencedWrites: Feature = (redis) => ({
 });
 
 /** Has a server of a quorum remember `token`, which another one has drawn. */
-export function raiseToken(
-  redis: RedisAdapter,
-  { key, owner }: Hold,
-  token: number,
-): Promise<Verdict> {
-  const keys = [key, derivedKey(redis, key, "fence")] as const;
-  return run(redis, RAISE, keys, [owner, String(token)])
-    .catch(failing("fence", key, redis));
-}
+export const tokenRaising: Feature = (redis) => ({
+  raiseFence({ key, owner }, token) {
+    const keys = [key, derivedKey(redis, key, "fence")] as const;
+    return run(redis, RAISE, keys, [owner, String(token)])
+      .catch(failing("fence", key, redis));
+  },
+});

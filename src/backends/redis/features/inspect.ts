@@ -214,11 +214,14 @@ const TELL = define({
 /** Looking into locks, and releasing them by force. */
 export const inspection: Feature = (redis, backend) => ({
   async inspect(key) {
-    const [answer] = await inspectAll(redis, [key]);
+    const [answer] = await inspectTogether(redis, [key]);
     if (answer instanceof Error) throw answer;
     return answer;
   },
-  inspectAll: (keys) => inspectAll(redis, keys),
+  inspectAll(keys) {
+    const send = (some: readonly string[]) => inspectTogether(redis, some);
+    return sendAcrossShards(redis, keys, { send });
+  },
   queued: () => readIndex(redis).catch(failing("list", INDEX, redis)),
   scan: redis.scan && (async function* (pattern) {
     for await (const keys of scan(backend, redis, pattern, true)) yield* keys;
@@ -231,14 +234,6 @@ export const inspection: Feature = (redis, backend) => ({
 });
 
 /** The state of each key, or the error for one that is no lock. */
-function inspectAll(
-  redis: RedisAdapter,
-  keys: readonly string[],
-): Promise<readonly (Entry | LockBackendError)[]> {
-  const send = (some: readonly string[]) => inspectTogether(redis, some);
-  return sendAcrossShards(redis, keys, { send });
-}
-
 async function inspectTogether(
   redis: RedisAdapter,
   keys: readonly string[],

@@ -9,8 +9,7 @@ import { notesOf } from "../scripts/held_since.ts";
 export const prolonging: Feature = (redis) => ({
   prolong(hold, byMs) {
     notesOf(redis)?.add([hold]);
-    return setLeft(redis, hold, { byMs }).catch(
-      failing("extend", hold.key, redis),
-    );
+    return setLeft(redis, hold, { byMs })
+      .catch(failing("extend", hold.key, redis));
   },
 });

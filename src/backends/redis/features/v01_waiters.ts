@@ -8,7 +8,6 @@
  * pass it on.
  */
 
-import type { Hold } from "../../../core/backend/backend.ts";
 import { mayBeDouble } from "../clients/adapter.ts";
 import type { Feature } from "../feature.ts";
 import { leftoversOf } from "../recovery/leftovers.ts";
@@ -17,16 +16,15 @@ import {
   releaseToWatcher,
   RESERVED,
 } from "../scripts/v01_waiters.ts";
-import { raiseToken } from "./fencing.ts";
+import { tokenRaising } from "./fencing.ts";
 
 /** What a server of a quorum does besides. */
 export const membership: Feature = (redis, backend) => {
-  const raiseFence = (hold: Hold, token: number) =>
-    raiseToken(redis, hold, token);
+  const fencing = tokenRaising(redis, backend);
   // There are no watchers where there is no queue.
-  if (mayBeDouble(redis)) return { raiseFence };
+  if (mayBeDouble(redis)) return fencing;
   return {
-    raiseFence,
+    ...fencing,
     acquireInTurn,
     async releaseAsMember(hold) {
       const end = leftoversOf(redis).beginRelease(hold);

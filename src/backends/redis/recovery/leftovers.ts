@@ -230,9 +230,8 @@ async function find(
   redis: RedisAdapter,
   holds: readonly Claim[],
 ): Promise<readonly Claim[]> {
-  const keys = holds.flatMap((
-    { key },
-  ) => [key, derivedKey(redis, key, "line")]);
+  const keys = holds
+    .flatMap(({ key }) => [key, derivedKey(redis, key, "line")]);
   const args = holds.flatMap((hold) => [hold.owner, memberFor(hold)]);
   try {
     const found = await run(redis, FIND, keys, args);

@@ -10,18 +10,11 @@ import type {
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { failing } from "../commands/failure.ts";
 import { derivedKey, keysOf } from "../commands/keys.ts";
-import {
-  define,
-  isDone,
-  meaningOf,
-  run,
-  toLeftMs,
-  toNumber,
-  VERDICTS,
-} from "../commands/script.ts";
+import { define, isDone, run, toLeftMs, toNumber } from "../commands/script.ts";
 import { refusal } from "./acquire.ts";
 import { PRIMARY_ONLY } from "./primary.ts";
 import { FENCE_MS, NOTIFY, QUEUE_MS } from "./queue.ts";
+import { toFreed } from "./release.ts";
 
 /** How long the lock is reserved: enough for a message and an attempt. */
 const RESERVED_MS = 200;
@@ -93,7 +86,7 @@ ${NOTIFY}while true do
     return 1
   end
 end`,
-  decode: (reply) => meaningOf(reply, { ...VERDICTS, 2: "wanted" } as const),
+  decode: toFreed,
 });
 
 /** One attempt by the process that has the turn. */
@@ -115,7 +108,6 @@ export function releaseToWatcher(
 ): Promise<Verdict | "wanted"> {
   const [lock, queue] = keysOf(redis, key);
   const keys = [lock, queue, derivedKey(redis, key, "watch")] as const;
-  return run(redis, RELEASE, keys, [owner]).catch(
-    failing("release", key, redis),
-  );
+  return run(redis, RELEASE, keys, [owner])
+    .catch(failing("release", key, redis));
 }

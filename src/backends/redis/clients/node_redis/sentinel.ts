@@ -66,6 +66,7 @@ export function bySentinel(
     followPrimary();
     return primary?.isOpen ? [primary] : [];
   };
+  const sendToPrimary = (words: string[]) => client.sendCommand(false, words);
   return {
     ...withBackpressure(adapter),
     resends() {
@@ -76,11 +77,6 @@ export function bySentinel(
     onReady: (fn) => void listeners.push(fn),
     listen: listening(client, primaries, (primary) => primary),
     // As a command that only reads, it would go to a different replica each time.
-    scan: (pattern) =>
-      scan(
-        (words) => client.sendCommand(false, words),
-        pattern,
-        adapter.keyPrefix,
-      ),
+    scan: (pattern) => scan(sendToPrimary, pattern, adapter.keyPrefix),
   };
 }
