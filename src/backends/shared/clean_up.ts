@@ -1,41 +1,42 @@
 /**
- * Sends the commands that take something off a server, such as a lock whose caller has given
- * up. Each is repeated until the server confirms it, or until an expiry has done the same.
+ * Retries the commands that remove something from a server after a lost reply or an outage, such as
+ * a lock whose caller has given up.
  *
- * Those that fail take turns, so a server that is away gets one at a time. When that one
- * succeeds, the server is back, and gets all.
+ * Each clean-up is retried until the server confirms it, or until an expiry has had the same
+ * effect. Failed clean-ups take turns, so an unreachable server gets only one at a time. When that
+ * one succeeds, the server is back, and all the others are sent.
  */
 
 import { systemClock, whenLate, within } from "../../core/util/clock.ts";
 
-/** The pause between two turns, at first and at most. */
+/** The first and the longest pause between two turns. */
 const FIRST_PAUSE_MS = 10;
 const LAST_PAUSE_MS = 200;
-/** After how long without an answer a try has failed. If it succeeds later, that still counts. */
+/** A try counts as failed after this long without a reply. A later success still counts. */
 const SILENT_MS = 1_000;
 
-/** One clean-up. */
+/** One clean-up in progress. */
 interface CleanUp {
   readonly name: string;
   /** Makes one try. */
   readonly send: () => Promise<unknown>;
-  /** When an expiry has done its work. */
+  /** When an expiry makes the clean-up unnecessary. */
   readonly until: number;
-  /** Resolves when all its tries are answered. */
+  /** Resolves when all tries so far have succeeded or failed. */
   answered: Promise<void> | undefined;
 }
 
-/** The clean-ups of one client. */
+/** Runs the clean-ups of one client. */
 export class CleanUps {
   readonly #isClosed: () => boolean;
-  /** By name. Empty except after a failure, or a call that gave up. */
+  /** The unfinished clean-ups by name. This is empty except after a failure or a cancelled call. */
   readonly #open = new Map<string, CleanUp>();
-  /** Those of them that have failed, in the order of their turns. */
+  /** The unfinished clean-ups whose last try failed, in the order of their turns. */
   readonly #failed = new Set<CleanUp>();
   readonly #onDone = new Set<() => void>();
   #isTakingTurns = false;
 
-  /** @param isClosed Whether the client was closed. */
+  /** @param isClosed Returns whether the client was closed. */
   constructor(isClosed: () => boolean) {
     this.#isClosed = isClosed;
   }
@@ -46,10 +47,10 @@ export class CleanUps {
   }
 
   /**
-   * Calls `send` now, and again until it succeeds, for `forMs` at most. It replaces an
-   * earlier clean-up of the same name.
+   * Calls `send` now, and again until it succeeds, for at most `forMs`. This replaces any earlier
+   * clean-up with the same name.
    *
-   * @returns Resolves when the first try has succeeded or failed.
+   * @returns A promise that resolves when the first try has succeeded or failed.
    */
   async add(
     name: string,
@@ -65,8 +66,8 @@ export class CleanUps {
   }
 
   /**
-   * Stops a clean-up. A try that is under way may be executed after a command that is sent
-   * now, so the caller has to wait for the returned promise.
+   * Stops a clean-up. The server may execute a try that is in flight after a command that is sent
+   * now, so the caller has to await the returned promise first.
    */
   cancel(name: string): Promise<void> | undefined {
     const cleanUp = this.#open.get(name);
@@ -75,10 +76,10 @@ export class CleanUps {
   }
 
   /**
-   * Resolves when there is nothing to clean up.
+   * Resolves when there is nothing left to clean up.
    *
-   * @param limitMs Resolves after so long at the latest, and at once while the server is
-   * away. Otherwise each call would be held up then, and all of them would add up here.
+   * @param limitMs The longest time to wait. With a limit, it resolves immediately while clean-ups
+   * are failing. Otherwise an outage would delay every call, and the calls would pile up here.
    */
   done(limitMs: number = Infinity): Promise<void> {
     if (this.isEmpty || limitMs < Infinity && this.#failed.size > 0) {
@@ -97,7 +98,9 @@ export class CleanUps {
     });
   }
 
-  /** Makes one try, and returns whether it has succeeded. If not, it waits for its turn. */
+  /**
+   * Makes one try, and returns whether it succeeded. A failed clean-up is queued for another turn.
+   */
   async #try(cleanUp: CleanUp): Promise<boolean> {
     const earlier = cleanUp.answered;
     const sent = cleanUp.send().then(() => this.#end(cleanUp));
@@ -113,7 +116,7 @@ export class CleanUps {
     }
   }
 
-  /** Tries one of those that have failed after the other, until none is left. */
+  /** Retries the failed clean-ups one at a time, until none is left. */
   async #takeTurns(): Promise<void> {
     this.#isTakingTurns = true;
     let pauseMs = FIRST_PAUSE_MS;
@@ -130,7 +133,10 @@ export class CleanUps {
     this.#isTakingTurns = false;
   }
 
-  /** They stay open until their tries are answered, so that `callOff()` tells of these. */
+  /**
+   * Stops retrying expired clean-ups. They stay open until their tries have finished, so that
+   * `cancel()` can still return a promise for those tries.
+   */
   #giveUpExpired(): void {
     const now = this.#isClosed() ? Infinity : systemClock.now();
     for (const cleanUp of this.#failed) {

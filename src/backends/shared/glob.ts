@@ -1,8 +1,8 @@
-/** Glob patterns for keys, as in Redis. */
+/** Matches keys against glob patterns, as Redis does. */
 
 /**
- * A glob pattern of Redis as a regular expression: `*`, `?`, `[a-z]`, `[^a]`, and `\\` to
- * escape.
+ * Converts a Redis glob pattern to a regular expression. It supports `*`, `?`, `[a-z]`, `[^a]`, and
+ * a backslash to escape a character.
  */
 export function glob(pattern: string): RegExp {
   const source = pattern.replace(
@@ -21,7 +21,7 @@ export function glob(pattern: string): RegExp {
   return new RegExp(`^${source}$`, "s");
 }
 
-/** The part between brackets, for a regular expression. A range may be reversed. */
+/** Converts one character or range between brackets. Redis also accepts a reversed range. */
 function oneOfClass(
   all: string,
   escaped?: string,

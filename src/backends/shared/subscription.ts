@@ -1,4 +1,4 @@
-/** The channel on which a process is notified by one server, while it has waiters. */
+/** Manages the channel on which one server notifies this process while it has waiters. */
 
 import type { Verdict } from "../../core/backend/backend.ts";
 import type {
@@ -14,38 +14,40 @@ import { systemClock } from "../../core/util/clock.ts";
 import type { Listener, Subscriber } from "./connections.ts";
 import { SubscriptionWatch } from "./subscription_watch.ts";
 
-/** The name of a channel is this, followed by that of the inbox. */
+/** The prefix of every channel. The name of the inbox follows it. */
 export const CHANNEL = "lock:inbox:";
 
-/** The length of the name of an inbox: 64 bits as hexadecimal digits. */
+/** The length of an inbox name, which is 64 bits in hexadecimal. */
 const INBOX_LENGTH = 16;
 /**
- * How long to wait before subscribing again after that was refused, or after a connection
- * was lost that does not come back.
+ * How long to wait before subscribing again after a refusal, or after a lost connection that has
+ * not come back.
  */
 const GIVEN_UP_MS = 5_000;
 /**
- * How long a connection may be lost before the process polls instead. The time is counted
- * in steps, so that a busy event loop, which delays the steps, does not use it up at
- * once.
+ * How many steps a connection may be lost before the process polls instead. We count steps rather
+ * than time, so that one long block of the event loop doesn't use up the whole allowance.
  */
 const STEPS = 20;
-/** The same for one that is opened: it takes several round trips. */
+/** The same limit for a new connection, which needs several round trips. */
 const OPENING_STEPS = 60;
 const STEP_MS = 8;
-/** A server hangs up right after some refusals, and few clients pass on what it has said. */
+/**
+ * The reason to report if the connection doesn't open. A server disconnects right after some
+ * refusals, and few clients pass its error on.
+ */
 const NOT_OPENED = "No connection for notifications can be opened: the " +
   "server is away, has too many clients, or refuses the login";
 
-/** What a process is told on its channel. */
+/** A message on the channel of a process. */
 export type Message =
   | Notification
-  /** The lock of that owner was released by force. */
+  /** The lock of this owner was released by force. */
   | { readonly type: "force-released"; readonly owner: string }
-  /** That owner, or all, should ask how their requests stand. */
+  /** This owner has to poll for the state of its request. Without an owner, all waiters have to. */
   | { readonly type: "resync"; readonly owner?: string };
 
-/** The channel of one process on the server behind `adapter`. The queues of servers extend it. */
+/** The subscription of this process on one server. The Redis and PostgreSQL queues extend it. */
 export class Subscription {
   readonly #adapter: Subscriber;
   readonly #toMessage: (text: string) => Message | undefined;
@@ -57,21 +59,20 @@ export class Subscription {
   #state: "closed" | "connecting" | "subscribed" | "disconnected" = "closed";
   #givenUpAt = -Infinity;
   #disconnectedAt = -Infinity;
-  /** When the connection last came back after the process had begun to poll. */
+  /** When the connection last came back after the process had started to poll. */
   #backAt = -Infinity;
   #close: (() => void) | undefined;
-  /** Present while steps are counted. */
+  /** Cancels the countdown of `#afterSteps()`, if one is running. */
   #cancelSteps: (() => void) | undefined;
-  /** Resolves when it is subscribed, or will not be for a while. */
+  /** Resolves when the subscription is active, or when it won't be for a while. */
   #opened: { promise: Promise<void>; resolve: () => void } | undefined;
-  /** Why the server has refused the last connection, if it has. */
+  /** Why the server refused the last connection, if it did. */
   #refusal: unknown;
 
   /**
-   * @param toMessage The meaning of a text on the channel; `undefined` if it has none.
-   * @param hasStar Whether the name of its inbox ends with a star. What that means is up to
-   * the server.
-   * @param onReconnected Called when the subscription is restored, maybe at another server.
+   * @param toMessage Decodes a message on the channel, or returns `undefined` to ignore it.
+   * @param hasStar Whether the inbox name ends with a star. The meaning depends on the backend.
+   * @param onReconnected Called when the subscription is restored, possibly on another server.
    */
   constructor(
     adapter: Subscriber,
@@ -87,20 +88,20 @@ export class Subscription {
   }
 
   /**
-   * Drawn when it is needed: a program may make a backend where it must not ask for random
-   * numbers, as outside of the requests to a Cloudflare Worker.
+   * The inbox name. It is generated on first use, because a program may create a backend where
+   * random numbers are not available, for example outside a request in a Cloudflare Worker.
    */
   get #name(): string {
     return this.#drawnName ??= drawOwner().slice(0, INBOX_LENGTH) +
       (this.#hasStar ? "*" : "");
   }
 
-  /** Who is told, once somebody has subscribed. */
+  /** The listener from the last call of `subscribe()`. */
   get listener(): QueueListener | undefined {
     return this.#listener;
   }
 
-  /** By this name the server notifies the process. `undefined` if it can't. */
+  /** The name under which the server notifies this process, or `undefined` if it can't. */
   get inbox(): string | undefined {
     const isAway = this.#adapter.listen === undefined ||
       this.#state === "disconnected" ||
@@ -108,17 +109,20 @@ export class Subscription {
     return isAway ? undefined : this.#name;
   }
 
-  /** Whether messages arrive. */
+  /** Whether the subscription is active. */
   get isSubscribed(): boolean {
     return this.#state === "subscribed";
   }
 
-  /** Whether it holds a connection, or opens one. */
+  /** Whether the subscription has a connection, or is trying to open one. */
   get isOpen(): boolean {
     return this.#state !== "closed";
   }
 
-  /** Changes with each loss that answers show. Read it when requests are sent, for `check()`. */
+  /**
+   * A number that changes whenever replies show a dropped request. Read it when sending requests,
+   * and pass it to `check()`.
+   */
   get round(): number {
     return this.#watch.round;
   }
@@ -127,7 +131,7 @@ export class Subscription {
     return systemClock.now() - this.#givenUpAt < GIVEN_UP_MS;
   }
 
-  /** Subscribes. Resolves when that is done, or takes too long. */
+  /** Subscribes. Resolves when the subscription is active, has failed, or takes too long. */
   subscribe(listener: QueueListener): Promise<void> {
     const isNew = this.#listener !== listener;
     this.#listener = listener;
@@ -143,13 +147,13 @@ export class Subscription {
     this.#opened = { promise, resolve };
     this.#state = "connecting";
     this.#refusal = undefined;
-    // Before it listens, as that may fail at once.
+    // Start the countdown first, because `#listen()` can fail immediately and cancel it.
     this.#afterSteps("It takes long to subscribe", OPENING_STEPS);
     this.#listen();
     return promise;
   }
 
-  /** Subscribes by a new connection, as this one may be dead. */
+  /** Subscribes on a new connection, because the current one may be dead. */
   renew(): void {
     if (this.#close === undefined) return;
     this.#close();
@@ -157,7 +161,7 @@ export class Subscription {
     this.#listen();
   }
 
-  /** Stops subscribing for a while, as no messages arrive. */
+  /** Stops subscribing for a while, because no messages arrive. */
   giveUp(reason: unknown = new Error("The server can't be heard")): void {
     this.#givenUpAt = systemClock.now();
     this.unsubscribe();
@@ -176,8 +180,9 @@ export class Subscription {
   }
 
   /**
-   * Takes in the answers to requests, which may show that notifications are lost, or that
-   * the server is there, and the connection is not. Subscribes by a new connection then.
+   * Checks the replies to requests, and subscribes on a new connection if they show that
+   * notifications are being lost, or that the server is up while the subscription is still
+   * disconnected.
    */
   check(
     requests: readonly QueueRequest[],
@@ -186,19 +191,22 @@ export class Subscription {
   ): void {
     this.#watch.check(requests, answers, round);
     if (this.#state !== "disconnected") return;
-    // Some versions of clients stop reconnecting, and do not tell.
+    // Some client versions stop reconnecting without reporting it.
     const now = systemClock.now();
     if (now - this.#disconnectedAt < GIVEN_UP_MS) return;
     this.#disconnectedAt = now;
     this.renew();
   }
 
-  /** Takes in the answer to a release, which names the grants to this process. */
+  /** Records the grants to this process that the reply to a release contains. */
   checkRelease({ notifications }: Release): void {
     notifications?.forEach(({ owner }) => this.#watch.onGrant(owner));
   }
 
-  /** The verdict of a release without a next request. Passes on the grants to this process. */
+  /**
+   * Returns the verdict of a release that enqueues no next request, and passes any grants for this
+   * process to the listener.
+   */
   protected async relay(
     key: string,
     releasing: Promise<Release>,
@@ -209,7 +217,8 @@ export class Subscription {
       return release.verdict;
     } finally {
       const listener = this.#listener;
-      // Without a clear answer, a request of this process may have been granted the lock.
+      // Unless the release clearly succeeded, it may have granted the lock to one of our waiters
+      // without telling us.
       if (release?.verdict !== "done") listener?.onResync(undefined, key);
       release?.notifications?.forEach((each) => listener?.onNotified(each));
     }
@@ -226,14 +235,14 @@ export class Subscription {
     else this.#listener?.onForceReleased(message.owner);
   }
 
-  /** Has `owner` ask, or all. */
+  /** Makes the waiter with this `owner` poll, or all waiters if there is no owner. */
   #resync(owner?: string): void {
     if (owner === undefined) this.#watch.onResync();
     this.#listener?.onResync(owner);
   }
 
   #listen(): void {
-    /** Messages of a connection that was given up are ignored. */
+    /** False once this connection is closed, so that its late callbacks are ignored. */
     let isCurrent = true;
     const ifCurrent =
       <Args extends unknown[]>(fn: (...args: Args) => void) =>
@@ -248,8 +257,8 @@ export class Subscription {
         this.#watch.onCut();
         this.#refusal = refusal ??
           (this.#state === "connecting" ? new Error(NOT_OPENED) : undefined);
-        // Most connections are restored at once. One that is lost again and again must not
-        // keep the process from polling.
+        // Most connections come back immediately. Don't restart a running countdown, or a
+        // connection that keeps breaking would prevent the process from ever polling.
         const isCounted = this.#cancelSteps !== undefined;
         if (!isCounted && this.#state !== "disconnected") {
           this.#afterSteps("The connection is lost");
@@ -267,7 +276,7 @@ export class Subscription {
     };
     try {
       close = this.#adapter.listen!(CHANNEL + this.#name, listener);
-      // It may have failed meanwhile.
+      // The subscription may already have failed during that call.
       if (!isCurrent) close();
     } catch (reason) {
       listener.onFail(reason);
@@ -287,9 +296,10 @@ export class Subscription {
   }
 
   /**
-   * Whether the process goes on polling although the connection is back, as it keeps breaking.
-   * Each change replaces all requests, which may take the server longer than the connection
-   * lasts. If it lasts after all, `check()` ends that.
+   * Records that the connection is back, and returns whether the process should keep polling
+   * because the connection keeps breaking. Each switch between polling and notifications replaces
+   * all requests, which can take the server longer than the connection lasts. If the connection
+   * turns out to be stable, `check()` ends the polling.
    */
   #isFlapping(): boolean {
     if (this.#state !== "disconnected") return false;
@@ -304,7 +314,7 @@ export class Subscription {
     this.#cancelSteps = undefined;
   }
 
-  /** Reports that it is disconnected, unless it is ready after all steps. */
+  /** Reports a disconnect unless the subscription becomes active within `limit` steps. */
   #afterSteps(reason: string, limit = STEPS): void {
     this.#endSteps();
     let steps = 0;

@@ -1,9 +1,9 @@
 /**
- * Notices a subscription that is dead while neither end knows it. The answers to requests show
- * that in two ways:
+ * Detects a stalled subscription whose connection still looks open. The replies to requests reveal
+ * it in two ways:
  *
- * - A request was granted before it asked, and no notification of that comes.
- * - A request was dropped from its queue, as the server saw no subscriber.
+ * - A request had already been granted when it was repeated, but no notification arrives.
+ * - A request was dropped from its queue, because the server saw no subscriber.
  */
 
 import type {
@@ -13,36 +13,39 @@ import type {
 } from "../../core/backend/server_queue.ts";
 import { systemClock, whenLate } from "../../core/util/clock.ts";
 
-/** How long a notification may take that was sent before an answer. */
+/** How much later than a reply a notification may arrive, although it was sent first. */
 const NOTIFICATION_MS = 200;
-/** How many grants are remembered at least, for the answers that cross them. */
+/** The least number of grants to remember, for replies that arrive after their notification. */
 const REMEMBERED = 1_000;
-/** For how long a drop at one master of a Cluster outweighs the messages of the others. */
+/**
+ * After one master of a Cluster has dropped a request, messages don't reset the count of drops for
+ * this long, because they may come from other masters.
+ */
 const DROPPED_MS = 5_000;
 
-/** The subscription that is watched. */
+/** The subscription being watched. */
 interface Watched {
   readonly isSubscribed: boolean;
-  /** Subscribes by a new connection. */
+  /** Subscribes on a new connection. */
   renew(): void;
   /** Stops subscribing for a while. */
   giveUp(): void;
 }
 
-/** The signs that one subscription hears nothing. */
+/** Collects the signs that one subscription no longer receives messages. */
 export class SubscriptionWatch {
-  /** Changes with each loss that answers show. */
+  /** Changes whenever replies show a dropped request. */
   round = 0;
   readonly #subscription: Watched;
   readonly #isCluster: boolean;
-  /** An owner of which a notification should have come. */
+  /** An owner whose notification should have arrived. */
   #missing: string | undefined;
-  /** The last owners whose grants this process knows of, and those before them. */
+  /** The latest owners that this process knows were granted a lock, in two generations. */
   #known = new Set<string>();
   #knownBefore = new Set<string>();
-  /** When all waiters were last told to ask, in place of notifications. */
+  /** When all waiters were last told to poll, which makes up for missed notifications. */
   #resyncedAt = -Infinity;
-  /** How often in a row the server has dropped a request, and when it did so last. */
+  /** How many times in a row the server has dropped a request, and when it last did. */
   #dropped = 0;
   #droppedAt = -Infinity;
 
@@ -51,7 +54,7 @@ export class SubscriptionWatch {
     this.#isCluster = isCluster;
   }
 
-  /** Takes in the answers to requests that were sent in `round`. */
+  /** Checks the replies to requests that were sent during `round`. */
   check(
     requests: readonly QueueRequest[],
     answers: readonly (QueueGrant | QueuePosition)[],
@@ -61,21 +64,22 @@ export class SubscriptionWatch {
     for (let i = 0; i < answers.length; i++) {
       const answer = answers[i];
       const { owner, replaces, ticket } = requests[i];
-      // What is new to the server was neither dropped nor notified.
+      // A request that is new to the server can't have been dropped or notified.
       const isNew = ticket === undefined || replaces !== undefined;
       if (!answer.granted) {
-        // A question that arrives after the release finds its request gone, too.
+        // A poll that arrives after its owner has held and released the lock also finds its request
+        // gone.
         if (answer.wasDropped) {
           wasDropped ||= !isNew && !this.#knows(owner);
         }
       } else if (isNew || !answer.wasOurs) this.onGrant(owner);
       else if (!this.#knows(owner)) this.#expect(owner);
     }
-    // Commands that were under way together tell of the same loss.
+    // Commands that were in flight together report the same drop, so count it only once.
     if (wasDropped && round === this.round) this.#onDropped();
   }
 
-  /** The process knows that `owner` was granted its lock, so no notification is missing. */
+  /** Records that this process knows of the grant to `owner`, so no notification is missing. */
   onGrant(owner: string): void {
     if (owner === this.#missing) this.#missing = undefined;
     if (this.#known.add(owner).size < REMEMBERED) return;
@@ -83,19 +87,19 @@ export class SubscriptionWatch {
     this.#known = new Set();
   }
 
-  /** A message came, so the server sees the subscriber. */
+  /** Records that a message arrived, which shows that the server sees the subscriber. */
   onMessage(): void {
     const mayStillDrop = this.#isCluster &&
       systemClock.now() - this.#droppedAt < DROPPED_MS;
     if (!mayStillDrop) this.#dropped = 0;
   }
 
-  /** The connection is known to be lost, which explains the next drop. */
+  /** Records that the connection was lost, which explains the next drop. */
   onCut(): void {
     this.#dropped = 0;
   }
 
-  /** All waiters are told to ask. What they find has needed no notification. */
+  /** Records that all waiters are about to poll, so the grants they find need no notification. */
   onResync(): void {
     this.#resyncedAt = systemClock.now();
     this.#missing = undefined;
@@ -105,7 +109,10 @@ export class SubscriptionWatch {
     return this.#known.has(owner) || this.#knownBefore.has(owner);
   }
 
-  /** A notification was sent for `owner`. If it does not arrive, the connection is dead. */
+  /**
+   * Waits for the notification that the server sent for `owner`, and reconnects if it doesn't
+   * arrive.
+   */
   #expect(owner: string): void {
     if (this.#missing !== undefined || !this.#subscription.isSubscribed) return;
     if (systemClock.now() - this.#resyncedAt < NOTIFICATION_MS) return;
@@ -117,7 +124,10 @@ export class SubscriptionWatch {
     }, NOTIFICATION_MS);
   }
 
-  /** After each cut that is to be expected once; then by another connection. */
+  /**
+   * Handles a dropped request. One drop is normal after a lost connection. After the second we
+   * reconnect, and after the fourth we give up and poll.
+   */
   #onDropped(): void {
     if (!this.#subscription.isSubscribed) return;
     this.round++;

@@ -12,61 +12,71 @@ import type { RedisAdapter } from "../clients/adapter.ts";
 import { NOT_LOCAL } from "../clients/masters.ts";
 import { derivedKey } from "./keys.ts";
 
-/** The message of the ioredis Cluster when it gives up on redirections. */
+/** Matches the message with which an ioredis Cluster stops following redirections. */
 const REDIRECTED = /Too many Cluster redirections\. Last error: \w*Error: /;
 
 /**
- * What Redis before version 7, KeyDB and Dragonfly put before the error of a command in a
- * script. The first part is missing if the script returned the error.
+ * Matches the prefix that Redis before version 7, KeyDB and Dragonfly add to the error of a command
+ * inside a script. The first part is missing if the script returned the error.
  */
 const IN_SCRIPT =
   /^(?:ERR Error running script \(call to \w+\): )?(?:@\w+: ?\d+: )+-?/;
 
-/** With `cluster-allow-reads-when-down`, a script starts, and its first write fails so. */
+/**
+ * With `cluster-allow-reads-when-down`, a script starts while the Cluster is down, and its first
+ * write fails with this error.
+ */
 const DOWN_IN_SCRIPT =
   /^(?:ERR )?(?:Lua script|Script|Can not) .* while the cluster is down/;
 
-/** The answer to a connection beyond `maxclients`, which clients take for that of a command. */
+/**
+ * The server's reply to a connection beyond `maxclients`. Clients report it as the reply to a
+ * command.
+ */
 const NO_ROOM = /^\w*(?: \[\w+\])?: ERR max number of clients/;
 
 /**
- * What twemproxy answers in the place of a server that it has lost, which may have executed
- * the command: the text of a system error.
+ * Matches the system errors that twemproxy returns when it has lost its server. They are not
+ * replies of the server, which may have executed the command.
  */
 const OF_PROXY =
   /^ERR (?:(?:Connection|Operation) (?:timed out|refused|reset by peer)|Broken pipe|No route to host|Network is unreachable|unknown)$/;
 
 /**
- * The class, code or text of an error for a connection that broke under a command. Pools,
- * Clusters and GLIDE do not show that otherwise, and ioredis may have reconnected by then.
+ * Matches the class, code or text of an error for a connection that broke during a command. Pools,
+ * Clusters and GLIDE report a broken connection in no other way, and ioredis may already have
+ * reconnected when we see the error.
  */
 const CUT =
   /SocketClosedUnexpectedly|ECONNRESET|EPIPE|lost and command aborted|aborted due to connection close|Will attempt to reconnect/;
 
-/** What is wrong if the text of an error hides it, or is that of another one. */
+/** Explanations for errors whose own text is unclear or misleading. */
 const HIDDEN: readonly [text: RegExp, what: string][] = [
   [
     /subscriber mode|SUBSCRIBE .* allowed in this context/,
     "the client is subscribed to channels, and can't lock; use another one",
   ],
   [NO_ROOM, "the server has no connection left"],
-  // Hosted services.
+  // Hosted services limit the number of requests.
   [/requests? limit exceeded/, "the server's limit of requests is exceeded"],
   [
     /^(?:SyntaxError|UpstashJSONParseError)|did not return a result/,
     "the answer is not that of Redis over HTTP: the URL is wrong, or a proxy failed",
   ],
-  // `fetch()` throws other errors of this class.
+  // Match the text as well, because `fetch()` throws TypeErrors for network failures.
   [
     /^TypeError: .*(?:is not a function|Cannot read propert|is not an object)/,
     "the client or function that was passed threw a TypeError: see the cause",
   ],
 ];
 
-/** The first word of the server's error reply, such as `READONLY`, if `cause` is one. */
+/**
+ * Returns the code of the server's error reply, such as `READONLY`, or `undefined` if `cause` is
+ * not a reply.
+ */
 function replyOf(cause: unknown): string | undefined {
   if (!(cause instanceof Error) || "errno" in cause) return undefined;
-  // An error of the client itself, such as "JSON Parse error".
+  // These come from the client itself, for example "JSON Parse error".
   if (cause instanceof SyntaxError || cause instanceof TypeError) {
     return undefined;
   }
@@ -76,16 +86,17 @@ function replyOf(cause: unknown): string | undefined {
   if (DOWN_IN_SCRIPT.test(ofCommand)) return "CLUSTERDOWN";
   if (ofCommand.startsWith(`ERR ${NOT_LOCAL}`)) return "READONLY";
   const [, word] = /^([A-Z]{2,}[A-Z0-9]*) /.exec(ofCommand) ?? [];
-  // In scripts, some errors have no such word.
+  // Some errors inside scripts have no code.
   return word ?? (ofCommand === text ? undefined : "ERR");
 }
 
 /**
- * The `LockBackendError` for a failure of the client or server. It does not repeat the
- * text of `cause`, which may contain secrets.
+ * Creates the `LockBackendError` for a failure of the client or server. The message does not repeat
+ * the text of `cause`, which may contain secrets.
  *
- * @param redis The port that was used.
- * @throws {TypeError} `cause`, if the caller passed something else than a client.
+ * @param redis The adapter that sent the command.
+ * @throws {TypeError} `cause` itself, if it says that the caller passed something other than a
+ * client.
  */
 export function failure(
   action: string,
@@ -95,7 +106,7 @@ export function failure(
 ): LockBackendError {
   if (isWrongType(cause)) throw cause;
   const reply = replyOf(cause);
-  // Clients that follow redirections have errors of their own for them.
+  // A client that follows redirections wraps MOVED in an error of its own.
   const wasRedirected = REDIRECTED.test(String(cause));
   const isMisled = reply === "MOVED" && !redis.isCluster && !wasRedirected;
   if (isMisled) {
@@ -118,7 +129,7 @@ export function failure(
     : reply === "OOM"
     ? "Redis is out of memory (OOM)"
     : reply !== undefined
-    ? `the server answered ${reply}${missingRight(key, cause, redis)}`
+    ? `the server answered ${reply}${missingPermission(key, cause, redis)}`
     : name === "UpstashError"
     ? "the service answered with an error: see the cause"
     : name === "UnexpectedReply"
@@ -127,7 +138,8 @@ export function failure(
     : whyNoReply(cause, redis);
   const message = `Cannot ${action} "${key}": ${what}`;
   const error = new LockBackendError(key, message, cause, reply);
-  // Bun's client takes it for a refused login, and stays closed.
+  // A full server is temporary, except that Bun's client mistakes it for a refused login and stays
+  // closed.
   if (NO_ROOM.test(text) && !text.includes("AUTHENTICATION_FAILED")) {
     return asTransient(error);
   }
@@ -139,11 +151,11 @@ export function failure(
   return isCut ? asCut(error) : error;
 }
 
-/** In the errors of a connection that is missing, broken or unresponsive. */
+/** Matches the errors of a connection that is missing, broken or unresponsive. */
 const OF_NETWORK =
   /timed? ?out|conn|\bE(?:HOST|NET|NOTFOUND|NOENT|AI_|PIPE)|socket|stream|fetch|network|max ?retries|offline|closed|abort|no answer|slots|terminated/i;
 
-/** Explains an error that is no reply of the server. */
+/** Explains an error that is not a reply from the server. */
 function whyNoReply(cause: unknown, redis: RedisAdapter): string {
   const { name, constructor } = Object(cause) as Partial<Error>;
   // The errors of node-redis have classes, but no `name`.
@@ -161,7 +173,7 @@ function whyNoReply(cause: unknown, redis: RedisAdapter): string {
     : `the client has failed${hint}: see the cause of this error`;
 }
 
-/** The code of an error, or of what caused it: `fetch()` hides it in there. */
+/** Returns the code of an error or of one of its causes. `fetch()` puts the code in the cause. */
 function codeIn(error: unknown, depth = 4): string | undefined {
   const { code, cause } = Object(error) as { code?: unknown; cause?: unknown };
   if (typeof code === "string") return code;
@@ -170,16 +182,16 @@ function codeIn(error: unknown, depth = 4): string | undefined {
     : codeIn(cause, depth - 1);
 }
 
-/** The keys of a lock that other programs must not use. */
+/** Explains that another program stores its data in one of the lock's keys. */
 function heldData(action: string, key: string, redis: RedisAdapter): string {
   return `"${key}" or one of "${derivedKey(redis, key, "*")}" ` +
     "holds other data than a lock" +
-    // A list asks for many locks at once, and names the first of them.
+    // A listing inspects many locks with one command, and its error names only the first.
     (action === "inspect" ? ", or a key of a lock that is listed with it" : "");
 }
 
-/** What the server or its user lacks, if that is the reason. */
-function missingRight(
+/** Names the permission or command that is missing, if that caused the error. Otherwise empty. */
+function missingPermission(
   key: string,
   cause: unknown,
   redis: RedisAdapter,
@@ -201,7 +213,7 @@ function missingRight(
     : unknownCommand(cause);
 }
 
-/** The command that the server does not know, if that is the reason. */
+/** Names the command that the server does not know, if that caused the error. Otherwise empty. */
 export function unknownCommand(cause: unknown): string {
   const [, command] = /unknown command ['`](\w+)/.exec(String(cause)) ?? [];
   return command === undefined
@@ -209,7 +221,7 @@ export function unknownCommand(cause: unknown): string {
     : `; it does not know ${command.toUpperCase()}: is it a sentinel?`;
 }
 
-/** A handler for `catch()` that throws that error. */
+/** Returns a `catch()` handler that throws the result of `failure()`. */
 export function failing(
   action: string,
   key: string,
@@ -220,33 +232,37 @@ export function failing(
   };
 }
 
-/** Whether a script was refused one of its commands. What it did before stays done. */
+/**
+ * Whether the server refused a command inside a script. The script's earlier writes stay in effect.
+ */
 export function stoppedHalfway({ cause }: LockBackendError): boolean {
   return /can't run this command|ACL failure in script/.test(String(cause));
 }
 
-/** Whether an error for several keys may not occur for each of them alone. */
+/** Whether a command for several keys might succeed if it is sent for each key separately. */
 export function isAboutSome({ reply }: LockBackendError): boolean {
   return reply === "NOPERM" || reply === "CROSSSLOT" || reply === "ERR";
 }
 
 /**
- * Whether the slot of the key may be on its way to another master. ioredis reports the last
- * error on its way between the two.
+ * Whether the key's slot may be moving to another master. ioredis is redirected back and forth
+ * between the two masters, and reports whichever error came last.
  */
 export function isMoving({ reply }: LockBackendError): boolean {
   return reply === "TRYAGAIN" || reply === "MOVED" || reply === "ASK";
 }
 
-/** Whether the server refuses several keys in one command because of their slots. */
+/** Whether the server refused a command because its keys are in different slots. */
 export function isAboutSlots({ reply, cause }: LockBackendError): boolean {
   return reply === "CROSSSLOT" ||
     reply === "ERR" && /slot/i.test(String(cause));
 }
 
 /**
- * Whether the command may have been executed in spite of the error: there was no reply,
- * or the reply may be about a repeated command.
+ * Whether the server may have executed the command despite the error. That is possible if there was
+ * no reply, or if the client sent the command again and the error is about the second copy.
+ *
+ * @param epoch The value of `redis.resends()` before the command was sent.
  */
 export function mayBeDone(
   redis: RedisAdapter,

@@ -1,13 +1,20 @@
-/** The names of the keys that belong to a lock. */
+/** Computes the names of the keys that belong to a lock. */
 
 import { type RedisAdapter, slotPrefixOf } from "../clients/adapter.ts";
 import { slotOf, tagFor, tagOf } from "../clients/slots.ts";
 
 /**
- * The keys that belong to a lock: its wait queue, the holders of a shared lock, the last
- * fencing token drawn, the greatest token seen by `fencedSet()`, the calls of a debounce,
- * the watchers of a quorum's member, the result of `once()`, since when it is held, and
- * what `min_replicas.ts` tries to write.
+ * The suffixes of the keys that belong to a lock:
+ *
+ * - `line`: the wait queue
+ * - `holders`: the holders of a shared lock
+ * - `fence`: the last fencing token that was drawn
+ * - `seen`: the greatest token that `fencedSet()` has seen
+ * - `burst`: the calls of a `Debounce`
+ * - `watch`: the watchers on one server of a quorum
+ * - `result`: the result of `once()`
+ * - `since`: when each hold started
+ * - `check`: a scratch key for the probes and for `keysAtRest()`
  */
 export type Derived =
   | "line"
@@ -20,7 +27,7 @@ export type Derived =
   | "since"
   | "check";
 
-/** The keys of a lock, its queue, its fencing counter and its holders. */
+/** Returns the keys of a lock, its queue, its fencing counter and its holders. */
 export function keysOf(
   redis: RedisAdapter,
   key: string,
@@ -34,9 +41,9 @@ export function keysOf(
 }
 
 /**
- * The `keys` for a script that must not run while their slot is being moved: it would stop
- * halfway, at the first key that it has emptied. So in a Cluster it names one more key, which
- * does not exist. A moving slot then refuses the whole script.
+ * Returns the `keys` for a script that must not run while their slot is being moved, because it
+ * would stop halfway, at the first key that it has emptied. In a Cluster, this adds a key that does
+ * not exist, so a moving slot refuses the whole script.
  */
 export function keysAtRest<Keys extends readonly string[]>(
   redis: RedisAdapter,
@@ -48,14 +55,12 @@ export function keysAtRest<Keys extends readonly string[]>(
 }
 
 /**
- * The name of a key that belongs to `key`, in the same slot of a Cluster. No other key
- * has the same name there.
+ * Returns the name of a key that belongs to `key`, in the same Cluster slot. Different locks never
+ * get the same name. With `*`, the result is a pattern for all such keys.
  *
- * `*` makes a pattern for all of them.
- *
- * A key without a closing brace becomes a hash tag as a whole. Otherwise it comes after a
- * tag: its own, or one for its slot. With its own name alone, `{a}` and `a` would share
- * one.
+ * A key without a closing brace is used whole as the hash tag. Any other key is appended to a tag:
+ * its own tag, or a generated tag for its slot. Using only its own tag would give `{a}` and `a` the
+ * same name.
  */
 export function derivedKey(
   redis: RedisAdapter,
@@ -64,7 +69,7 @@ export function derivedKey(
 ): string {
   const slotPrefix = slotPrefixOf(redis);
   if (slotPrefix) {
-    // The prefix that the client adds counts for the slot as well.
+    // The client's key prefix also affects the slot.
     const whole = slotPrefix + key;
     if (tagOf(whole) === whole) {
       return `{${tagFor(slotOf(whole))}}:${key}:${what}`;
@@ -75,7 +80,10 @@ export function derivedKey(
   return `{${own === key ? tagFor(slotOf(key)) : own}}:${key}:${what}`;
 }
 
-/** Whether `key` is such a key with a string value, as locks have. */
+/**
+ * Whether `key` is named like a derived key that holds a string, and so could be mistaken for a
+ * lock.
+ */
 export function isDerived(key: string): boolean {
   return /\{[^}]+\}.*:(line|holders|watch|fence|seen|check|result)$/s
     .test(key);

@@ -1,14 +1,17 @@
-/** The masters of a Cluster, as far as its client shows them. */
+/** Tracks which master of a Cluster serves a key, as far as the client knows. */
 
 import { type RedisAdapter, slotPrefixOf } from "../clients/adapter.ts";
 import { slotOf } from "../clients/slots.ts";
 
-/** The slot of `key`, with the prefix that the client adds. */
+/** Returns the slot of `key`, taking the client's key prefix into account. */
 export function slotIn(redis: RedisAdapter, key: string): number {
   return slotOf(slotPrefixOf(redis) + key);
 }
 
-/** The address of the master of `key`, or else its slot. `undefined` outside of a Cluster. */
+/**
+ * Returns the address of the master for `key`, or the key's slot if the client doesn't know the
+ * master. Returns `undefined` outside a Cluster.
+ */
 export function masterOrSlotOf(
   redis: RedisAdapter,
   key: string,
@@ -19,15 +22,16 @@ export function masterOrSlotOf(
 }
 
 /**
- * Notices that a master in use was replaced, for which clients have no event.
+ * Detects a failover of a master that we have used. Clients have no event for that.
  *
- * @returns A function that looks whether the masters are still there, and adds that of a key.
+ * @returns A function that calls `onReplaced` for each known master that was replaced, and then
+ * starts to track the master of `key`.
  */
 export function followMasters(
   redis: RedisAdapter,
   onReplaced: () => void,
 ): (key: string) => void {
-  /** One slot of each, by its address. */
+  /** One slot of each master that we have used, by the master's address. */
   const slots = new Map<string, number>();
   return (key) => {
     if (redis.masterOf === undefined) return;

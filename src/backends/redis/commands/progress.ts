@@ -1,6 +1,6 @@
 /**
- * Records when an operation of several commands last got a reply. A quorum then knows that the
- * server is up, although the operation has not finished.
+ * Records when an operation of several commands last got a reply, so that a quorum doesn't mistake
+ * an unfinished operation for an unresponsive server.
  */
 
 import { systemClock } from "../../../core/util/clock.ts";
@@ -13,7 +13,7 @@ export function noteProgress(redis: RedisAdapter): void {
   repliedAt.set(redis, systemClock.now());
 }
 
-/** When the last such reply arrived, by the system's monotonic clock. */
+/** Returns when the last such reply arrived, by the system's monotonic clock. */
 export function lastProgress(redis: RedisAdapter): number | undefined {
   return repliedAt.get(redis);
 }

@@ -1,4 +1,6 @@
-/** Tells of the new connections of a client, with one listener for all that want to know. */
+/**
+ * Reports a client's reconnects to any number of listeners, using only one listener on the client.
+ */
 
 import { perObject } from "../../../core/util/per_object.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
@@ -12,12 +14,12 @@ const reconnectsOf = perObject((redis: RedisAdapter) => {
   return reconnects;
 });
 
-/** A number that grows with each connection of `redis`, if it has `onReady`. */
+/** Returns a number that grows each time the client connects. It stays 0 without `onReady`. */
 export function connectionsOf(redis: RedisAdapter): number {
   return reconnectsOf(redis).count;
 }
 
-/** Calls `listener` for each such connection. Returns a function that ends that. */
+/** Calls `listener` each time the client connects. Returns a function that removes the listener. */
 export function onReconnect(
   redis: RedisAdapter,
   listener: () => void,

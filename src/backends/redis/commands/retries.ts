@@ -1,4 +1,10 @@
-/** Repeats commands that the server refuses for a moment. */
+/**
+ * Retries commands that the server refuses briefly, for example while it loads its data or moves a
+ * slot.
+ *
+ * ioredis and Valkey GLIDE finish a reconnect only after the server has loaded its data. With
+ * those clients, a loading server looks unreachable instead.
+ */
 
 import {
   isTransient,
@@ -8,12 +14,12 @@ import { systemClock } from "../../../core/util/clock.ts";
 import { retry } from "../../../core/util/retry.ts";
 import { isMoving } from "./failure.ts";
 
-/** For how long to retry while the server is not ready. */
+/** How long to retry while the server is not ready. */
 const RETRY_MS = 1_000;
 
 /**
- * Retries a command after `error` while the server is not ready. Only for a moment, as
- * the caller waits for the answer.
+ * Retries a command that failed with `error`, as long as the server is not ready. It gives up after
+ * a second, because the caller is waiting for the result.
  */
 export function insist<T>(
   error: LockBackendError,
@@ -25,7 +31,10 @@ export function insist<T>(
   return retry(systemClock, attempt, isTransient, systemClock.now() + RETRY_MS);
 }
 
-/** Asks again for a moment while a slot is being moved: it refuses keys that don't exist. */
+/**
+ * Sends a command, and retries it briefly if its slot is being moved. A moving slot refuses
+ * commands for keys that don't exist.
+ */
 export function afterMove<T>(ask: () => Promise<T>): Promise<T> {
   return ask().catch((error: LockBackendError) => {
     if (!isMoving(error)) throw error;

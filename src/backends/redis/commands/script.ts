@@ -13,17 +13,17 @@ type Names = readonly string[];
 /** One value for each name. */
 type Values<All extends Names> = { [I in keyof All]: string };
 
-/** What is sent of a script. */
+/** The text and hash of a script. */
 export interface Source {
-  /** Its full text. */
+  /** The full text. */
   readonly lua: string;
-  /** Its hash, by which servers cache it. Computed at the first use. */
+  /** The hash under which servers cache the script. It is computed on first use. */
   sha: string | undefined;
-  /** The same while it is being computed. */
+  /** The computation of the hash, once it has started. */
   digest?: Promise<string>;
 }
 
-/** A script with named keys and arguments, and a function that reads its reply. */
+/** A script with named keys and arguments, and a function that decodes its reply. */
 export interface Script<Result, Keys = Names, Args = Names> extends Source {
   readonly keys?: Keys;
   readonly args?: Args;
@@ -31,13 +31,13 @@ export interface Script<Result, Keys = Names, Args = Names> extends Source {
 }
 
 /**
- * Defines a script. The names become local variables in Lua, and types in TypeScript.
- * Without names, the script takes any number of keys or arguments.
+ * Defines a script. The names become local variables in Lua, and types in TypeScript. Without
+ * names, the script takes any number of keys or arguments.
  *
- * A server that is out of memory refuses ZADD, SET and the like, but only as the first
- * write of a script. So a script that renews, passes on or gives up what is there begins
- * with DEL, ZREM, ZPOPMIN or PEXPIRE. But while a slot of a Cluster is being moved, a script
- * can't write a key again that it has deleted: see `keysAtRest()`.
+ * A server that is out of memory refuses commands such as ZADD and SET, but only if they are the
+ * script's first write. So a script that renews, passes on or releases a lock starts with DEL,
+ * ZREM, ZPOPMIN or PEXPIRE. While a Cluster slot is being moved, however, a script can't write to a
+ * key that it has deleted: see `keysAtRest()`.
  */
 export function define<
   Result,
@@ -61,8 +61,8 @@ export function define<
 }
 
 /**
- * The error for a reply that none of our scripts gives, such as `QUEUED` in a
- * transaction. It says nothing about the lock.
+ * The error for a reply that none of our scripts gives, such as `QUEUED` in a transaction. Such a
+ * reply says nothing about the state of the lock.
  */
 export class UnexpectedReply extends Error {
   override readonly name = "UnexpectedReply";
@@ -72,7 +72,7 @@ export class UnexpectedReply extends Error {
   }
 }
 
-/** Reads a number. Clients may return it as text, and test doubles true and false. */
+/** Decodes a number. Clients may return it as text, and test doubles as a boolean. */
 export function toNumber(reply: unknown): number {
   const isNumeric = typeof reply === "number" || typeof reply === "boolean";
   const number = Number(isNumeric ? reply : String(reply).trim() || NaN);
@@ -80,7 +80,7 @@ export function toNumber(reply: unknown): number {
   return number;
 }
 
-/** The meaning of the number at the start of a reply. */
+/** Looks up a numeric reply in `meanings`, and throws `UnexpectedReply` if it is not there. */
 export function meaningOf<Meaning>(
   reply: unknown,
   meanings: Readonly<Record<number, Meaning>>,
@@ -90,25 +90,25 @@ export function meaningOf<Meaning>(
   return meaning;
 }
 
-/** The replies to a command that only the owner may give. */
+/** The replies to a command that only the lock's owner may send. */
 export const VERDICTS = { 1: "done", 0: "absent", [-1]: "taken" } as const;
-/** The verdict of such a reply. */
+/** Decodes one of the `VERDICTS`. */
 export const toVerdict = (reply: unknown): Verdict =>
   meaningOf(reply, VERDICTS);
 
 const IS_DONE = { 1: true, 0: false };
-/** Whether the reply means that it was done. */
+/** Decodes a reply of 1 (done) or 0 (not done). */
 export const isDone = (reply: unknown): boolean => meaningOf(reply, IS_DONE);
 
-/** Reads a PTTL: -2 means that the key is gone, -1 that it has no expiry. */
+/** Decodes the reply to PTTL, where -2 means that the key is gone and -1 that it has no expiry. */
 export const toLeftMs = (reply: unknown): number => {
   const ms = toNumber(reply);
   return ms === -1 ? Infinity : Math.max(0, ms);
 };
 
 /**
- * Runs `script` by its hash. If the server does not know it, because it is new, was
- * restarted or told to forget its scripts, the full text is sent.
+ * Runs `script` by its hash. Sends the full text if the server does not know the script, for
+ * example after a restart or `SCRIPT FLUSH`.
  */
 export function run<Result, Keys extends Names, Args extends Names>(
   redis: RedisAdapter,
@@ -125,8 +125,8 @@ export function rethrow(cause: unknown): never {
 }
 
 /**
- * As `run()` with `then` and `fail`, but with one promise for all, as every lock needs
- * it.
+ * Works like `run().then(then, fail)`, but creates fewer promises, because every lock goes through
+ * this function.
  */
 export function runThen<Result, Keys extends Names, Args extends Names, Then>(
   redis: RedisAdapter,
@@ -162,7 +162,7 @@ export function runThen<Result, Keys extends Names, Args extends Names, Then>(
   });
 }
 
-/** The same with the full text, whether the server knows the script or not. */
+/** Runs `script` by sending its full text, even if the server already knows it. */
 export function runInFull<Result, Keys extends Names, Args extends Names>(
   redis: RedisAdapter,
   script: Script<Result, Keys, Args>,
@@ -173,7 +173,7 @@ export function runInFull<Result, Keys extends Names, Args extends Names>(
     .then(script.decode);
 }
 
-/** Whether the server does not know the script. */
+/** Whether the error says that the server does not know the script. */
 function isUnknown(error: unknown): boolean {
   return /NOSCRIPT|NoScriptError/.test(String(error));
 }
@@ -182,13 +182,13 @@ function isUnknown(error: unknown): boolean {
 interface Loading {
   readonly redis: RedisAdapter;
   readonly since: number;
-  /** Resolves when the server has answered, or takes too long. */
+  /** Resolves when the server has replied, or after `LOADING_MS`. */
   readonly done: Promise<void>;
 }
 
 const loading = new Map<object, Loading>();
 
-/** How long to wait for another request that sends the text. */
+/** How long to wait for another request that is sending the same script's text. */
 const LOADING_MS = 100;
 
 /** Sends the full text of a script that the server does not know. */
@@ -199,8 +199,8 @@ function load(
   args: readonly string[],
 ): Promise<unknown> {
   const evalInFull = () => callAsync(() => redis.eval(script.lua, keys, args));
-  // Thousands of calls may get this error at once, so only one sends the text. The others
-  // wait, but not for long, as that request may be lost.
+  // Thousands of calls can get NOSCRIPT concurrently, so only one of them sends the text. The
+  // others wait for it, but only briefly, because that request may get lost.
   const other = loading.get(script);
   if (other?.redis === redis && systemClock.now() - other.since < LOADING_MS) {
     return other.done
@@ -222,16 +222,19 @@ function load(
 
 /** Computes the hash of `script`, so that its first run need not wait for it. */
 export async function prepare(script: Source): Promise<void> {
-  // One promise for all calls. With one for each, their order could change.
+  // All calls await the same promise. Separate promises could resolve out of order, and so reorder
+  // the commands.
   script.digest ??= sha1(script.lua);
   script.sha = await script.digest;
 }
 
-/** No server knows it, so it is sent the full text each time. */
+/**
+ * The hash to use if we can't compute one. No server knows it, so the full text is sent every time.
+ */
 const NO_HASH = "0".repeat(40);
 
 async function sha1(text: string): Promise<string> {
-  // Jest's jsdom has neither.
+  // Both are missing in Jest's jsdom environment.
   if (globalThis.TextEncoder === undefined || crypto.subtle === undefined) {
     return NO_HASH;
   }

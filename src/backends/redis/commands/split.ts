@@ -4,10 +4,10 @@ import { LockBackendError } from "../../../core/common/errors.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { failure, isAboutSlots, isAboutSome } from "./failure.ts";
 
-/** The clients that turned out to have a proxy and several shards behind them. */
+/** The clients that turned out to be connected to a proxy with several shards. */
 const sharded = new WeakSet<RedisAdapter>();
 
-/** Whether one command may use only keys with the same hash tag. */
+/** Whether all keys of a command must have the same hash tag. */
 export function isSharded(redis: RedisAdapter): boolean {
   return redis.isCluster === true || sharded.has(redis);
 }
@@ -15,13 +15,16 @@ export function isSharded(redis: RedisAdapter): boolean {
 /** A command with one result for each of several items. */
 export interface Batch<Item, Result> {
   send(items: readonly Item[]): Promise<readonly Result[]>;
-  /** The results for `items` after a failure that splitting can't avoid. Without it, that is thrown. */
+  /**
+   * Returns the results for `items` after a failure that splitting can't avoid. Without this
+   * method, the failure is thrown.
+   */
   fail?(items: readonly Item[], cause: unknown): readonly Result[];
 }
 
 /**
- * Sends `batch` for all `items` together. If the error may be about only some of their keys, it
- * tries each half, until each item has a result of its own.
+ * Sends `batch` for all `items` in one command. If the error may concern only some of the keys, it
+ * tries each half separately, and so on, until every item has its own result.
  */
 export function sendTogether<Item, Result>(
   redis: RedisAdapter,
@@ -44,7 +47,7 @@ export function sendTogether<Item, Result>(
   });
 }
 
-/** The same for keys that may be on different shards: there, each gets a command of its own. */
+/** Works like `sendTogether()`, but sends one command for each item if the server is sharded. */
 export async function sendAcrossShards<Item, Result>(
   redis: RedisAdapter,
   items: readonly Item[],

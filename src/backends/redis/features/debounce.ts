@@ -1,4 +1,4 @@
-/** Debounces calls on the server, by the rules in `core/debounce.ts`. */
+/** Debounces calls on the server, following the rules in `compat/upstash/debounce.ts`. */
 
 import {
   type DebounceAnswer,
@@ -12,17 +12,18 @@ import { derivedKey } from "../commands/keys.ts";
 import { define, meaningOf, run, toNumber } from "../commands/script.ts";
 import type { Feature } from "../feature.ts";
 
-/** The server's time in µs. */
+/** Sets `now` to the server's time in µs. */
 const NOW = `local time = redis.call("TIME")
 local now = time[1] * 1000000 + time[2]
 `;
 
 /**
- * The state of a burst, as in `memory/debounce.ts`. `last` and `ran` are numbers of calls,
- * and also the server's time in µs.
+ * The start of both scripts. A burst has the same state as in `memory/debounce.ts`. `last` and
+ * `ran` identify calls by their numbers, which are also the server's time in µs.
  *
- * If the last call or run is in the future, the clock was set back by at least that much.
- * All times are then moved back with it, or calls would wait until it has caught up.
+ * If the last call or run lies in the future, the clock was set back by at least that much. The
+ * script then moves all times back as well, because calls would otherwise wait until the clock has
+ * caught up.
  */
 const BURST =
   `${NOW}local function number(it) return string.format("%.0f", it) end
@@ -39,12 +40,13 @@ if ahead > 0 then
 end
 `;
 
-/** How many characters of the list of the last calls to keep: those of about 50. */
+/** How many characters of the list of recent calls to keep. This is enough for about 50 calls. */
 const CALLS_LENGTH = 2_500;
 
 /**
- * Gives a call its number: the same one if the client sends it twice. Over HTTP or a pool, a
- * later call of its process may have overtaken it. Then its number is 0, and it never runs.
+ * Gives a call its number, and returns the same number if the client sends the command twice. Over
+ * HTTP or a pool, a later call of the same process can overtake it. The overtaken call gets the
+ * number 0, and never runs.
  */
 const JOIN_BURST = define({
   keys: ["burst"],
@@ -67,7 +69,7 @@ return number(last)`,
   decode: toNumber,
 });
 
-/** What a call of a burst has to do. */
+/** Decides whether a call runs, is finished, or has to poll again later. */
 const ASK_BURST = define({
   keys: ["burst"],
   args: ["mine", "waitMs", "nextMs"],
@@ -110,11 +112,14 @@ return again(ask)`,
   },
 });
 
-/** Drawn at the first call: a Worker has no random numbers before its first request. */
+/**
+ * Generated on the first call, because a Cloudflare Worker has no random numbers before its first
+ * request.
+ */
 let processId: string | undefined;
 let callCount = 0;
 
-/** Debouncing calls across processes. */
+/** Adds debouncing across processes. */
 export const debouncing: Feature = (redis) => ({
   debouncer: {
     join(key, waitMs) {

@@ -1,7 +1,4 @@
-/**
- * Fencing tokens on the server: raises them for a quorum, and checks them for
- * `fencedSet()`.
- */
+/** Checks fencing tokens for `fencedSet()`, and raises them for a quorum. */
 
 import { failing } from "../commands/failure.ts";
 import { derivedKey } from "../commands/keys.ts";
@@ -12,8 +9,8 @@ import { PRIMARY_ONLY } from "../scripts/primary.ts";
 import { FENCE_MS } from "../scripts/queue.ts";
 
 /**
- * Writes unless a greater token was seen. Value and token have the same expiry: if the
- * token expired first, an old holder could write again.
+ * Writes the value unless a greater token was seen. The value and the token have the same expiry.
+ * If the token expired first, an old holder could write again.
  */
 const WRITE = define({
   keys: ["target", "seen"],
@@ -32,8 +29,8 @@ return 1`,
 });
 
 /**
- * Makes the last token at least `token` if `owner` still has the lock. One script, as the
- * next owner could otherwise draw its token in between.
+ * Raises the last token to at least `token` if `owner` still holds the lock. This has to be one
+ * script, or the next owner could draw its token between the check and the write.
  */
 const RAISE = define({
   keys: ["lock", "fence"],
@@ -48,7 +45,7 @@ return 1`,
   decode: toVerdict,
 });
 
-/** Writes that are refused if a later holder has written before. */
+/** Adds writes that are refused if a later holder has already written. */
 export const fencedWrites: Feature = (redis) => ({
   writeFenced({ key, value, fencingToken, ttlMs }) {
     const keys = [key, derivedKey(redis, key, "seen")] as const;
@@ -59,7 +56,7 @@ export const fencedWrites: Feature = (redis) => ({
   },
 });
 
-/** Has a server of a quorum remember `token`, which another one has drawn. */
+/** Lets one server of a quorum store a token that another server has drawn. */
 export const tokenRaising: Feature = (redis) => ({
   raiseFence({ key, owner }, token) {
     const keys = [key, derivedKey(redis, key, "fence")] as const;

@@ -41,8 +41,9 @@ import { INDEX, readIndex } from "../scripts/queue_index.ts";
 import { toMs } from "../scripts/queue_replies.ts";
 
 /**
- * Puts a character before the owners in a list, which are `step` apart. One that a caller or
- * another library chose may be JSON, which Upstash's client would parse.
+ * Defines `mark`, which puts `=` before every owner in a list. The owners are `step` entries apart.
+ * A custom owner, or one from another library, may be valid JSON, which Upstash's client would
+ * otherwise parse.
  */
 const MARK = `local function mark(list, step)
   for i = 1, #list, step do list[i] = "=" .. list[i] end
@@ -51,17 +52,17 @@ end
 `;
 
 /**
- * For each lock its holders, what is left of the lease, the last fencing token, the waiters,
- * the start of the record of a result, and since when it is held; or the error of a key that
- * is no lock. The owner is marked, also in the notes. Those of waiters and of several holders
- * are never JSON.
+ * Reads each lock's owner, remaining lease, last fencing token, waiters, the start of its stored
+ * result, its holders and when their holds started. For a key that is not a lock, it returns the
+ * error instead. The owner is marked (see `MARK`), also in the notes. The owners of waiters and of
+ * shared locks are never JSON, so they need no mark.
  *
- * Keys: lock, queue, fence, holders, result and notes of each.
+ * Keys: lock, queue, fence, holders, result and notes of each lock.
  */
 const INSPECT = define({
   args: [],
   lua: `${MARK}local answers = {}
--- Another program may have data of its own in a key beside the lock.
+-- Another program may store its own data in a derived key.
 local function read(otherwise, ...)
   local reply = redis.pcall(...)
   if type(reply) == "table" and reply.err then return otherwise end
@@ -98,7 +99,7 @@ return answers`,
     ),
 });
 
-/** The rest of a text that begins with `mark`. */
+/** Removes `mark` from the start of a reply, and throws if it is missing. */
 function behind(mark: string, reply: unknown): string {
   const text = String(reply);
   if (!text.startsWith(mark)) throw new UnexpectedReply();
@@ -119,7 +120,10 @@ function toEntry(answer: readonly unknown[]): Entry {
   const found = holder === null ? undefined : behind("=", holder);
   const fencingToken = Number(token ?? NaN) || undefined;
   const noted = new Map(pairsOf(notes || []));
-  /** A lock that was extended has a note. Before that, its lease tells. */
+  /**
+   * An extended lock has a note with its start. For any other lock, we derive the start from the
+   * lease.
+   */
   const heldMs = (owner: string, leftMs: number) => {
     const at = noted.get(`=${owner}`);
     const leaseMs = leaseIn(owner)?.leaseMs ?? -Infinity;
@@ -143,7 +147,7 @@ function toEntry(answer: readonly unknown[]): Entry {
     holders,
     leftMs: Number.isFinite(left) ? left : undefined,
     fencingToken,
-    // With several holders, the last token may be that of an earlier one.
+    // With several holders, the last token may belong to an earlier holder.
     heldMs: holders !== undefined || found === undefined
       ? undefined
       : drawnMs >= 0
@@ -158,10 +162,7 @@ function toEntry(answer: readonly unknown[]): Entry {
   };
 }
 
-/**
- * The pairs of member and score in a reply. They are a flat list, or nested if the client
- * uses RESP3 outside of scripts only.
- */
+/** Decodes a flat list of members and scores into pairs. */
 function pairsOf(reply: unknown): [member: string, score: unknown][] {
   return (reply as unknown[]).flatMap((member, i, all) =>
     i % 2 === 1 ? [] : [[String(member), all[i + 1]]]
@@ -169,8 +170,8 @@ function pairsOf(reply: unknown): [member: string, score: unknown][] {
 }
 
 /**
- * The owners of all holders, after a 1 that tells an empty list from a missing answer.
- * GET fails if the value is not a string, and so not a lock.
+ * Returns the owners of all holders. They follow a 1, which distinguishes an empty list from a
+ * missing reply. GET fails if the value is not a string, and therefore not a lock.
  */
 const OWNERS = define({
   keys: ["lock", "holders"],
@@ -190,8 +191,8 @@ return {1, mark({holder or nil}, 1)}`,
 });
 
 /**
- * Which of the keys this library may have set: the position of each, from 1. Only one
- * character of each value is read, as other programs may keep large ones.
+ * Returns the positions, counting from 1, of the keys that this library may have set. It reads only
+ * one character of each value, because other programs may store large values.
  */
 const OURS = define({
   args: [],
@@ -211,7 +212,7 @@ const TELL = define({
   decode: () => {},
 });
 
-/** Looking into locks, and releasing them by force. */
+/** Adds inspecting, listing and releasing by force. */
 export const inspection: Feature = (redis, backend) => ({
   async inspect(key) {
     const [answer] = await inspectTogether(redis, [key]);
@@ -233,7 +234,7 @@ export const inspection: Feature = (redis, backend) => ({
   forceReleaseOwner: (hold) => forceReleaseOwner(redis, backend, hold),
 });
 
-/** The state of each key, or the error for one that is no lock. */
+/** Returns the state of each key, or an error for a key that is not a lock. */
 async function inspectTogether(
   redis: RedisAdapter,
   keys: readonly string[],
@@ -256,7 +257,7 @@ async function inspectTogether(
   );
 }
 
-/** The keys that match a pattern, without those that belong to a lock. */
+/** Yields the keys that match a pattern, except for derived keys. */
 async function* scan(
   backend: Backend,
   redis: RedisAdapter,
@@ -280,10 +281,16 @@ async function* scan(
   }
 }
 
-/** How often a search begins again: with idle connections closed, it might never end. */
+/**
+ * How often a scan may restart. If the server closes idle connections, it might never finish
+ * otherwise.
+ */
 const MOST_RESTARTS = 2;
 
-/** Begins again after a reconnect: a cursor means nothing to another server, or a restarted one. */
+/**
+ * Restarts the scan after a reconnect, because a cursor is not valid on another server or after a
+ * restart.
+ */
 async function* scanUnbroken(
   redis: RedisAdapter,
   pattern: string,
@@ -301,10 +308,10 @@ async function* scanUnbroken(
   yield* redis.scan!(pattern);
 }
 
-/** How many keys one command looks at, so that others get their turn. */
+/** How many keys one script reads, so that it doesn't block the server for long. */
 const MOST_KEYS = 500;
 
-/** Those of `keys` that this library may have set. */
+/** Returns those of `keys` that this library may have set. */
 async function findOurs(
   redis: RedisAdapter,
   keys: string[],
@@ -318,14 +325,14 @@ async function findOurs(
   return (await Promise.all(parts)).flat();
 }
 
-/** How many holders are released at the same time. */
+/** How many holders are released concurrently. */
 const MOST_AT_ONCE = 200;
-/** What a client makes of bytes that are not UTF-8. */
+/** The character that clients substitute for bytes that are not valid UTF-8. */
 const UNDECODED = "\ufffd";
 
 /**
- * Releases the lock of each current holder, by its owner. So if the client sends the
- * command again, it does not release the lock of the next holder.
+ * Releases the lock of each current holder. It names each owner, so a command that the client
+ * resends can't release the lock of the next holder.
  */
 async function forceRelease(
   redis: RedisAdapter,
@@ -345,7 +352,7 @@ async function forceRelease(
   const release = async (owner: string) => {
     const isFreed = await forceReleaseOwner(redis, backend, { key, owner });
     if (isFreed || !owner.includes(UNDECODED)) return;
-    // Text can have that character, too, and its holder may have been faster.
+    // Valid text can contain this character too, and its holder may just have released the lock.
     if (!(await readOwners()).includes(owner)) return;
     const why = "its value is not text, so delete the key by hand";
     throw new LockBackendError(key, `Cannot release "${key}": ${why}`);
@@ -356,7 +363,7 @@ async function forceRelease(
   return owners.length > 0;
 }
 
-/** Releases the lock as its owner would, and tells its process. */
+/** Releases the lock on behalf of its owner, and notifies the owner's process. */
 async function forceReleaseOwner(
   redis: RedisAdapter,
   backend: Backend,
@@ -365,7 +372,7 @@ async function forceReleaseOwner(
   const { key, owner } = hold;
   const verdict = await backend.release(hold);
   const inbox = /^[0-9a-f]{32}@([0-9a-f]+\*?)/.exec(owner)?.[1];
-  // Other holders learn of it by their next renewal.
+  // A holder without an inbox finds out at its next renewal.
   if (inbox !== undefined) {
     noteProgress(redis);
     await run(redis, TELL, [key], [inbox, owner]).catch(() => {});

@@ -1,11 +1,11 @@
-/** Adds to what is left of a lease, for the API of `@upstash/lock`. */
+/** Adds time to the remaining lease of a lock, for the `@upstash/lock` API. */
 
 import { failing } from "../commands/failure.ts";
 import type { Feature } from "../feature.ts";
 import { setLeft } from "../leases.ts";
 import { notesOf } from "../scripts/held_since.ts";
 
-/** Leases that can be prolonged: see `Backend.prolong()`. */
+/** Adds `Backend.prolong()`. */
 export const prolonging: Feature = (redis) => ({
   prolong(hold, byMs) {
     notesOf(redis)?.add([hold]);

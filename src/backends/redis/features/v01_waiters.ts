@@ -1,11 +1,12 @@
 /**
- * Serves processes of version 0.1 that wait over a quorum. Each of them adds itself to
- * the watchers of the lock on every server. A release reserves the lock for the first
- * watcher, and notifies it.
+ * Lets a quorum's server serve waiters that still run version 0.1.
  *
- * Later versions take turns instead (`redlock/turn.ts`). The process that has the turn is
- * also a watcher. Otherwise it would never get the lock while processes of version 0.1
- * pass it on.
+ * Each of those processes adds itself to the lock's watchers on every server. A release reserves
+ * the lock for the first watcher, and notifies it.
+ *
+ * Later versions take turns instead (see `quorum/gate.ts`). The process that has the turn also
+ * becomes a watcher. Otherwise it would never get the lock while processes of version 0.1 pass it
+ * among themselves.
  */
 
 import { mayBeDouble } from "../clients/adapter.ts";
@@ -18,10 +19,10 @@ import {
 } from "../scripts/v01_waiters.ts";
 import { tokenRaising } from "./fencing.ts";
 
-/** What a server of a quorum does besides. */
+/** Adds what a backend needs to be one server of a quorum. */
 export const membership: Feature = (redis, backend) => {
   const fencing = tokenRaising(redis, backend);
-  // There are no watchers where there is no queue.
+  // A client that may be a test double gets no queue, so it has no watchers either.
   if (mayBeDouble(redis)) return fencing;
   return {
     ...fencing,
@@ -32,7 +33,7 @@ export const membership: Feature = (redis, backend) => {
       return verdict === "wanted" ? await backend.release(hold) : end(verdict);
     },
     endTurn(key) {
-      // If that fails, the reservation for the turn expires in a moment.
+      // If this fails, the reservation expires soon anyway.
       releaseToWatcher(redis, { key, owner: RESERVED }).catch(() => {});
     },
   };

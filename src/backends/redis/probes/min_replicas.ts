@@ -1,12 +1,17 @@
 /**
- * Makes `min-replicas-to-write` work: a server with fewer replicas refuses writes, as
- * they would be lost with it. Redis before 6.2.7 and KeyDB ignore that in scripts, so an
- * isolated primary would still grant and renew locks.
+ * Enforces `min-replicas-to-write` on servers that ignore it in scripts.
  *
- * A script can see that it is set, but not to how many. So from then on, a plain write is
- * sent before a script. If the server refuses the write, the script is not sent. That is
- * not done from the start, as it costs a round trip, in which other commands overtake the
- * script.
+ * With this setting, a primary that has too few replicas refuses writes, because a failover would
+ * lose them. Redis before 6.2.7 and KeyDB don't apply it to scripts, so an isolated primary would
+ * still grant and renew locks.
+ *
+ * A script can see that the setting is on, but not its value. Once a script has seen that, we send
+ * a plain write before each script, and don't send the script if the server refuses the write. We
+ * don't do this from the start, because the write costs a round trip, during which other commands
+ * can overtake the script.
+ *
+ * An adapter gets this guard with its permission check, so a `fencedSet()` or `forceRelease()`
+ * before the client's first lock runs without it.
  */
 
 import { systemClock } from "../../../core/util/clock.ts";
@@ -16,10 +21,13 @@ import { derivedKey } from "../commands/keys.ts";
 import { masterOrSlotOf } from "../commands/masters.ts";
 import { prepare, type Source } from "../commands/script.ts";
 
-/** For how long an accepted write counts: the server counts its replicas each second. */
+/** How long to rely on an accepted write. The server counts its replicas once a second. */
 const COUNTED_MS = 1_000;
 
-/** `mayWantReplicas` says whether it is set, or can't be read. It takes about 2 µs. */
+/**
+ * Defines `mayWantReplicas`, which returns whether the setting is on or can't be read. It takes
+ * about 2 µs.
+ */
 export const MAY_WANT_REPLICAS = `local function mayWantReplicas()
   local info = redis.pcall("INFO", "replication")
   return type(info) ~= "string" or
@@ -27,22 +35,28 @@ export const MAY_WANT_REPLICAS = `local function mayWantReplicas()
 end
 `;
 
-/** In place of a write that is refused for another reason first. It only notices if none is left. */
+/**
+ * Replaces the plain write if the server refuses that write for another reason. This script only
+ * detects that no replica at all is left.
+ */
 const REQUIRE_A_REPLICA = `local info = redis.pcall("INFO", "replication")
 if string.find(tostring(info), "role:master.*min_slaves_good_slaves:0") then
   return redis.error_reply("NOREPLICAS The primary has no replica")
 end`;
 
-/** The reply of a guarded script that has done nothing. */
+/** The reply of a guarded script that did not run. */
 const NOT_RUN = "min-replicas-to-write";
 
-/** The guarded scripts, by the text that they guard. */
+/** The guarded scripts, by the text of the original script. */
 const guardedScripts = new Map<string, Source>();
 
-/** The backends of one client share its port, and each would add another guard. */
+/**
+ * The adapters that are already guarded. All backends of a client share its adapter, and each would
+ * otherwise add another guard.
+ */
 const heeding = new WeakSet<RedisAdapter>();
 
-/** A script that runs `lua` unless the server may want replicas. */
+/** Returns a script that runs `lua` only if `min-replicas-to-write` is off. */
 function guarded(lua: string): Source {
   let script = guardedScripts.get(lua);
   if (script === undefined) {
@@ -55,15 +69,16 @@ function guarded(lua: string): Source {
 }
 
 /**
- * Makes the scripts of `redis` fail as plain writes do while replicas are missing.
+ * Makes the scripts of `redis` fail like plain writes while the server has too few replicas.
  *
- * @param mayBeSet Whether that is known already, so that no script has to find out.
+ * @param mayBeSet Whether we already know that the setting may be on, so that no script has to
+ * check.
  */
 export function heedMinReplicas(redis: RedisAdapter, mayBeSet: boolean): void {
   if (heeding.has(redis)) return;
   heeding.add(redis);
   const { eval: evalInFull, evalSha } = redis;
-  /** In a Cluster, each master has its own replicas. */
+  /** When each master last accepted a write. In a Cluster, each master has its own replicas. */
   const acceptedAt = new Map<unknown, number>();
   const writeAhead = async (key: string) => {
     const now = systemClock.now();
@@ -71,7 +86,8 @@ export function heedMinReplicas(redis: RedisAdapter, mayBeSet: boolean): void {
       await redis.setIfAbsent(derivedKey(redis, key, "check"), "", "PX", 1);
     } catch (error) {
       if (/NOREPLICAS/.test(String(error))) throw error;
-      // The script needs less memory and fewer rights, and meets all other errors itself.
+      // The script will report most errors itself. But it needs less memory and fewer permissions
+      // than this write, so after OOM or NOPERM we have to check in another way.
       if (!/\b(OOM|NOPERM)\b/.test(String(error))) return;
       await evalInFull(REQUIRE_A_REPLICA, [key], []);
     }

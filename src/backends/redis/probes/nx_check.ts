@@ -1,8 +1,9 @@
 /**
- * Whether a client of unknown kind honours what a lock is made of. An object may
- * have `set` and `eval` and read their arguments otherwise: then everybody gets
- * every lock. So it has to keep a second `SET … NX` out, once, before a lock is
- * granted through it.
+ * Checks that an unknown client honours `NX` and the expiry of a SET.
+ *
+ * An object can have `set` and `eval` methods that read their arguments differently, and then every
+ * caller would get every lock. So before we grant a lock through such a client, it has to refuse a
+ * second `SET … NX` once.
  */
 
 import { drawOwner } from "../../../core/common/owners.ts";
@@ -12,23 +13,23 @@ import { derivedKey } from "../commands/keys.ts";
 import { noteProgress } from "../commands/progress.ts";
 
 /**
- * What a trial came to: the client is `proven`; it has a `fault`; or it gave a
- * `reply` to the first SET that grants nothing: `null`, as the double of a test
- * for which all is taken, or something that is no reply to SET.
+ * The result of the check. The client is `proven`, or it has a `fault`, or its `reply` to the first
+ * SET granted nothing. That reply is either `null`, from a test double that treats every lock as
+ * taken, or a value that SET never returns.
  */
 export type Proof =
   | { readonly proven: true }
   | { readonly fault: string }
   | { readonly reply: unknown };
 
-/** How long the key lasts that it is tried on, should nobody delete it. */
+/** The expiry of the temporary key, in case we fail to delete it. */
 const TRIAL_MS = 5_000;
 
-/** Tries the client behind `redis` on a key beside `key`. */
+/** Tests the client on a temporary key whose name starts with `key`. */
 export function checkNx(redis: RedisAdapter, key: string): Promise<Proof> {
   return attempt(redis, key).catch((cause) => {
     if (!String(cause).includes("NOPERM")) throw cause;
-    // Its user may have the right to just this lock, and to the keys that belong to it.
+    // The Redis user may have access only to this lock and its derived keys.
     return attempt(redis, derivedKey(redis, key, "check"));
   });
 }
@@ -38,7 +39,7 @@ async function attempt(
   key: string,
   isLast = false,
 ): Promise<Proof> {
-  // Named like what is kept beside locks, which no list of locks shows.
+  // The name looks like that of a derived key, so listings don't show it.
   const trial = `${key}:{${drawOwner()}}:seen`;
   const owner = drawOwner();
   const set = async (owner: string) => {
@@ -48,17 +49,17 @@ async function attempt(
   };
   const first = await set(owner);
   if (typeof first === "boolean" || first === undefined) {
-    // As clients do that take callbacks.
+    // Clients that take callbacks return such values.
     return { fault: `its answer to SET is ${first}` };
   }
-  // A client that sent it twice tells of the second time only.
+  // A client that sent the SET twice reports only the second reply.
   const isOurs = inText(first) === "OK" ||
     first === null && await holderOf(redis, trial) === owner;
   if (!isOurs) return { reply: first };
   const second = await set(drawOwner());
   const leftMs = await remove(redis, trial, owner);
   if (second !== null && second !== undefined) {
-    // The key may have expired in between, or the server may have lost it.
+    // The key may have expired between the two SETs, or the server may have lost it.
     if (!isLast) return await attempt(redis, key, true);
     return { fault: "it sets a key that exists in spite of NX" };
   }
@@ -72,7 +73,7 @@ async function holderOf(redis: RedisAdapter, key: string): Promise<string> {
   return String(inText(holder));
 }
 
-/** Deletes the key; what was left of it in ms, -1 if it had no expiry. */
+/** Deletes the key. Returns its remaining time in ms, or -1 if it had no expiry. */
 async function remove(
   redis: RedisAdapter,
   key: string,
@@ -82,10 +83,10 @@ async function remove(
 redis.call("DEL", KEYS[1])
 return left`;
   try {
-    // With its owner, as a double may take any script for the release.
+    // Pass the owner, because a test double may treat any script as the release.
     return await redis.eval(lua, [key], [owner]);
   } catch (error) {
-    // One that knows no other script than ours keeps its keys in memory.
+    // A test double may reject unknown scripts. Its own `del` removes the key below.
     if (redis.unverified?.del === undefined) throw error;
     return undefined;
   } finally {

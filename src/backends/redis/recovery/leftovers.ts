@@ -1,14 +1,14 @@
 /**
- * What a process may have left on the server for nobody: a lock, or a request in a queue.
+ * Removes the locks and queued requests that a lost reply or a failover has left on the server.
  *
- * There is one remedy. The owner is taken out of the lock and its queue, until the server
- * confirms that or the lease is over. As each hold has an owner of its own, that costs nobody
- * else a lock. It is applied in two cases:
+ * There is one remedy for both faults: we remove the owner from the lock and its queue, and retry
+ * until the server confirms it or the lease is over. Every hold has its own owner, so this never
+ * takes a lock from anyone else. Two methods apply the remedy:
  *
- * - `discard()`: a command for the owner had no answer, or its caller has given up.
- * - `search()`: another server may have taken over, which has missed the last releases.
+ * - `discard()`: a command for the owner got no reply, or its caller has given up.
+ * - `search()`: another server may have taken over without having seen the latest releases.
  *
- * What is left in any other way ends with its lease.
+ * Anything that is left behind in another way expires with its lease.
  */
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
@@ -36,14 +36,14 @@ import { type EndRelease, releaseInFull } from "../scripts/release.ts";
 import { type Ended, MissedReleases } from "./missed_releases.ts";
 
 /**
- * How many owners one script looks for, as it blocks the server. For a client that caches, the
- * time of a script on Redis 7.0 grows with the square of its keys.
+ * How many owners one script looks for. The script blocks the server, and on Redis 7.0 with
+ * client-side caching its run time grows with the square of the number of keys.
  */
 const AT_ONCE = 100;
 
 /**
- * Finds the requests that the server still has: in a lock, or in the queue. For each there are
- * two keys, the lock and the queue, and two arguments, the owner and the member of the queue.
+ * Finds the owners that the server still has, as holders or in the queue. Each owner has two keys
+ * (the lock and the queue) and two arguments (the owner and its member of the queue).
  */
 const FIND = define({
   lua: `local found = {}
@@ -58,16 +58,16 @@ return found`,
   decode: (reply) => (reply as unknown[]).map(Number),
 });
 
-/** What one client may have left on its server. */
+/** Tracks and removes what one client may have left on its server. */
 export class Leftovers {
   readonly #redis: RedisAdapter;
   readonly #cleanUps: CleanUps;
   readonly #missed = new MissedReleases();
   readonly #follow: (key: string) => void;
   readonly #notes: HoldNotes | undefined;
-  /** The last search: whom it has yet to look for, and its end. */
+  /** The latest search: the holds that it still has to look for, and a promise for its end. */
   #search: { readonly due: Claim[]; readonly done: Promise<void> } | undefined;
-  /** Whether the server was sent the text of `RELEASE_TO_NEXT`. */
+  /** Whether we have already sent the full text of `RELEASE_TO_NEXT`. */
   #hasSentText = false;
 
   constructor(redis: RedisAdapter) {
@@ -78,16 +78,16 @@ export class Leftovers {
     onReconnect(redis, () => this.search());
   }
 
-  /** After its QUIT, a client would only report that the connection has ended. */
+  /** After QUIT, sending more commands would only make the client report a closed connection. */
   get #isClosed(): boolean {
     return this.#redis.isClosed?.() ?? false;
   }
 
   /**
-   * The owners of `holds` are about to ask for their locks. One that a caller has chosen may have
-   * had its lock before, and no clean-up for that may take the new one.
+   * Protects `holds`, whose owners are about to request their locks. A custom owner may have held
+   * its lock before, and a clean-up of that earlier hold must not release the new one.
    *
-   * @returns What they have to wait for, if a clean-up may be under way.
+   * @returns A promise to await before sending the request, if a clean-up may be in flight.
    */
   spare(holds: readonly Ended[]): Promise<unknown> | undefined {
     this.#follow(holds[0].key);
@@ -100,8 +100,9 @@ export class Leftovers {
   }
 
   /**
-   * The lock of `hold` is about to be released. It counts as released only with the verdict: a
-   * search that overtook the release would make it report the lock as lost.
+   * Records that `hold` is about to be released. The hold counts as released only when the verdict
+   * arrives. Otherwise a search could overtake the release, which would then report the lock as
+   * lost.
    */
   beginRelease(hold: Hold): EndRelease {
     this.#notes?.remove(hold);
@@ -110,15 +111,16 @@ export class Leftovers {
       this.end(hold, verdict !== "done");
       if (verdict === "done") return verdict;
       this.withdraw(hold);
-      // If the client has sent it twice, the first copy may have freed the lock.
+      // If the client sent the release twice, the first copy may have freed the lock.
       return epoch === this.#redis.resends?.() ? verdict : "unclear";
     };
   }
 
   /**
-   * A hold or a request is over.
+   * Records that a hold or a request is over.
    *
-   * @param mayBeUnknown Whether the server may not know its owner, but still the former one.
+   * @param mayBeUnknown Whether the server may have missed a change of owner, and so still has the
+   * former owner.
    */
   end(hold: Hold, mayBeUnknown: boolean): void {
     this.#follow(hold.key);
@@ -126,21 +128,25 @@ export class Leftovers {
     if (former !== undefined && mayBeUnknown) void this.#takeOutAgain(former);
   }
 
-  /** The lock of `hold` has got `owner`. */
+  /** Records that the lock of `hold` now belongs to `owner`. */
   rename(hold: Hold, owner: string): void {
     this.#missed.rename(hold, owner);
   }
 
-  /** The server does not know the lock of `hold`. If it has missed the grant, it has the request. */
+  /**
+   * Removes the request of a hold that the server doesn't know. A server that missed the grant
+   * still has the request in its queue.
+   */
   withdraw(hold: Hold): void {
     if (memberFor(hold) !== "") void this.#takeOutAgain(hold);
   }
 
   /**
-   * Takes the owner of `claim` out, in the background.
+   * Removes the owner of `claim` from the lock and its queue, in the background.
    *
-   * @param asking Its last command, if that has no answer. It may be sent after the clean-up.
-   * @param member How it stands in the queue; empty if it does not.
+   * @param asking The owner's last command, if it has no reply yet. The client may send that
+   * command after the clean-up.
+   * @param member The owner's member of the queue, or an empty string if it has none.
    */
   discard(
     claim: Claim,
@@ -152,27 +158,30 @@ export class Leftovers {
     this.end(claim, true);
   }
 
-  /** Another server may answer from here on: takes out what it has of the last holds. */
+  /**
+   * Removes recently finished holds from the server. Called when another server may have taken
+   * over.
+   */
   search(): void {
-    // The new search covers them.
+    // Stop the previous search, because the new one covers its holds too.
     this.#search?.due.splice(0);
     const due = this.#missed.recent();
     this.#search = { due, done: this.#lookFor(due) };
   }
 
-  /** As `discarded()` of a backend. */
+  /** See `Backend.discarded()`. */
   async done(limitMs?: number): Promise<void> {
-    // The process may be about to end.
+    // Without a limit, the process may be about to exit, so the search has to finish too.
     if (limitMs === undefined) await this.#search?.done;
     await this.#cleanUps.done(limitMs);
   }
 
   /**
-   * Sends one command after the other, so that renewals get in between. Each look is a clean-up
-   * itself, and so is repeated if the server is not ready.
+   * Looks for the `due` holds with one command at a time, so that renewals are not held up. Each
+   * command is itself a clean-up, so it is retried if the server is not ready.
    */
   async #lookFor(due: Claim[]): Promise<void> {
-    // One script can't look at the keys of several slots.
+    // In a Cluster, one script can't read keys in different slots.
     const atOnce = this.#redis.isCluster ? 1 : AT_ONCE;
     while (due.length > 0 && !this.#isClosed) {
       const some = due.splice(0, atOnce);
@@ -184,33 +193,33 @@ export class Leftovers {
     }
   }
 
-  /** Takes out an owner whose hold is over, unless it may have another one. */
+  /** Removes an owner whose hold is over, unless that owner may hold the lock again. */
   async #takeOutAgain(hold: Hold): Promise<void> {
     const claim = this.#missed.toRepeat(hold);
     if (claim !== undefined) await this.#takeOut(claim, memberFor(claim));
   }
 
-  /** Resolves when it was tried once. */
+  /** Starts the clean-up for `claim`, and resolves after its first try. */
   #takeOut(
     claim: Claim,
     member: string,
     asking?: Promise<unknown>,
   ): Promise<void> {
     const { key, owner, ttlMs } = claim;
-    // A request may be granted for as long as its queue lasts.
+    // A request can still be granted as long as its queue exists.
     const forMs = member === "" ? ttlMs : ttlMs + QUEUE_MS;
     return this.#cleanUps.add(mapKeyOf(owner, key), forMs, async () => {
       await this.#send(claim, member);
       if (asking === undefined) return;
-      // An answer after that leads to another clean-up.
+      // If the reply takes longer than this, its arrival triggers another clean-up.
       await within(systemClock, HOLD_UP_MS, () => asking).catch(() => {});
       await this.#send(claim, member);
     });
   }
 
   /**
-   * Scripts go with their text, as the client may be closed right after, and could not send it
-   * if the server asks for it. The long one does so only once.
+   * Sends the full text of the script, because the client may be closed right afterwards and could
+   * not follow up on NOSCRIPT. The queue's script is long, so its text is sent only once.
    */
   async #send(hold: Hold, member: string): Promise<void> {
     if (this.#isClosed) return;
@@ -225,7 +234,10 @@ export class Leftovers {
   }
 }
 
-/** Those of `holds` that the server still has; all, if it does not take their keys together. */
+/**
+ * Returns those of `holds` that the server still has, or all of them if the server refuses their
+ * keys in one command.
+ */
 async function find(
   redis: RedisAdapter,
   holds: readonly Claim[],
@@ -243,7 +255,9 @@ async function find(
   }
 }
 
-/** How the request of a drawn owner stood in the queue; empty if it did not. */
+/**
+ * Reconstructs the queue member of a generated owner. Returns an empty string if it never queued.
+ */
 function memberFor({ key, owner }: Hold): string {
   const lease = leaseIn(owner);
   if (lease === undefined || !hasInbox(owner)) return "";
@@ -251,7 +265,7 @@ function memberFor({ key, owner }: Hold): string {
   return memberOf({ key, owner, ttlMs: lease.leaseMs, fencing });
 }
 
-/** Those of the client behind `redis`, which all its backends share. */
+/** Returns the `Leftovers` of a client, which all backends of that client share. */
 export const leftoversOf = perObject((redis: RedisAdapter) =>
   new Leftovers(redis)
 );

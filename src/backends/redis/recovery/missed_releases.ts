@@ -1,8 +1,8 @@
 /**
- * Remembers the last releases, as the next server may have missed them.
+ * Remembers recent releases, which the next server may have missed after a failover or restart.
  *
- * After a failover, the former primary answers for some more seconds, and the next one
- * misses what is released there. So does a server that restarts from an older snapshot.
+ * After a failover, the former primary keeps replying for a few seconds, and the new primary never
+ * sees the releases sent to it. A server that restarts from an older snapshot also misses releases.
  * `leftovers.ts` then releases those locks again.
  */
 
@@ -12,30 +12,33 @@ import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 
 /**
- * For how long a former primary may answer: Sentinel changes its role after 10 s. A release
- * counts for so long, or for the lease of its lock, as a failover may take longer.
+ * How long a former primary may keep replying. Sentinel demotes it after 10 s. We remember a
+ * release for this long, or for the lock's lease if that is longer, because a failover can take
+ * more time.
  */
 const MISSED_MS = 15_000;
-/** How many releases to remember, and how many owners of each other kind. */
+/** The most releases, former owners and reused owners to remember, each. */
 const MOST = 3_000;
 
-/** A hold that is over, with its longest lease if that is known. */
+/** A finished hold, with its longest lease if that is known. */
 export type Ended = Hold & Partial<Claim>;
 
-/** The last releases of one client. */
+/** The recent releases of one client. */
 export class MissedReleases {
-  /** A ring, as a busy map would hold on to much more. */
+  /**
+   * A ring buffer, because a map with constant inserts and deletes would retain far more memory.
+   */
   readonly #last: (Claim & { readonly at: number })[] = [];
   #count = 0;
-  /** The former owner of each hold that has got another one here. */
+  /** The former owner of each hold whose owner this client has changed. */
   readonly #former = new Map<string, string>();
-  /** The holds whose drawn owner a caller has passed for another attempt. */
+  /** The holds whose generated owner a caller has passed in again as a custom owner. */
   readonly #reused = new Set<string>();
 
   /**
-   * A hold is over, and so is that of its former owner.
+   * Records that a hold is over, and with it the hold of its former owner.
    *
-   * @returns The latter, if there was one.
+   * @returns The hold of the former owner, if there was one.
    */
   add({ key, owner, ttlMs = 0 }: Ended): Claim | undefined {
     const at = systemClock.now();
@@ -50,8 +53,9 @@ export class MissedReleases {
   }
 
   /**
-   * The lock of `hold` has got `owner`. If the next server misses that, it has the former one,
-   * which has to keep others out for as long as the new one may be at work.
+   * Records that the lock of `hold` now belongs to `owner`. If the next server misses this change,
+   * it still has the former owner. That owner has to keep others out until the new owner has
+   * finished, so it doesn't count as released yet.
    */
   rename(hold: Hold, owner: string): void {
     const [oldest] = this.#former.keys();
@@ -59,15 +63,19 @@ export class MissedReleases {
     this.#former.set(mapKeyOf(owner, hold.key), hold.owner);
   }
 
-  /** A caller asks for a lock with an owner of its choice, which may be one that was drawn. */
+  /**
+   * Records that a caller requests a lock with a custom owner, which may be one that we generated
+   * earlier.
+   */
   reuse({ key, owner }: Hold): void {
     if (leaseIn(owner) === undefined || this.#reused.size >= MOST) return;
     this.#reused.add(mapKeyOf(owner, key));
   }
 
   /**
-   * The claim by which to release a hold again; `undefined` if its owner may have the lock
-   * again. That is so if a caller has chosen it, or if there are too many of those to tell.
+   * Returns the claim with which to release a hold again, or `undefined` if its owner may hold the
+   * lock again. That is possible for a custom owner, and for any owner once there are too many
+   * reused owners to track.
    */
   toRepeat({ key, owner, ttlMs = 0 }: Ended): Claim | undefined {
     const lease = leaseIn(owner);
@@ -77,7 +85,7 @@ export class MissedReleases {
     return { key, owner, ttlMs: Math.max(ttlMs, lease.leaseMs) };
   }
 
-  /** Those whose locks a server may still have, the last one first. */
+  /** Returns the finished holds that a server may still have, newest first. */
   recent(): Claim[] {
     const now = systemClock.now();
     return [...this.#last].sort((a, b) => b.at - a.at).flatMap((ended) => {

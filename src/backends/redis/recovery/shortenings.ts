@@ -1,9 +1,9 @@
 /**
- * Keeps a command that shortens a lease from undoing a later extension.
+ * Keeps a delayed command that shortens a lease from undoing a later extension.
  *
- * Such a command applies only while the lease has the end that was read before. It may
- * arrive late, or again. So that end is remembered, and no later command leaves the lease
- * with it.
+ * Such a command takes effect only if the lease still ends at the time that we read before sending
+ * it. Because the command can arrive late or twice, we remember that time, and no later command
+ * makes the lease end at the same time again.
  */
 
 import type { Hold } from "../../../core/backend/backend.ts";
@@ -11,37 +11,38 @@ import { mapKeyOf } from "../../../core/common/map_key.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { APART_MS } from "../scripts/leases.ts";
 
-/** How many holds to remember, and how many ends of each. */
+/** How many holds to remember, and how many ends for each hold. */
 const MOST_HOLDS = 10_000;
 const MOST_ENDS = 32;
 
-/** The changes to the lease of one hold. */
+/** Tracks the changes to the lease of one hold. */
 export class Shortenings {
   #changes = 0;
-  /** By the server's clock, the newest last. */
+  /** Times on the server's clock, newest last. */
   #formerEnds: readonly number[] = [];
 
-  /** The ends that a command was sent to shorten, ascending. */
+  /** The ends that we have sent a command to shorten, in ascending order. */
   get formerEnds(): number[] {
     return [...this.#formerEnds].sort((a, b) => a - b);
   }
 
   /**
-   * A change begins, or a new hold of the same owner.
+   * Records that a change to the lease, or a new hold of the same owner, has started.
    *
-   * @returns Tells whether it is still the last. Otherwise it must not shorten the lease.
+   * @returns A function that tells whether this is still the latest change. If it is not, the
+   * change must not shorten the lease.
    */
   begin(): () => boolean {
     const change = ++this.#changes;
     return () => change === this.#changes;
   }
 
-  /** A command is about to shorten the lease if it ends at `endsAt`. */
+  /** Records that we are about to send a command that shortens the lease if it ends at `endsAt`. */
   add(endsAt: number): void {
     this.#formerEnds = [...this.#formerEnds, endsAt].slice(-MOST_ENDS);
   }
 
-  /** `endsAt`, or a few milliseconds later if it is a former end. */
+  /** Returns `endsAt`, or a time a few milliseconds later if it is too close to a former end. */
   apart(endsAt: number): number {
     return this.formerEnds.reduce(
       (at, former) => Math.abs(at - former) < APART_MS ? former + APART_MS : at,
@@ -50,10 +51,10 @@ export class Shortenings {
   }
 }
 
-/** By owner and key, the last used last. */
+/** The shortenings of each client, by owner and key, most recently used last. */
 const all = new WeakMap<RedisAdapter, Map<string, Shortenings>>();
 
-/** Those of `hold`, if there were any. */
+/** Returns the shortenings of `hold`, if it has had any. */
 export function findShortenings(
   redis: RedisAdapter,
   { key, owner }: Hold,
@@ -61,7 +62,7 @@ export function findShortenings(
   return all.get(redis)?.get(mapKeyOf(owner, key));
 }
 
-/** Those of `hold`, which is about to have one. */
+/** Returns the shortenings of `hold`, and starts to track them if necessary. */
 export function shorteningsOf(
   redis: RedisAdapter,
   { key, owner }: Hold,

@@ -1,7 +1,8 @@
 /**
- * Notes on the server since when a lock is held, for inspection. Before a lock is extended,
- * that follows from its lease. So only locks that are extended need a note, and the others
- * cost nothing more.
+ * Records on the server when a hold started, so that inspection can show how long it has lasted.
+ *
+ * Until a lock is extended, its start follows from its lease. So only extended locks need a note,
+ * and all others cost nothing extra.
  */
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
@@ -14,20 +15,20 @@ import { derivedKey } from "../commands/keys.ts";
 import { define, run } from "../commands/script.ts";
 import { SEVERAL } from "./queue.ts";
 
-/** How long a note lasts, should nobody remove it. It is renewed after half of that. */
+/** How long a note lasts if nobody removes it. It is renewed after half of this time. */
 const NOTE_MS = 3_600_000;
 
 /**
- * A lock that is extended before that by the lease that its owner carries costs nothing
- * more: its time is off by as much.
+ * A lock that is extended by its usual lease within this time gets no note. Its reported start can
+ * therefore be off by this much.
  */
 const SHORT_MS = 1_000;
 
 /**
- * Notes the start of each hold, by the server's clock, or removes the note.
+ * Notes when each hold started, by the server's clock, or removes the note.
  *
- * Keys: each lock, and its notes. Arguments: for each the owner, and for how many
- * milliseconds it has held the lock; empty to remove the note.
+ * Keys: each lock and its notes. Arguments: each owner and how many milliseconds it has held the
+ * lock, or an empty string to remove the note.
  */
 const NOTE = define({
   lua: `local time = redis.call("TIME")
@@ -37,7 +38,7 @@ for i = 1, #KEYS, 2 do
   local holder = heldMs ~= "" and redis.call("GET", lock)
   if not holder then redis.call("HDEL", notes, owner)
   elseif holder == owner or holder == "${SEVERAL}" then
-    -- Who died or passed the lock on has left a note.
+    -- An earlier holder may have left a note.
     if holder == owner then redis.call("DEL", notes) end
     redis.call("HSET", notes, owner, string.format("%.0f", now - heldMs))
     redis.call("PEXPIRE", notes, ${NOTE_MS})
@@ -47,17 +48,17 @@ return 1`,
   decode: () => {},
 });
 
-/** The notes about the locks of one client. */
+/** Writes and removes the notes for the locks of one client. */
 export class HoldNotes {
   readonly #redis: RedisAdapter;
-  /** When each hold was noted, in that order. Locks that were lost stay for an hour. */
+  /** When each hold was noted, oldest first. The entry of a lost lock stays for an hour. */
   readonly #noted = new Map<string, number>();
 
   constructor(redis: RedisAdapter) {
     this.#redis = redis;
   }
 
-  /** Notes the holds of `claims`, which were extended, unless that was done lately. */
+  /** Writes a note for each extended hold in `claims` that needs one and has no recent one. */
   add(claims: readonly (Hold & Partial<Claim>)[]): void {
     const now = systemClock.now();
     const missing = claims.filter((claim) => {
@@ -80,14 +81,14 @@ export class HoldNotes {
     this.#send(missing.map((claim) => [claim, claim.heldMs!.toFixed()]));
   }
 
-  /** Removes the note about a hold that is about to be released. */
+  /** Removes the note of a hold that is about to be released. */
   remove(hold: Hold): void {
     if (this.#noted.size > 0 && this.#noted.delete(nameOf(hold))) {
       this.#send([[hold, ""]]);
     }
   }
 
-  /** Without waiting for the answer: a missing note does no harm. */
+  /** Sends the notes without waiting for the reply, because a missing note does no harm. */
   #send(notes: readonly (readonly [Hold, string])[]): void {
     const groups = this.#redis.isCluster
       ? notes.map((note) => [note])
@@ -103,7 +104,7 @@ export class HoldNotes {
   }
 }
 
-/** The notes of a client; `undefined` if it may be a test double. */
+/** Returns the notes of a client, or `undefined` if it may be a test double. */
 export const notesOf = perObject((redis: RedisAdapter) =>
   mayBeDouble(redis) ? undefined : new HoldNotes(redis)
 );

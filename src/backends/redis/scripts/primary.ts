@@ -1,12 +1,15 @@
+/** Keeps a script from reporting the stale data of a replica after a failover. */
+
 import { NOT_LOCAL } from "../clients/masters.ts";
 
 /**
- * Lua that ends a script with an error if this server refuses writes. A replica answers
- * reads, but it may be behind, or have the data of an earlier primary. So a script that is
- * about to report that the lock `lock` is free, taken by `holder` or lost tries a write
- * first. This one changes nothing, and works on a server that is out of memory. A user
- * without the right to it gets the answer unchecked. The error begins with its code, as
- * clients and proxies expect: Redis 6 puts the line of the script before that.
+ * A replica serves reads, but it may lag behind, or have the data of an earlier primary. So before
+ * a script reports that `lock` is free, taken by `holder` or lost, it tries a write, and returns an
+ * error if the server refuses writes. The write changes nothing, and works on a server that is out
+ * of memory. If the user lacks permission for it, the script continues unchecked.
+ *
+ * The returned error starts with its code, as clients and proxies expect. Redis 6 would otherwise
+ * put the script's line number first.
  */
 export const PRIMARY_ONLY =
   `local write = holder and redis.pcall("RENAMENX", lock, lock) or

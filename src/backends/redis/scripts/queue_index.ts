@@ -1,7 +1,8 @@
 /**
- * The keys that somebody waits for, in one place, so that they are found quickly among
- * millions of others. Waiters add a key when they have waited for more than a second, so
- * short waits cost nothing more.
+ * Keeps an index of the keys that have waiters, so that a listing finds them quickly among millions
+ * of other keys.
+ *
+ * Waiters add a key only after they have waited for a second, so short waits cost nothing extra.
  */
 
 import type { QueueRequest } from "../../../core/backend/server_queue.ts";
@@ -9,11 +10,11 @@ import { systemClock } from "../../../core/util/clock.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { define, run } from "../commands/script.ts";
 
-/** The name of the index. Users have the rights to keys that begin with `lock:`. */
+/** The key of the index. The documented ACL allows keys that start with `lock:`. */
 export const INDEX = "lock:inbox:queues";
-/** How long a key stays there unless it is added again. */
+/** How long a key stays in the index unless it is added again. */
 const INDEXED_MS = 30_000;
-/** How many keys are read at most: the last ones. */
+/** The most keys to read from the index, newest first. */
 const MOST_READ = 1_000;
 
 const ADD = define({
@@ -33,28 +34,31 @@ const READ = define({
   decode: (reply) => (reply as unknown[]).map(String),
 });
 
-/** Clients that poll repeat a request at once, so only later repeats count. */
+/**
+ * How long a wait must last to be indexed. Polling waiters repeat their requests immediately, so a
+ * repeat alone doesn't show a long wait.
+ */
 const SHORT_MS = 1_000;
 
-/** What one process knows of a key. */
+/** What this process knows about a key. */
 interface Known {
-  /** When a request for it was repeated first. */
+  /** When a request for the key was first repeated. */
   readonly since: number;
-  /** When it was added last. */
+  /** When the key was last added to the index. */
   addedAt: number;
 }
 
-/** What one process adds to the index. */
+/** Adds the keys that this process waits for to the index. */
 export class QueueIndex {
   readonly #redis: RedisAdapter;
-  /** In the order in which they were added. */
+  /** Ordered by when each key was last added. */
   readonly #known = new Map<string, Known>();
 
   constructor(redis: RedisAdapter) {
     this.#redis = redis;
   }
 
-  /** Adds the keys of requests that are repeated, unless that was done lately. */
+  /** Adds the keys of repeated requests, unless they were added recently. */
   add(requests: readonly QueueRequest[], isPolling: boolean): void {
     const now = systemClock.now();
     for (const [key, { since, addedAt }] of this.#known) {
@@ -76,12 +80,12 @@ export class QueueIndex {
       this.#known.set(key, known);
     }
     if (keys.length === 0) return;
-    // Without waiting for the answer: a key that is missing is found by a SCAN.
+    // Don't wait for the reply. If a key is missing from the index, SCAN still finds it.
     run(this.#redis, ADD, [INDEX], keys).catch(() => {});
   }
 }
 
-/** The keys in the index. Nobody may wait for them any more. */
+/** Returns the keys in the index. Some of them may no longer have waiters. */
 export function readIndex(redis: RedisAdapter): Promise<string[]> {
   return run(redis, READ, [INDEX], []);
 }

@@ -1,4 +1,4 @@
-/** Reads what the scripts of the wait queue answer and publish. */
+/** Decodes the replies and notifications of the queue's scripts. */
 
 import type {
   Notification,
@@ -15,7 +15,10 @@ import {
   UnexpectedReply,
 } from "../commands/script.ts";
 
-/** The verdict alone; or that, the answer to the next request, and notifications. */
+/**
+ * Decodes the reply to a release. It is either a verdict, or a list of the verdict, the reply to
+ * the next request, and the notifications for this process.
+ */
 export function toRelease(reply: unknown): Release {
   if (!Array.isArray(reply)) return { verdict: toVerdict(reply) };
   const verdict = toVerdict(reply[0]);
@@ -30,9 +33,12 @@ export function toRelease(reply: unknown): Release {
 }
 
 /**
- * `1 <lease> <token>`, with a 2 for what was ours before; or
- * `0 <left> <s> <µs> <ticket> <position> <kind>`: of what kind is the sum of 1
- * for an external holder, and 2 for a request that had been dropped.
+ * Decodes the reply to a request, which has one of these forms:
+ *
+ * - `1 <lease> <token>`: the lock was granted.
+ * - `2 <lease> <token>`: the owner already held the lock.
+ * - `0 <left> <s> <µs> <ticket> <position> <flags>`: the lock is taken. Flag 1 means that another
+ *   library holds it, and flag 2 that the request had been dropped from the queue.
  */
 export function toAnswer(text: string): QueueGrant | QueuePosition {
   const fields = text.split(" ");
@@ -56,17 +62,19 @@ export function toAnswer(text: string): QueueGrant | QueuePosition {
 
 const KINDS = { 0: "taken", 1: "granted", 2: "ours" } as const;
 
-/** `-` is for none. */
+/** Decodes a fencing token, where `-` means none. */
 function toToken(field: string): number | undefined {
   return field === "-" ? undefined : toNumber(field);
 }
 
-/** The server's clock as a script reads it, in milliseconds. */
+/** Converts the two parts of a TIME reply to milliseconds. */
 export function toMs(seconds: string, micros: string): number {
   return toNumber(seconds) * 1000 + toNumber(micros) / 1000;
 }
 
-/** The meaning of `message`; `undefined` for what is not for this version. */
+/**
+ * Decodes a message from the channel. Returns `undefined` for one that this version doesn't use.
+ */
 export function toMessage(message: string): Message | undefined {
   const turn = TURN.exec(message);
   if (turn !== null) {
@@ -84,5 +92,5 @@ export function toMessage(message: string): Message | undefined {
   return undefined;
 }
 
-/** `turn <lease> <s> <µs> <token> <owner>`; a label in the owner may have spaces. */
+/** Matches `turn <lease> <s> <µs> <token> <owner>`. The owner's label may contain spaces. */
 const TURN = /^turn (\d+) (\d+) (\d+) (-|\d+) (.+)$/s;

@@ -1,4 +1,7 @@
-/** The scripts with which a quorum's server serves waiters of version 0.1: see `features/`. */
+/**
+ * The scripts with which a quorum's server serves waiters that run version 0.1: see
+ * `features/v01_waiters.ts`.
+ */
 
 import type {
   Claim,
@@ -16,21 +19,21 @@ import { PRIMARY_ONLY } from "./primary.ts";
 import { FENCE_MS, NOTIFY, QUEUE_MS } from "./queue.ts";
 import { toFreed } from "./release.ts";
 
-/** How long the lock is reserved: enough for a message and an attempt. */
+/** How long the lock stays reserved, which is enough for a notification and an attempt. */
 const RESERVED_MS = 200;
 
 /**
- * The watcher for the process that has the turn. The star replaces its inbox: version 0.1
- * reserves the lock for such a watcher although it has no subscriber. The process is not
- * notified, but polls.
+ * The watcher that stands for the process with the turn. It has a star instead of an inbox, because
+ * version 0.1 reserves the lock for such a watcher even without a subscriber. The process polls
+ * instead of being notified.
  */
 const TURN = "* turn";
-/** The owner of a lock that is reserved for that watcher. */
+/** The value of a lock that is reserved for the process with the turn. */
 export const RESERVED = `next ${TURN}`;
 
 /**
- * Acquires the lock if it is free, or reserved for the turn. Otherwise adds the watcher
- * for the turn. If the client sends it twice, the second one finds its own owner.
+ * Acquires the lock if it is free or reserved for the turn. Otherwise it adds `TURN` to the
+ * watchers. If the client sends the script twice, the second run finds its own owner.
  */
 const ACQUIRE = define({
   keys: ["lock", "fence", "watch"],
@@ -63,8 +66,8 @@ return {1, token}`,
 });
 
 /**
- * Releases the lock of a quorum's member, and reserves it for the first watcher that can
- * be notified. `wanted`: the lock has waiters that use this server alone.
+ * Releases the lock on one server of a quorum, and reserves it for the first watcher that can be
+ * notified. It returns `wanted` instead if the lock has waiters that use only this server.
  */
 const RELEASE = define({
   keys: ["lock", "queue", "watch"],
@@ -89,7 +92,7 @@ end`,
   decode: toFreed,
 });
 
-/** One attempt by the process that has the turn. */
+/** Makes one attempt for the process that has the turn. */
 export function acquireInTurn(
   redis: RedisAdapter,
   { key, owner, ttlMs }: Claim,
