@@ -1,4 +1,4 @@
-/** Values in memory that expire, like the keys of a server. */
+/** Stores values in memory that expire like the keys of a server. */
 
 import type { Clock } from "../../core/util/clock.ts";
 

@@ -1,4 +1,6 @@
-/** The holders of one lock in `memory()`. A command looks at few of them, however many share it. */
+/**
+ * Stores the holders of one lock in `memory()`, so that most operations need not visit them all.
+ */
 
 import { permitsOf } from "../../core/common/owners.ts";
 

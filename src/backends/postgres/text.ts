@@ -1,4 +1,4 @@
-/** Texts of users on their way to PostgreSQL and back. */
+/** Encodes the keys, labels and values of users for PostgreSQL, and decodes them again. */
 
 /** PostgreSQL has no character 0 in its texts. */
 export function encode(text: string): string {

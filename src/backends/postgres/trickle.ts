@@ -1,4 +1,7 @@
-/** Hands background statements to a pool little by little, so that renewals get in between. */
+/**
+ * Limits how many background statements a pool gets concurrently, so that an overload of clean-ups
+ * doesn't hold up renewals.
+ */
 
 import type { Registry } from "../../core/hold/registry.ts";
 import { systemClock, within } from "../../core/util/clock.ts";

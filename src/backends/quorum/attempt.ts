@@ -1,4 +1,4 @@
-/** Counts the votes for a claim, and gives them back unless they are a majority. */
+/** Counts the servers' votes on an attempt, and releases them unless they form a majority. */
 
 import {
   type Backend,

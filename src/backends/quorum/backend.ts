@@ -1,7 +1,8 @@
 /**
- * Locks on a majority of several independent servers: the Redlock algorithm
+ * The backend for a majority of several independent servers, using the Redlock algorithm
  * (https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/).
- * What was chosen beyond it, and why, is in `docs/design/quorum.md`.
+ *
+ * `docs/design/quorum.md` explains what we added to the algorithm, and why.
  */
 
 import {
@@ -41,17 +42,17 @@ import {
 import { renaming } from "./rename.ts";
 import { type OpenRelease, Votes } from "./votes.ts";
 
-/** How a quorum is set up. */
+/** Options of {@linkcode redlock}. */
 export interface RedlockOptions {
   /**
-   * After how many milliseconds without any answer a server counts as failed. It
-   * matters only while the other servers have no majority. Default: a sixth of the
-   * lease, at most 500.
+   * How many milliseconds a server may take to reply before it counts as failed. This matters only
+   * while the other servers have not formed a majority. Default: a sixth of the lease, but at most
+   * 500.
    */
   serverTimeoutMs?: number | undefined;
-  /** Told of every transition of every lock made on this quorum. */
+  /** Called with every event of every lock on this quorum. Default: none. */
   onEvent?: ((event: LockEvent) => void) | undefined;
-  /** The label of locks that have none of their own. Default: none. */
+  /** The default label of this quorum's locks. A lock's own `label` replaces it. Default: none. */
   label?: string | undefined;
 }
 

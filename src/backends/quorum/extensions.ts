@@ -1,6 +1,8 @@
 /**
- * Extends locks at one member of a quorum. The quorum goes on without a slow member, so a
- * shorter lease may still be under way there when a longer one is asked for.
+ * Extends locks on one server of a quorum, and guards against a delayed shortening.
+ *
+ * The quorum continues without a slow server, so a command for a shorter lease may still be in
+ * flight to that server when we request a longer one.
  */
 
 import type { Backend, Claim } from "../../core/backend/backend.ts";

@@ -1,7 +1,9 @@
 /**
- * Waiting over a quorum. Queues on several servers would notify several waiters, who
- * split the votes. So a waiter first waits for its turn: an ordinary lock beside the key,
- * on one server. Whoever has the turn asks the quorum, and later releases both.
+ * Orders the waiters of a quorum by making them take turns.
+ *
+ * Queues on several servers would notify different waiters, who would split the votes. So a waiter
+ * first waits for its turn, which is an ordinary lock on a separate key on one server. The waiter
+ * with the turn requests the lock from the quorum, and later releases both.
  */
 
 import { attempt, claimFor } from "../../core/attempt/attempt.ts";
@@ -74,7 +76,8 @@ export function takeTurns(quorum: Quorum): void {
 
 /**
  * Waits for what is `wanted` on `quorum`, by turns on one of its servers. A waiter that reaches
- * no majority queues again, as the next may reach one. Waiters without a turn would split the votes.
+ * no majority queues again, because the next waiter may reach one. Waiters without a turn would
+ * split the votes.
  */
 async function waitForTurn(
   quorum: Quorum,
@@ -163,7 +166,7 @@ async function acquireTurn(
         () => answeredInTime(server, turn.key, silentMs, asking),
       );
     try {
-      // An object with four methods has to be asked whether it has queues.
+      // A minimal client has to be probed to find out whether it has queues.
       const queue = server.queue ??
         (server.findQueue &&
           await inTime(unlessAborted(signal!, server.findQueue(turn.key))));

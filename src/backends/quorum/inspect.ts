@@ -1,4 +1,4 @@
-/** What can be seen of locks over a quorum, and how they are released by force. */
+/** Inspects and lists the locks of a quorum, and releases them by force. */
 
 import type { Backend, Entry } from "../../core/backend/backend.ts";
 import { pagesOf } from "../../core/backend/scan.ts";

@@ -1,6 +1,7 @@
 /**
- * Notices that a server is silent on which callers wait for their turn: the lock of the
- * quorum may be free by then, and nobody could tell them.
+ * Detects that the server on which callers wait for their turn has become unresponsive.
+ *
+ * The quorum's lock may be free by then, and that server can't notify them.
  */
 
 import {

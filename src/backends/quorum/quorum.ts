@@ -1,4 +1,4 @@
-/** Asks all servers of a quorum, and evaluates the answers of the majority. */
+/** Sends a request to all servers of a quorum, and evaluates the replies of the majority. */
 
 import {
   type Backend,

@@ -1,4 +1,4 @@
-/** Gives the lock of a quorum another owner, and gives back the votes that are left over. */
+/** Changes the owner of a quorum's lock, and releases any votes left with the former owner. */
 
 import {
   type Backend,

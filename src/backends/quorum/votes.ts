@@ -1,4 +1,9 @@
-/** Votes still to come: given back if the lock was released or not granted, kept otherwise. */
+/**
+ * Handles the votes of slow servers, which arrive after the quorum has decided.
+ *
+ * A late vote is kept if the lock is held, and released if the lock was refused or has been
+ * released.
+ */
 
 import type {
   Backend,

@@ -1,4 +1,4 @@
-/** What a backend needs of a PostgreSQL client. */
+/** Defines what the backend needs from a PostgreSQL client. */
 
 import type { Listener } from "../../shared/connections.ts";
 

@@ -1,4 +1,4 @@
-/** Finds out what kind of PostgreSQL client there is, by its methods. */
+/** Recognises a PostgreSQL client by its methods, and creates its adapter. */
 
 import { kindOf, wrongType } from "../../../core/common/checks.ts";
 import type { PostgresAdapter } from "./adapter.ts";
@@ -8,13 +8,14 @@ import { type SqlFunction, sqlFunction } from "./sql_function.ts";
 
 export type { PgLite, PgPool, PostgresAdapter, SqlFunction };
 
-/** A PostgreSQL client: a `Pool` of `pg`, postgres.js, `Bun.sql` or PGlite. */
+/** A supported PostgreSQL client: a `Pool` of `pg`, postgres.js, `Bun.sql` or PGlite. */
 export type PostgresClient = PgPool | SqlFunction | PgLite;
 
 /**
- * The port for a client.
+ * Creates the adapter for a client.
  *
- * @throws {TypeError} It is none, a single connection or a transaction, or too old.
+ * @throws {TypeError} The value is not a client, is a single connection or a transaction, or is a
+ * version that is too old.
  */
 export function adapterOf(client: PostgresClient): PostgresAdapter {
   const all = Object(client) as Record<string, unknown>;

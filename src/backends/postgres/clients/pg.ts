@@ -1,4 +1,4 @@
-/** The client `pg`, and those with the same interface. */
+/** The adapter for `pg`, and for clients with the same interface. */
 
 import { systemClock } from "../../../core/util/clock.ts";
 import {
@@ -13,13 +13,13 @@ import {
   valueOf,
 } from "./adapter.ts";
 
-/** A `Pool` of `pg`. */
+/** The members of a `pg` `Pool` that the library needs. */
 export interface PgPool {
   /** Sends a statement. */
   query(sql: string, values?: unknown[]): Promise<unknown>;
   /** Takes a connection out of the pool. */
   connect(): Promise<unknown>;
-  /** The number of its connections. */
+  /** The number of connections in the pool. */
   readonly totalCount: number;
 }
 
@@ -92,7 +92,7 @@ const sentAt = new WeakMap<object, number>();
 /** After how long without a reply the server is to blame for a busy connection. */
 const SLOW_MS = 500;
 
-/** The port for a `Pool` of `pg`. */
+/** Creates the adapter for a `Pool` of `pg`. */
 export function pgPool(client: PgPool): PostgresAdapter {
   const pool = client as unknown as Internals;
   return {

@@ -1,23 +1,23 @@
-/** PGlite: PostgreSQL in this process. */
+/** The adapter for PGlite, which runs PostgreSQL in this process. */
 
 import { ignore, lastOf, type PostgresAdapter, valueOf } from "./adapter.ts";
 
-/** A database of PGlite. */
+/** The members of a PGlite database that the library uses. */
 export interface PgLite {
   /** Sends a statement. */
   query(sql: string, values?: unknown[]): Promise<unknown>;
   /** Sends several statements. */
   exec(sql: string): Promise<unknown>;
-  /** Listens on a channel. */
+  /** Listens on a channel, and resolves to a function that stops listening. */
   listen(
     channel: string,
     onMessage: (payload: string) => void,
   ): Promise<() => Promise<void>>;
-  /** Whether it was closed. */
+  /** Whether the database was closed. */
   readonly closed: boolean;
 }
 
-/** The port for a database of PGlite. */
+/** Creates the adapter for a PGlite database. */
 export function pgLite(client: PgLite): PostgresAdapter {
   return {
     call: async (sql, argument) => valueOf(await client.query(sql, [argument])),

@@ -1,4 +1,4 @@
-/** The functions that a client calls to acquire, hold and release locks. */
+/** The SQL functions that a client calls to acquire, extend and release locks. */
 export const LOCKS: string = String.raw`
 -- One attempt.
 CREATE OR REPLACE FUNCTION dreamer_lock.acquire(a text) RETURNS text LANGUAGE plpgsql AS $$

@@ -1,4 +1,9 @@
-/** With `IF NOT EXISTS`, all locks would wait for the end of a migration that runs it again. */
+/** The SQL that creates the schema `dreamer_lock`, its tables and their indexes. */
+
+/**
+ * Creates an index if it is missing. With `IF NOT EXISTS`, all locks would have to wait until a
+ * migration that runs the script again has finished.
+ */
 const index = (name: string, on: string) =>
   `DO $$ BEGIN
   IF to_regclass('dreamer_lock.${name}') IS NULL THEN

@@ -1,4 +1,4 @@
-/** Sends what a client refuses because too many of its commands wait for an answer. */
+/** Retries commands that an overloaded client refuses because too many are waiting for a reply. */
 
 import { pause, systemClock } from "../../../core/util/clock.ts";
 import { type RedisAdapter, sendingBy } from "./adapter.ts";
@@ -11,7 +11,7 @@ const LIMIT_MS = 5_000;
 const PAUSE_FIRST_MS = 5;
 const PAUSE_LAST_MS = 100;
 
-/** A port whose commands for locks wait until there is room. */
+/** Returns an adapter whose lock commands wait until the client has room for them. */
 export function withBackpressure(
   adapter: RedisAdapter,
   isAway?: () => boolean,

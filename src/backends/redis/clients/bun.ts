@@ -1,4 +1,4 @@
-/** Port for Bun's built-in client. */
+/** The adapter for Bun's built-in client. */
 
 import {
   type ConnectionListener,
@@ -8,13 +8,13 @@ import {
 import type { RedisAdapter } from "./adapter.ts";
 import { command } from "./command.ts";
 
-/** The members of Bun's `RedisClient` that are used. */
+/** The members of Bun's `RedisClient` that the library uses. */
 export interface BunClient {
   /** Sends one command. */
   send(command: string, args: string[]): Promise<unknown>;
-  /** Whether it is connected. */
+  /** Whether the client is connected. */
   readonly connected: boolean;
-  /** A new client with the same options, and a connection of its own. */
+  /** Creates a client with the same options and its own connection. */
   duplicate(): Promise<unknown>;
 }
 
@@ -34,8 +34,8 @@ interface Subscriber extends BunClient {
 const ignore = () => {};
 
 /**
- * The port of a Bun client. After a lost connection, it rejects commands without an
- * answer, from Bun 1.4 on.
+ * Creates the adapter for a Bun client. From Bun 1.4 on, the client rejects the commands that have
+ * no reply when its connection is lost.
  */
 export function bun(client: BunClient): RedisAdapter {
   let hasFailed = false;

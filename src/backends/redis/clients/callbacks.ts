@@ -1,14 +1,14 @@
 /**
- * Port for node-redis clients with callbacks: versions 2 and 3, and legacy mode of later
- * ones.
+ * The adapter for node-redis clients that take callbacks: versions 2 and 3, and the legacy mode of
+ * later versions.
  */
 
 import type { RedisAdapter } from "./adapter.ts";
 import { command, type CommandFunction, scan } from "./command.ts";
 
-/** The members of a client with callbacks that are used. */
+/** The members of a node-redis client with callbacks that the library uses. */
 export interface CallbackClient {
-  /** Sends one command, and calls back with an error or the reply. */
+  /** Sends one command, and calls `callback` with an error or the reply. */
   sendCommand(
     command: string,
     args: string[],
@@ -31,7 +31,7 @@ interface Extras {
   on?(event: "ready", listener: () => void): unknown;
 }
 
-/** The port of a client with callbacks. Waiters poll. */
+/** Creates the adapter for a client with callbacks. Its waiters poll. */
 export function callbacks(client: CallbackClient): RedisAdapter {
   const extras = client as Extras;
   const send: CommandFunction = ([name, ...args]) =>

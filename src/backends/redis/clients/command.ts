@@ -1,6 +1,6 @@
 /**
- * Port for a function that sends any command, given as a list of strings. Also used for
- * clients that have such a method.
+ * The adapter for a function that sends any command as a list of strings. Other adapters build on
+ * it if their client has such a method.
  */
 
 import { isWrongType, wrongType } from "../../../core/common/checks.ts";
@@ -8,14 +8,25 @@ import type { RedisAdapter } from "./adapter.ts";
 import { inText } from "./text.ts";
 
 /**
- * Sends one command, such as `["SET", "k", "v", "PX", "500"]`, and resolves to the
- * server's reply: a string, an integer, `null`, or an array of these. For an error reply,
- * it rejects with an `Error` whose message is that of the server, beginning with its code
- * (`NOSCRIPT No matching script.`).
+ * A function that sends one command, such as `["SET", "k", "v", "PX", "500"]`. Use it to lock
+ * through a client that the library doesn't recognise. Its waiters poll.
+ *
+ * It must resolve to the server's reply: a string, an integer, `null`, or an array of these. For an
+ * error reply, it must reject with an `Error` that has the server's message, starting with the code
+ * (`NOSCRIPT No matching script.`). The library takes any other rejection to mean that the command
+ * may or may not have been executed.
+ *
+ * - Create the function once, because each function counts as a separate client.
+ * - Send all commands to one server. In front of a Cluster, calls for several keys fail with
+ *   `CROSSSLOT`.
+ * - The function takes locks with a script, so that the server itself applies `NX`. If it can't run
+ *   that script, it has to pass the same check as a {@linkcode MinimalClient}.
+ * - The library can't see reconnects. If the client behind the function resends a release, the lock
+ *   is reported as lost although it was held to the end.
  *
  * @param args The command and its arguments.
  *
- * @example A client that is not known here
+ * @example A client that the library does not recognise
  * ```ts
  * import { type CommandFunction, withLock } from "@dreamer/utils/lock";
  * import { createClient } from "redis";
@@ -29,7 +40,7 @@ import { inText } from "./text.ts";
  */
 export type CommandFunction = (args: string[]) => Promise<unknown>;
 
-/** The port of a method that sends commands. */
+/** Creates the adapter for a client's method that sends commands. */
 export function command(send: CommandFunction): RedisAdapter {
   return {
     setIfAbsent: (key, value, unit, amount) =>
@@ -42,7 +53,7 @@ export function command(send: CommandFunction): RedisAdapter {
   };
 }
 
-/** The same for a function of the user, which may throw instead of rejecting. */
+/** Creates the adapter for a user's function, which may throw instead of rejecting. */
 export function commandFunction(send: CommandFunction): RedisAdapter {
   const sendOrTell = async (args: string[]) => {
     try {

@@ -1,21 +1,18 @@
-/**
- * Port for `@db/redis`, the client of the Deno community: single servers, pools,
- * clusters.
- */
+/** The adapter for `@db/redis`, the Deno community's client: single servers, pools and clusters. */
 
 import type { RedisAdapter } from "./adapter.ts";
 import { command, type CommandFunction, scan } from "./command.ts";
 import { keyAt, type Master, mastersOf } from "./masters.ts";
 import { slotOf, tagFor } from "./slots.ts";
 
-/** The members of an `@db/redis` client that are used. */
+/** The members of an `@db/redis` client that the library uses. */
 export interface DenoRedisClient {
   /** Sends one command. */
   sendCommand(
     command: string,
     args?: (string | number | Uint8Array)[],
   ): Promise<unknown>;
-  /** Never called. It tells this client from others. */
+  /** Never called. It distinguishes this client from others. */
   tx(): unknown;
 }
 
@@ -31,9 +28,9 @@ interface Connection {
 }
 
 /**
- * The port of an `@db/redis` client. The client resends commands without an answer by
- * itself. Subscribing would block its only connection, and there is no public way to open
- * another, so waiters poll.
+ * Creates the adapter for an `@db/redis` client, which resends commands that got no reply. Its
+ * waiters poll, because subscribing would block its only connection and it has no public way to
+ * open another.
  */
 export function denoRedis(client: DenoRedisClient): RedisAdapter {
   const send: CommandFunction = ([name, ...args]) =>
@@ -179,7 +176,7 @@ function cluster(send: CommandFunction): RedisAdapter {
     },
     async *scan(pattern) {
       for (const master of await mastersOf(send)) {
-        // Without the right to that key, it asks the master that it knows.
+        // Without permission for that key, the client asks the master that it knows.
         await send(["PTTL", keyAt(master)]).catch(() => {});
         const [[slot]] = master.ranges;
         // As a script, because its first argument selects the master.

@@ -1,4 +1,4 @@
-/** Port for Valkey GLIDE 2, for one server and for a Cluster. */
+/** The adapter for Valkey GLIDE 2, for a single server or a Cluster. */
 
 import type { RedisAdapter } from "./adapter.ts";
 import { whenThereIsRoom } from "./backpressure.ts";
@@ -8,11 +8,11 @@ import { clustered, emptyWrite, keyAt, mastersOf } from "./masters.ts";
 /** How many random nodes are asked for the masters, as one may have been removed. */
 const MOST_ASKED = 8;
 
-/** The members of a Valkey GLIDE client that are used. */
+/** The members of a Valkey GLIDE client that the library uses. */
 export interface GlideClient {
   /** Sends one command, given as a list of strings. */
   customCommand(args: string[]): Promise<unknown>;
-  /** Never called. It tells this client from a batch of commands. */
+  /** Never called. It distinguishes a client from a batch of commands. */
   close(errorMessage?: string): void;
 }
 
@@ -46,8 +46,8 @@ type Route =
   | { type: "routeByAddress"; host: string; port: number };
 
 /**
- * The port of a GLIDE client. Its subscriptions are fixed when it is created, so waiters
- * poll. After a lost connection, it rejects commands without an answer.
+ * Creates the adapter for a GLIDE client. Its waiters poll, because its subscriptions are fixed
+ * when it is created. When the connection is lost, it rejects the commands that have no reply.
  */
 export function glide(glideClient: GlideClient): RedisAdapter {
   const client = glideClient as unknown as Extras;
@@ -87,7 +87,7 @@ export function glide(glideClient: GlideClient): RedisAdapter {
   };
   if (client.config?.compression?.enabled) {
     const { setIfAbsent } = adapter;
-    // `heedMinReplicas()` replaces `port.eval`, and needs its empty write to be plain.
+    // `heedMinReplicas()` replaces `adapter.eval`, and its empty write must remain a plain SET.
     adapter.setIfAbsent = (key, value, unit, amount) =>
       value === ""
         ? setIfAbsent(key, value, unit, amount)

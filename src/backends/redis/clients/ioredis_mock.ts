@@ -1,12 +1,12 @@
-/** Port for ioredis-mock, which replaces ioredis in tests: Redis in memory. */
+/** The adapter for ioredis-mock, an in-memory Redis that replaces ioredis in tests. */
 
 import type { RedisAdapter } from "./adapter.ts";
 import { scan } from "./command.ts";
 import type { MinimalClient } from "./minimal.ts";
 
-/** The members of an `ioredis-mock` client that are used. */
+/** The members of an `ioredis-mock` client that the library uses. */
 export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
-  /** Never called. ioredis does not have it. */
+  /** Never called. It distinguishes the mock from ioredis. */
   customCommand: unknown;
 }
 
@@ -17,8 +17,8 @@ interface Commands {
 }
 
 /**
- * The port of an `ioredis-mock` client. Waiters poll, as its clock may run backwards, and
- * it does not delete empty queues.
+ * Creates the adapter for an `ioredis-mock` client. Its waiters poll, because the mock's clock can
+ * run backwards and it does not delete empty queues.
  */
 export function ioredisMock(client: IoredisMockClient): RedisAdapter {
   const commands = client as unknown as Commands;

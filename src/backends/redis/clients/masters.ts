@@ -1,6 +1,8 @@
 /**
- * What the clients of a Cluster share. They learn of a new master by a redirection or a broken
- * connection. They get neither from one that hangs, or from a former one that they read from.
+ * Makes Cluster clients find the new master after a failover.
+ *
+ * A client normally learns of a new master from a redirection or a broken connection. It gets
+ * neither if the old master hangs, or if it still reads from the old master.
  */
 
 import { unlessAnswered } from "../../../core/backend/timeout.ts";
@@ -74,10 +76,10 @@ const IN_DOUBT = /\bCLUSTERDOWN\b|timed out/i;
 const SILENT_MS = 1_000;
 
 /**
- * The port of a Cluster. If the master of a key is in doubt, the client is made to look for its
- * successor. A command that has missed its master is sent once more after that.
+ * Wraps the adapter of a Cluster client. If a key's master may have failed, the client is made to
+ * look for its successor. A command that didn't reach its master is then sent once more.
  *
- * @param lookFor Has the client find out who has a key now.
+ * @param lookFor Makes the client find out which master has a key now.
  */
 export function clustered(
   adapter: RedisAdapter,

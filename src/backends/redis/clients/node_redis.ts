@@ -1,9 +1,8 @@
 /**
- * Port for node-redis 4, 5 and 6: clients, pools, clusters and sentinels.
+ * The adapter for node-redis 4, 5 and 6: clients, pools, clusters and sentinels.
  *
- * It uses the typed commands, which all kinds have, and which add the client's key
- * prefix. They are slow, so it sends raw commands if there is nothing to add: see
- * `isPlain`.
+ * It uses the typed commands, because every kind of client has them and they add the key prefix.
+ * They are slow, so it sends raw commands where those do the same: see `isPlain()`.
  */
 
 import type { RedisAdapter } from "./adapter.ts";
@@ -14,23 +13,23 @@ import { type Chaining, evalAndWaitBy } from "./node_redis/replicas.ts";
 import { bySentinel, type Sentinel } from "./node_redis/sentinel.ts";
 import { type Duplicable, listening } from "./node_redis/subscriptions.ts";
 
-/** The members of a node-redis client that are used. */
+/** The members of a node-redis client that the library uses. */
 export interface NodeRedisClient {
-  /** Whether it was opened and not closed. */
+  /** Whether the client was opened and has not been closed. */
   readonly isOpen: boolean;
-  /** `SET`, with its options by name. */
+  /** Sends `SET`, with its options given by name. */
   set(
     key: string,
     value: string,
     options: { NX: true; EX: number } | { NX: true; PX: number },
   ): Promise<unknown>;
-  /** `EVAL`. */
+  /** Sends `EVAL`. */
   eval(script: string, options: NodeRedisEval): Promise<unknown>;
-  /** `EVALSHA`. */
+  /** Sends `EVALSHA`. */
   evalSha(sha: string, options: NodeRedisEval): Promise<unknown>;
 }
 
-/** The keys and arguments of a script for node-redis. */
+/** The keys and arguments of a script, as node-redis takes them. */
 export interface NodeRedisEval {
   /** The script's KEYS. */
   keys: string[];
@@ -59,7 +58,7 @@ interface Extras extends Duplicable, Chaining {
   readonly isReady?: boolean;
 }
 
-/** The port of a node-redis client. */
+/** Creates the adapter for a node-redis client. */
 export function nodeRedis(client: NodeRedisClient): RedisAdapter {
   const extras = client as unknown as Extras;
   const adapter = adapterOf(client, extras);

@@ -1,4 +1,4 @@
-/** Replies as text, whatever a client was told to make of them. */
+/** Converts replies to text, for clients that are configured to return bytes. */
 
 /** Made when the first bytes come, as Jest's jsdom has none. */
 let decoder: TextDecoder | undefined;

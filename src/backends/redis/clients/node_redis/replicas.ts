@@ -1,4 +1,4 @@
-/** Sends a script and `WAIT` through one connection of node-redis. */
+/** Sends a script and `WAIT` over the same node-redis connection. */
 
 import type { RedisAdapter } from "../adapter.ts";
 

@@ -1,4 +1,4 @@
-/** What differs for a sentinel client of node-redis, which sends commands to the current primary. */
+/** Extends the node-redis adapter for sentinel clients, which follow the current primary. */
 
 import { pause, systemClock } from "../../../../core/util/clock.ts";
 import type { RedisAdapter } from "../adapter.ts";
