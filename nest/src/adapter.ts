@@ -1,4 +1,4 @@
-/** The adapter that makes the locks of an application. */
+/** The adapter that creates the locks of an application. */
 
 import { hostname } from "node:os";
 import process from "node:process";
@@ -9,13 +9,13 @@ import {
 } from "@dreamer/utils/lock/redis-mutex";
 
 /**
- * Makes a {@linkcode RedisMutex}, for `DistributedLockModule.register()`. The default
- * `label` of its locks is the host and the process, such as `web-3 pid 4711`.
- * `lock-cli ls` and `inspectLock()` show it.
+ * Creates a {@linkcode RedisMutex}. Pass this function as the `adapter` of
+ * `DistributedLockModule.register()`. By default, the `label` of its locks is the host name and
+ * process ID, such as `web-3 pid 4711`, which `lock-cli ls` and `inspectLock()` show.
  *
- * @param options As for {@linkcode RedisMutex}.
+ * @param options The options of {@linkcode RedisMutex}.
  * @returns The mutex.
- * @throws {TypeError | RangeError} An option is bad.
+ * @throws {TypeError | RangeError} An option is invalid.
  *
  * @example
  * ```ts

@@ -1,4 +1,4 @@
-/** Locks for unit tests, without a server and without NestJS. */
+/** Provides locks for unit tests, which need neither a server nor a NestJS application. */
 
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
@@ -8,16 +8,16 @@ import { ROOT } from "./inject.ts";
 const fakes = new Map<string, RedisMutex>();
 
 /**
- * Replaces the lock `name` in unit tests that create objects with `new`: their methods
- * under {@linkcode WithLock} run under this lock from now on. Without it they refuse to
- * run, as they would not be locked.
+ * Replaces the lock `name` in unit tests that create their objects with `new`. From then on, their
+ * {@linkcode WithLock} methods run under the returned lock. Without it, those methods refuse to
+ * run, because NestJS has not injected a lock.
  *
- * The lock is in memory, and behaves like a real one. Each call makes a new one, on which
- * nothing is locked.
+ * The lock is in memory, and behaves like a real one. Each call creates a new lock on which nothing
+ * is held.
  *
  * @param name The name that the lock is registered under. Default: `root`.
- * @returns The lock, for constructors, for `overrideProvider()`, and to lock what a test
- * wants to find taken.
+ * @returns The lock. Pass it to constructors or `overrideProvider()`, or use it to hold a resource
+ * that the test should find taken.
  *
  * @example
  * ```ts

@@ -1,4 +1,4 @@
-/** An exception filter that answers callers whose lock is taken, in any transport. */
+/** An exception filter that tells callers that their lock is taken, in any transport. */
 
 import { Catch } from "@nestjs/common";
 import {
@@ -9,7 +9,7 @@ import { throwError } from "rxjs";
 
 /** Options of {@linkcode LockNotAcquiredFilter}. */
 export interface LockNotAcquiredFilterOptions {
-  /** The status: 423 (Locked) or 409 (Conflict). Default: 423. */
+  /** The HTTP status: 423 (Locked) or 409 (Conflict). Default: 423. */
   status?: 423 | 409 | undefined;
 }
 
@@ -45,18 +45,20 @@ interface Client {
 }
 
 /**
- * Answers callers whose lock is taken in the way of their transport. Without this filter,
- * they are told of an internal error. The answer does not contain the resource, as its
- * name may be confidential.
+ * Tells callers that their lock is taken, in the usual way for their transport. Without this
+ * filter, they get an internal error. The response does not name the resource, because its name may
+ * be confidential.
  *
- * | transport | answer |
+ * | transport | response |
  * | --- | --- |
- * | HTTP, on Express and Fastify | status 423 (Locked) or 409 (Conflict), and `Retry-After` in seconds |
- * | GraphQL | an error with the extensions `code`, `LOCKED` or `CONFLICT`, and `retryAfterMs` |
- * | microservices | an error with `status`, `message`, `code` and `retryAfterMs`; over gRPC the status `ABORTED` |
- * | WebSockets | the event `exception` with the same, and the `cause` |
+ * | HTTP, on Express and Fastify | 423 (Locked) or 409 (Conflict), with `Retry-After` in seconds |
+ * | GraphQL | an error with the extensions `code` (`LOCKED` or `CONFLICT`) and `retryAfterMs` |
+ * | microservices | an error with `status`, `message`, `code` and `retryAfterMs` |
+ * | gRPC | the status `ABORTED` |
+ * | WebSockets | an `exception` event with the same fields, and a `cause` |
  *
- * NestJS applies no global filters to WebSocket gateways: use `UseFilters()` there.
+ * NestJS does not apply global filters to WebSocket gateways, so add `UseFilters()` to each
+ * gateway.
  *
  * @example For the whole application
  * ```ts
@@ -83,7 +85,7 @@ export class LockNotAcquiredFilter {
   readonly #status: 423 | 409;
 
   /**
-   * Makes a filter that answers with this `status`.
+   * Creates a filter that responds with `status`.
    *
    * @throws {RangeError} The status is neither 423 nor 409.
    */
@@ -97,10 +99,10 @@ export class LockNotAcquiredFilter {
   }
 
   /**
-   * Called by NestJS with the error and its request.
+   * Called by NestJS with the error and the request that caused it.
    *
-   * @returns The answer for a microservice, as an `Observable` that fails.
-   * @throws {Error} The answer for GraphQL.
+   * @returns For a microservice, an `Observable` that fails with the response.
+   * @throws {Error} For GraphQL, the error to send to the caller.
    */
   catch(
     error: LockNotAcquiredError,

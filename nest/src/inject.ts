@@ -1,4 +1,4 @@
-/** The injection tokens of locks, and the decorator that injects a lock. */
+/** Defines the injection tokens of locks, and the decorator that injects a lock. */
 
 import { Inject } from "@nestjs/common";
 
@@ -8,8 +8,8 @@ import { addInjected, addOtherwiseKnown, type Place } from "./missing.ts";
 export const ROOT = "root";
 
 /**
- * The injection token of a lock, for `app.get()`, factories and
- * `overrideProvider()` in tests.
+ * Returns the injection token of a lock, for `app.get()`, factories, and `overrideProvider()` in
+ * tests.
  *
  * @param name The name that the lock is registered under. Default: `root`.
  * @returns The token.

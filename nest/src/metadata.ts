@@ -1,4 +1,4 @@
-/** The metadata of methods, by which NestJS and others recognise them. */
+/** Reads and copies the metadata by which NestJS and other libraries recognise methods. */
 
 /** What `reflect-metadata` adds to `Reflect`. It is loaded by `@nestjs/common`. */
 export const metadata = Reflect as unknown as {

@@ -1,4 +1,4 @@
-/** Reports locks that are injected, but not registered, by their names. */
+/** Reports by name any lock that is injected but not registered. */
 
 import { type DynamicModule, Scope } from "@nestjs/common";
 

@@ -1,4 +1,4 @@
-/** A decorator that schedules a method on all instances, and runs it on one. */
+/** A decorator that schedules a method on all instances, but runs it on only one. */
 
 import type {
   DistributedLock,
@@ -12,8 +12,8 @@ import { isRefusal, isShuttingDown, LeftToOthers } from "./shutdown.ts";
 import { lastTick } from "./tick.ts";
 
 /**
- * A method that {@linkcode OncePerTick} can decorate: one without a result, and without
- * parameters, but for an optional one with {@linkcode HeldLock}.
+ * A method that {@linkcode OncePerTick} can decorate. It returns no result, and has no parameters
+ * except an optional {@linkcode HeldLock}.
  */
 export type ScheduledMethod = () => void | Promise<void>;
 
@@ -26,24 +26,31 @@ const KEEP_MS = 600_000;
 const MOST_ATTEMPTS = 3;
 
 /**
- * Schedules a method like `@Cron()`, but each time it is due, one instance of the
- * application runs it, and not all.
+ * Schedules a method like `@Cron()`, but runs it on only one instance of the application each time
+ * it is due. Such a time is called a tick.
  *
- * - The clocks of the instances may differ by minutes.
- * - If the instance dies, another one runs the method after the `lockTimeout` of the lock.
- * - If the method throws, NestJS logs the error, and it runs again when it is next due.
- * - A run that takes longer than the time to the next one overlaps with it, as without
- *   this decorator. {@linkcode WithLock} prevents that.
- * - When the application shuts down, it waits for the end of the run, and begins no other.
+ * - The clocks of the instances may differ by up to 10 minutes.
+ * - If the running instance dies, another one runs the method after the lock's `lockTimeout`.
+ * - If the method throws, NestJS logs the error, and the method runs again at the next tick.
+ * - A run that lasts until the next tick overlaps with the next run, as it would with `@Cron()`
+ *   alone. To prevent that, put {@linkcode WithLock} directly below this decorator. If the server
+ *   fails while `WithLock` acquires its lock, each instance tries up to three times to start the
+ *   run.
+ * - If an instance is late, because it was suspended or its clock was set, its call counts for the
+ *   last tick that was due. If it is later than 10 minutes or the job's interval, the method may
+ *   run once more. With a `timeZone` such as `UTC+3`, that limit is one minute.
+ * - After `setTime()` changes the schedule, ticks are still counted by the pattern in `Cron()`, so
+ *   runs may be skipped.
+ * - When the application shuts down, it waits for a running job, and starts no new run.
  *
- * A call from other code just runs the method.
+ * If your own code calls the method, it simply runs, without a lock.
  *
- * @param lock The name that the lock is registered under. Its connection is used. Its
- * adapter has to return a `RedisMutex`, which is not on a quorum.
- * @param schedule `Cron()` of `@nestjs/schedule`, with a `name` that no other job on this
- * server has.
+ * @param lock The name that the lock is registered under. Its adapter must return a `RedisMutex`
+ * that is not on a quorum.
+ * @param schedule The result of `Cron()` from `@nestjs/schedule`, with a `name` that no other job
+ * on the same lock server has.
  * @returns The decorator, for a method without a result.
- * @throws {TypeError} The schedule is not that of `Cron()`, or has no name.
+ * @throws {TypeError} The schedule does not come from `Cron()`, or has no name.
  *
  * @example
  * ```ts

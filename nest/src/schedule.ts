@@ -1,4 +1,6 @@
-/** What `@Cron()` of `@nestjs/schedule` says about a method, and which calls are its own. */
+/**
+ * Reads the schedule that `@Cron()` gave a method, and detects calls that come from the scheduler.
+ */
 
 import { metadata } from "./metadata.ts";
 import type { Zone } from "./tick.ts";
@@ -43,11 +45,13 @@ export function tickOf(method: object): AbortSignal | undefined {
 }
 
 /**
- * Whether `method`, which has to ask at once, is called because it is due, and not by other
- * code. `@nestjs/schedule` does not say so, but its file is in the stack then. In a bundle
- * that renames it, the answer is `false`.
+ * Whether the scheduler called `method`, rather than other code. The method has to call this
+ * function synchronously. `@nestjs/schedule` doesn't mark its calls, so we look for its file in the
+ * stack. In a bundle that renames that file, the result is `false`. Another job can be mistaken for
+ * the scheduler in a bundle, or under Bun if the job returns the call without `await`.
  *
- * @param isWrapped Whether another decorator calls it. That can't be told from another job.
+ * @param isWrapped Whether another decorator wraps the method. We can't distinguish that decorator
+ * from another job that calls the method.
  */
 export function isDue(method: object, isWrapped: boolean): boolean {
   if (tickOf(method) !== undefined) return true;

@@ -1,7 +1,8 @@
 /**
- * Joins two signals, as that of a shutdown and that of a caller.
+ * Combines two abort signals, such as that of a shutdown and that of a caller.
  *
- * `AbortSignal.any()` refuses polyfills, and Node 20 keeps some memory for each call of it.
+ * We can't use `AbortSignal.any()`, because it refuses polyfills, and on Node 20 each call leaks
+ * some memory.
  */
 
 /** A signal that follows others until `end()`. */

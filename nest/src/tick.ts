@@ -1,4 +1,4 @@
-/** Finds out which run of a cron job is due, by its pattern. */
+/** Works out from a cron job's pattern which of its runs is due. */
 
 /** How many seconds a call may be late: for so long a run is remembered after its end. */
 const LATEST_S = 600;

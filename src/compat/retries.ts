@@ -1,4 +1,4 @@
-/** Acquires a lock in the way of libraries that count retries instead of time. */
+/** Acquires a lock for the APIs of libraries that count retries instead of time. */
 
 import { connect } from "../connect.ts";
 import { runCall } from "../core/attempt/call.ts";

@@ -1,41 +1,41 @@
-/** What locks of any kind can do, by the API of `@trellisorg/distributed-lock`. */
+/** The abstract lock and the option types of the `@trellisorg/distributed-lock` API. */
 
 import type { RetryOptions } from "./patience.ts";
 
-/** Options of one `lock()`. They replace those of the mutex. */
+/** Options of one `lock()` call, which override those of the mutex. */
 export interface LockOptions {
-  /** How long to wait. Replaces all `retryOptions` of the mutex. */
+  /** How long to wait for a taken lock. Replaces the mutex's `retryOptions` as a whole. */
   retryOptions?: RetryOptions | undefined;
-  /** Milliseconds after which the lock expires. */
+  /** How many milliseconds the lock lasts unless it is extended. Default: that of the mutex. */
   lockTimeout?: number | undefined;
-  /** Cancels waiting: the call rejects with its reason. Has no effect on a held lock. */
+  /**
+   * Cancels the wait, so that the call rejects with the signal's reason. It has no effect once the
+   * lock is held.
+   */
   signal?: AbortSignal | undefined;
 }
 
-/** Options of one `withLock()`. They replace those of the mutex. */
+/** Options of one `withLock()` call, which override those of the mutex. */
 export interface WithLockOptions extends LockOptions {
   /** See {@linkcode RedisMutexLockOptions.automaticExtensionThreshold}. */
   automaticExtensionThreshold?: number | undefined;
   /**
-   * Whether to draw a fencing token, which becomes the second argument of the function.
-   * Only for a single resource. Default: `false`.
+   * Whether to draw a fencing token, which the function gets as its second argument. This works
+   * only for a single resource. Default: `false`.
    */
   fencing?: boolean | undefined;
 }
 
-/** Options of one `once()` of a `RedisMutex`. They replace those of the mutex. */
+/** Options of one `RedisMutex.once()` call, which override those of the mutex. */
 export interface OnceOptions extends LockOptions {
   /**
-   * For how many milliseconds the result is remembered after the run. Default: 0, so only
-   * callers that came before the end of the run get it.
+   * How many milliseconds to keep the result after the run. Default: 0, so only callers that
+   * arrived before the run finished get the result.
    */
   keepMs?: number | undefined;
 }
 
-/**
- * Releases the lock. It never releases that of another holder, and does nothing the
- * second time.
- */
+/** Releases the lock. It never releases another holder's lock, and a second call does nothing. */
 export type UnlockFn = () => Promise<void>;
 
 /** A held lock on all requested resources. */
@@ -43,25 +43,26 @@ export interface LockReturnValue {
   /** Releases the lock: see {@linkcode UnlockFn}. */
   unlock: UnlockFn;
   /**
-   * Makes the lock last `lockTimeout` from now. If it has expired, it is acquired again,
-   * unless somebody else has it.
+   * Makes the lock last `lockTimeout` from now. If the lock has expired, it is acquired again
+   * unless someone else has taken it.
    *
-   * @returns The same lock with its new `expiration`. The `unlock` of each value releases
-   * it.
-   * @throws {LockedError} The lock had expired, and somebody else has it.
-   * @throws {LockError} The lock was unlocked, or the server failed.
+   * @returns The same lock with its new `expiration`. You can release it with either the old or the
+   * new `unlock`.
+   * @throws {LockedError} The lock had expired, and someone else has taken it.
+   * @throws {LockError} The lock was already unlocked, or the server failed.
    */
   extend: () => Promise<LockReturnValue>;
   /**
-   * Until when it is certainly held, in milliseconds of `Date.now()`: a little less
-   * than the server keeps it.
+   * The time until which the lock is certainly held, comparable to `Date.now()`. It is slightly
+   * earlier than the expiry on the server.
    */
   expiration: number;
 }
 
 /**
- * A function that runs while the lock is held. The signal aborts when the lock is lost,
- * before others can have it. The fencing token is there if the option `fencing` is set.
+ * A function that runs while the lock is held. The signal aborts if the lock is lost. If the lease
+ * runs out, that happens before anyone else can acquire the lock. The fencing token is passed only
+ * if the option `fencing` is set.
  */
 export type LockedFunction<R> = (
   signal: AbortSignal,
@@ -69,10 +70,10 @@ export type LockedFunction<R> = (
 ) => R | Promise<R>;
 
 /**
- * What every kind of lock can do. Extend it with a class of your own, or use it as the
- * type of a parameter that takes any kind.
+ * The methods that every kind of lock has. Extend this class to write your own lock, or use it as
+ * the type of a parameter that accepts any kind.
  *
- * It is not the `DistributedLock` of `@dreamer/utils/lock`, which is one held lock.
+ * This is not the `DistributedLock` of `@dreamer/utils/lock`, which represents one held lock.
  *
  * @example A function that takes any kind of lock
  * ```ts
@@ -87,13 +88,13 @@ export type LockedFunction<R> = (
  * ```
  */
 export abstract class DistributedLock {
-  /** Acquires the lock on all of the resources, or none. */
+  /** Acquires the lock on all of the resources, or on none. */
   abstract lock(
     resources: string | string[],
     options?: LockOptions,
   ): Promise<LockReturnValue>;
 
-  /** Runs `fn` while holding the lock, which is renewed until `fn` is done. */
+  /** Runs `fn` while holding the lock, which is renewed until `fn` has finished. */
   abstract withLock<R>(
     name: string | string[],
     fn: LockedFunction<R>,

@@ -1,4 +1,4 @@
-/** Checks of arguments, with the errors of `@redis-kit/lock`. */
+/** Validates arguments, and throws the errors of `@redis-kit/lock`. */
 
 import { InvalidParameterError } from "./errors.ts";
 

@@ -1,15 +1,14 @@
 /**
- * Debounces calls across processes: the last call of a burst runs. In a burst that does
- * not end, one call runs in every wait.
+ * Debounces calls across processes, so that the last call of a burst runs.
  *
- * Each call joins its burst on the server, waits, and asks what to do:
+ * Each call joins its burst on the server, waits, and then asks the server what to do:
  *
- * - The last call runs, but at least one wait after the previous run.
- * - Two waits after the burst began, a call runs although others came after it. From then
- *   on one runs in every wait, until the burst is over: one wait after its last call. So
- *   a burst that is shorter than one wait makes one run, with the last arguments.
- * - The latest call of each process waits until a later call of another process has run,
- *   and runs instead if that process has died.
+ * - The last call runs, but no sooner than one wait after the previous run.
+ * - Two waits after the burst started, a call runs even if others came after it. From then on, one
+ *   call runs in every wait until the burst is over, which is one wait after its last call. So a
+ *   burst that is shorter than one wait causes a single run, with the last arguments.
+ * - The latest call of each process waits until a later call of another process has run, and runs
+ *   instead if that process has died.
  */
 
 import {
