@@ -72,17 +72,8 @@ export async function fencedSet(
   }
   checkOptions(action, options, new Set(["ttl", "ttlMs"]));
   const ttlMs = readTtlOptions(action, options);
-  const backend = requireMember(
-    connect(on, "on", fencedWrites),
-    "writeFenced",
-    action,
-    ONE_SERVER,
-  );
-  const write = { key, value, fencingToken, ttlMs };
-  return await withReplyLimit(
-    backend,
-    "write",
-    key,
-    backend.writeFenced(write),
-  );
+  const connected = connect(on, "on", fencedWrites);
+  const backend = requireMember(connected, "writeFenced", action, ONE_SERVER);
+  const writing = backend.writeFenced({ key, value, fencingToken, ttlMs });
+  return await withReplyLimit(backend, "write", key, writing);
 }

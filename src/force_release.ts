@@ -82,9 +82,8 @@ export async function forceRelease(
   const releasing = id === undefined
     ? backend.forceRelease(key, () => !isOver)
     : releaseById(backend, key, id);
-  return await withReplyLimit(backend, "release", key, releasing).finally(() =>
-    isOver = true
-  );
+  const reply = withReplyLimit(backend, "release", key, releasing);
+  return await reply.finally(() => isOver = true);
 }
 
 async function releaseById(

@@ -14,6 +14,9 @@ import {
 } from "./core/common/checks.ts";
 import { inspectable, inspectAll, type LockInfo } from "./inspect.ts";
 
+/** Which targets can list their keys, for messages. */
+const CAN_SCAN = "a client that can SCAN";
+
 /** Options of {@linkcode listLocks}. */
 export interface ListLocksOptions {
   /**
@@ -76,29 +79,16 @@ export async function* listLocks(
   const found = connect(on, "on", inspection);
   const isWanted = ({ isForeign }: LockInfo) => foreign || !isForeign;
   if (waiting) {
-    const backend = requireMember(
-      found,
-      "queued",
-      `${action} with waiters`,
-      ONE_SERVER,
-    );
+    const listWaiting = `${action} with waiters`;
+    const backend = requireMember(found, "queued", listWaiting, ONE_SERVER);
     const matching = glob(pattern);
-    const all = await withReplyLimit(
-      backend,
-      "list",
-      pattern,
-      backend.queued(),
-    );
+    const listing = backend.queued();
+    const all = await withReplyLimit(backend, "list", pattern, listing);
     const keys = all.filter((key) => matching.test(key));
     const infos = await inspectAll(inspectable(backend, action), keys);
     return yield* infos.filter((info) => info.waiting && isWanted(info));
   }
-  const backend = requireMember(
-    found,
-    "scan",
-    action,
-    "a client that can SCAN",
-  );
+  const backend = requireMember(found, "scan", action, CAN_SCAN);
   const inspected = inspectable(found, action);
   const seen = new Set<string>();
   for await (const page of pagesOf(backend, pattern, foreign)) {

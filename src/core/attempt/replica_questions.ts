@@ -144,9 +144,8 @@ class ReplicaQuestions {
       // Unless it was granted again, with another token.
       if (verdicts.every((it) => it === "done")) return askAlone();
       for (const { claims, resolve } of batch) {
-        resolve(
-          verdicts.splice(0, claims.length).find((it) => it !== "done") ?? 0,
-        );
+        const own = verdicts.splice(0, claims.length);
+        resolve(own.find((it) => it !== "done") ?? 0);
       }
     } else if (isShared && isLasting(answer)) {
       // It may be about one of their keys, or about having them in one command.

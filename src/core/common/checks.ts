@@ -87,11 +87,8 @@ export function checkOptions(
   for (const name in options) {
     if (names === undefined || names.has(name)) continue;
     const known = [...names].join(", ");
-    throw new TypeError(
-      `${cannot(action)}: unknown option ${
-        show(name)
-      }; expected one of ${known}`,
-    );
+    const why = `unknown option ${show(name)}; expected one of ${known}`;
+    throw new TypeError(`${cannot(action)}: ${why}`);
   }
 }
 

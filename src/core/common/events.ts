@@ -154,10 +154,7 @@ export interface Observed {
  * Passes an event to the observer. Callers create the event only if there is an observer,
  * to save time.
  */
-export function tell(
-  observed: Observed,
-  event: AnyEvent,
-): void {
+export function tell(observed: Observed, event: AnyEvent): void {
   try {
     observed.onEvent?.(event as LockEvent);
   } catch (error) {

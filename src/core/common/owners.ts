@@ -96,8 +96,7 @@ export function successorOf(owner: string): string {
 
 /** The label in an owner of {@linkcode drawOwner}; `undefined` if there is none. */
 export function labelOf(owner: string): string | undefined {
-  return /^[0-9a-f]{32}@[0-9a-f]*\*?#?(?:&\d*)?:(.*)$/s
-    .exec(owner)?.[1];
+  return /^[0-9a-f]{32}@[0-9a-f]*\*?#?(?:&\d*)?:(.*)$/s.exec(owner)?.[1];
 }
 
 /** Whether this library drew the owner, and not another one. */

@@ -101,10 +101,8 @@ export function withoutText(error: unknown, secret: string): unknown {
     }
     if (isFixed) {
       const copy = Object.defineProperties(new Error(), members);
-      seen.set(
-        value,
-        Object.setPrototypeOf(copy, Object.getPrototypeOf(value)),
-      );
+      Object.setPrototypeOf(copy, Object.getPrototypeOf(value));
+      seen.set(value, copy);
     }
     return seen.get(value);
   }

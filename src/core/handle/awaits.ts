@@ -19,9 +19,7 @@ interface CallSite {
 /** What V8 adds to `Error`. */
 interface Engine {
   stackTraceLimit: number | undefined;
-  prepareStackTrace:
-    | ((error: Error, sites: CallSite[]) => unknown)
-    | undefined;
+  prepareStackTrace: ((error: Error, sites: CallSite[]) => unknown) | undefined;
 }
 
 /** A call of an async function. */
