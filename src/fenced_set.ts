@@ -7,6 +7,7 @@ import { withReplyLimit } from "./core/backend/timeout.ts";
 import {
   checkKey,
   checkOptions,
+  checkString,
   kindOf,
   outOfRange,
   wrongType,
@@ -62,9 +63,7 @@ export async function fencedSet(
 ): Promise<boolean> {
   checkKey("write", key);
   const action = `write "${key}"`;
-  if (typeof value !== "string") {
-    wrongType(action, "value must be a string", value, kindOf(value));
-  }
+  checkString(action, "value", value, kindOf(value));
   const rule = "fencingToken must be a positive safe integer";
   if (typeof fencingToken !== "number") wrongType(action, rule, fencingToken);
   if (!Number.isSafeInteger(fencingToken) || fencingToken < 1) {

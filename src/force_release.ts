@@ -6,7 +6,7 @@ import { connect, type LockTarget } from "./connect.ts";
 import type { Backend, Entry } from "./core/backend/backend.ts";
 import { isReleased } from "./core/backend/claim.ts";
 import { withReplyLimit } from "./core/backend/timeout.ts";
-import { checkKey, checkOptions, wrongType } from "./core/common/checks.ts";
+import { checkKey, checkOptions, checkString } from "./core/common/checks.ts";
 import { publicIdOf } from "./core/common/public_id.ts";
 import { inspectable, INSPECTED } from "./inspect.ts";
 
@@ -73,9 +73,7 @@ export async function forceRelease(
   const action = `free "${key}"`;
   checkOptions(action, options, new Set(["id"]));
   const { id } = options;
-  if (id !== undefined && typeof id !== "string") {
-    wrongType(action, "id must be a string", id);
-  }
+  if (id !== undefined) checkString(action, "id", id);
   const found = connect(on, "on", inspection);
   const backend = requireMember(found, "forceRelease", action, INSPECTED);
   let isOver = false;

@@ -9,8 +9,8 @@ import { withReplyLimit } from "./core/backend/timeout.ts";
 import {
   checkBoolean,
   checkOptions,
+  checkString,
   outOfRange,
-  wrongType,
 } from "./core/common/checks.ts";
 import { inspectable, inspectAll, type LockInfo } from "./inspect.ts";
 
@@ -72,9 +72,7 @@ export async function* listLocks(
   const { waiting = false, foreign = true } = options;
   checkBoolean(action, "waiting", waiting);
   checkBoolean(action, "foreign", foreign);
-  if (typeof pattern !== "string") {
-    wrongType(action, "pattern must be a string", pattern);
-  }
+  checkString(action, "pattern", pattern);
   if (pattern === "") outOfRange(action, "pattern must not be empty", pattern);
   const found = connect(on, "on", inspection);
   const isWanted = ({ isForeign }: LockInfo) => foreign || !isForeign;

@@ -30,17 +30,12 @@ export interface NotStorable {
  * `value` as JSON; empty for `undefined`.
  *
  * @param action What it is for, for the message.
- * @param name What `value` is called there.
  * @throws {TypeError} A part of it would not be the same after `JSON.parse()`. The
  * message names that part.
  */
-export function toJSONText(
-  action: string,
-  name: string,
-  value: unknown,
-): string {
+export function toJSONText(action: string, value: unknown): string {
   if (value === undefined) return "";
-  checkPart(action, name, value, new Set());
+  checkPart(action, "result", value, new Set());
   return JSON.stringify(value);
 }
 

@@ -4,6 +4,7 @@
  */
 
 import { reasonOf, type Signal, unlessAborted } from "../core/util/aborts.ts";
+import { perObject } from "../core/util/per_object.ts";
 import { type Backend, clockOf } from "../core/backend/backend.ts";
 import type { LockNotAcquiredError } from "../core/common/errors.ts";
 import { noAnswer, responseMs, withTimeout } from "../core/backend/timeout.ts";
@@ -54,7 +55,7 @@ interface Attempt {
 }
 
 /** The attempts for each backend, by key. */
-const attempts = new WeakMap<Backend, Map<string, Attempt>>();
+const attemptsOf = perObject(() => new Map<string, Attempt>());
 
 /**
  * The outcome of the attempt for `key` that is under way, or of a new one.
@@ -73,8 +74,7 @@ export async function shareAttempt(
   const clock = clockOf(backend);
   const until = clock.now() + waitMs;
   const leftMs = () => Math.max(0, until - clock.now());
-  let all = attempts.get(backend);
-  if (all === undefined) attempts.set(backend, all = new Map());
+  const all = attemptsOf(backend);
   let start: Baseline | undefined;
   for (;;) {
     if (signal?.aborted) throw reasonOf(signal);
@@ -88,7 +88,7 @@ export async function shareAttempt(
     }).then(() =>
       withTimeout(backend, leftMs(), other.outcome, () => undefined)
     );
-    const outcome = await (signal ? unlessAborted(signal, shared) : shared);
+    const outcome = await unlessAborted(signal, shared);
     // If the other caller gave up, this one may still have time.
     const hasGivenUp = outcome?.type === "taken" ||
       outcome?.type === "aborted" ||
@@ -116,7 +116,7 @@ export async function waitForRead(
   backend: Backend,
   key: string,
 ): Promise<void> {
-  const attempt = attempts.get(backend)?.get(key);
+  const attempt = attemptsOf(backend).get(key);
   if (attempt === undefined) return;
   await withTimeout(backend, responseMs(backend), attempt.begun, () => {});
 }

@@ -11,31 +11,16 @@ import {
   noAnswer,
   responseMs,
 } from "../backend/timeout.ts";
-import { Aborter, onAbort, reasonOf } from "../util/aborts.ts";
+import { onAbort, reasonOf } from "../util/aborts.ts";
 import { firstOf, type Keys, type Settings } from "../common/settings.ts";
 import { CallStart } from "./disconnects.ts";
-import { type OpenCall, registryOf } from "../hold/registry.ts";
+import { OpenCall, registryOf } from "../hold/registry.ts";
 
 /** The steps of a call. They clean up when `settings.signal` aborts, and reject with its reason. */
 export interface Steps<T> {
   run(backend: Backend, keys: Keys, settings: Settings): Promise<T>;
   /** Disposes of a result that arrives after the time limit. */
   onLate(result: T): void;
-}
-
-/** How many calls this process has started. */
-let started = 0;
-
-/** The signal of one call. */
-class Call extends Aborter implements OpenCall {
-  readonly key: string;
-  readonly serial: number = ++started;
-  index = -1;
-
-  constructor(key: string) {
-    super();
-    this.key = key;
-  }
 }
 
 /** Runs the `steps` of a call. At the time limit, it rejects without waiting for their clean-up. */
@@ -49,7 +34,7 @@ export function runCall<T>(
   return new Promise((resolve, reject) => {
     const { signal, waitMs } = given;
     if (signal?.aborted) throw reasonOf(signal);
-    const call = new Call(firstOf(keys));
+    const call = new OpenCall(firstOf(keys));
     const registry = registryOf(backend);
     registry.join(call);
     const ignoreSignal = signal &&

@@ -16,6 +16,7 @@ import {
   type LockBackendError,
   toFailure,
 } from "../common/errors.ts";
+import { perObject } from "../util/per_object.ts";
 import { extendAll } from "../hold/renewal.ts";
 
 /** How many locks go into one command, as a script blocks the server. */
@@ -44,17 +45,17 @@ interface Pending extends Question {
   readonly resolve: (answer: Answer) => void;
 }
 
-const all = new WeakMap<Backend, Map<unknown, ReplicaQuestions>>();
+const mastersOf = perObject(() => new Map<unknown, ReplicaQuestions>());
 
 /** Asks the replicas of `backend`, as soon as it is the turn of `question`. */
 export function askReplicas(
   backend: Backend,
   question: Question,
 ): Promise<Answer> {
-  const masters = all.get(backend) ?? new Map<unknown, ReplicaQuestions>();
+  const masters = mastersOf(backend);
   const master = backend.masterOf?.(question.claims[0].key);
   const questions = masters.get(master) ?? new ReplicaQuestions(backend);
-  all.set(backend, masters.set(master, questions));
+  masters.set(master, questions);
   return questions.ask(question);
 }
 

@@ -11,6 +11,7 @@ import { type Backend, clockOf } from "../backend/backend.ts";
 import { noAnswer, responseMs, unlessAnswered } from "../backend/timeout.ts";
 import { onAbort, reasonOf } from "../util/aborts.ts";
 import { callAsync, hasNoReply } from "../common/errors.ts";
+import { perObject } from "../util/per_object.ts";
 import type { Settings } from "../common/settings.ts";
 
 /** The limit aims at this delay: the time that an answer takes beyond the round trip. */
@@ -25,12 +26,11 @@ const NEEDED = 1 / 3;
 /** An answer that takes longer is put down to a stall, never to distance. */
 const FARTHEST_MS = 3_400;
 
-const throttles = new WeakMap<Backend, Map<string | undefined, Throttle>>();
+const throttlesOf = perObject(() => new Map<string | undefined, Throttle>());
 
 /** The throttle of the server that has `key`. Each master of a Cluster has its own. */
 export function throttleOf(backend: Backend, key: string): Throttle {
-  let all = throttles.get(backend);
-  if (all === undefined) throttles.set(backend, all = new Map());
+  const all = throttlesOf(backend);
   const master = backend.masterOf?.(key);
   let throttle = all.get(master);
   if (throttle === undefined) all.set(master, throttle = new Throttle(backend));

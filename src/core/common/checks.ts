@@ -92,10 +92,15 @@ export function checkOptions(
   }
 }
 
-/** Throws unless the observer is a function, or absent. */
-export function checkObserver(action: string, onEvent: unknown): void {
-  if (onEvent !== undefined && typeof onEvent !== "function") {
-    wrongType(action, "onEvent must be a function", onEvent);
+/** Throws unless `value` is a string. Pass `shown` if the value may be a secret. */
+export function checkString(
+  action: string,
+  name: string,
+  value: unknown,
+  shown?: string,
+): asserts value is string {
+  if (typeof value !== "string") {
+    wrongType(action, `${name} must be a string`, value, shown);
   }
 }
 
@@ -143,9 +148,7 @@ export function checkKey(
   key: unknown,
   name = "key",
 ): asserts key is string {
-  if (typeof key !== "string") {
-    wrongType(action, `${name} must be a string`, key);
-  }
+  checkString(action, name, key);
   if (key === "") outOfRange(action, `${name} must not be empty`, key);
   checkText(action, key, name);
 }

@@ -1,5 +1,7 @@
 /** Calls functions, or ends waiting, when a signal aborts. */
 
+import { perObject } from "./per_object.ts";
+
 /**
  * A signal and its controller in one object, for use inside the library. Every call that may wait
  * has one, and an `AbortController` would cost more than the rest of such a call.
@@ -81,9 +83,10 @@ function listen(signal: AbortSignal): Listener {
 
 /** The result of `promise`, or the signal's reason as soon as that aborts. */
 export function unlessAborted<T>(
-  signal: Signal,
+  signal: Signal | undefined,
   promise: Promise<T>,
 ): Promise<T> {
+  if (signal === undefined) return promise;
   return new Promise((resolve, reject) => {
     const abort = () => reject(reasonOf(signal));
     if (signal.aborted) abort();
@@ -130,13 +133,11 @@ export function isAbortSignal(value: unknown): value is AbortSignal {
 }
 
 /** What stands in for the reasons that polyfills do not have. */
-const reasons = new WeakMap<Signal, unknown>();
+const defaultReasonOf = perObject(() => AbortSignal.abort().reason);
 
 /** Why `signal` has aborted: always the same value, so that it can be compared. */
 export function reasonOf(signal: Signal): unknown {
-  if (signal.reason !== undefined) return signal.reason;
-  if (!reasons.has(signal)) reasons.set(signal, AbortSignal.abort().reason);
-  return reasons.get(signal);
+  return signal.reason !== undefined ? signal.reason : defaultReasonOf(signal);
 }
 
 /**

@@ -6,7 +6,8 @@ export function perObject<Key extends object, Value>(
 ): (key: Key) => Value {
   const all = new WeakMap<Key, Value>();
   return (key) => {
-    if (!all.has(key)) all.set(key, make(key));
-    return all.get(key)!;
+    let value = all.get(key);
+    if (value === undefined && !all.has(key)) all.set(key, value = make(key));
+    return value!;
   };
 }

@@ -19,12 +19,8 @@ export class Backlog {
 
   /** The command with that number is answered `now`. */
   answer(nth: number, now: number, master?: unknown): void {
-    const last = this.#answered.get(master);
-    if (last === undefined) {
-      return void this.#answered.set(master, { nth, at: now });
-    }
-    last.nth = Math.max(last.nth, nth);
-    last.at = now;
+    const greatest = this.#answered.get(master)?.nth ?? 0;
+    this.#answered.set(master, { nth: Math.max(greatest, nth), at: now });
   }
 
   /** Whether commands before it are being answered, and none behind it was. */
