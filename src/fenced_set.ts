@@ -1,4 +1,4 @@
-/** Writes a value unless a later holder of the lock has written before. */
+/** Writes a value, unless a later holder of the lock has already written it. */
 
 import { fencedWrites } from "./backends/redis/features/fencing.ts";
 import { ONE_SERVER, requireMember } from "./core/backend/capability.ts";
@@ -16,30 +16,27 @@ import { readTtlOptions } from "./core/common/ttl.ts";
 
 /** Options of {@linkcode fencedSet}. */
 export interface FencedSetOptions {
-  /**
-   * For how many seconds to keep the value and its token. Default: until they are
-   * deleted.
-   */
+  /** How long to keep the value and its token, in seconds. Default: until you delete them. */
   ttl?: number | undefined;
   /** The same as `ttl`, in milliseconds. Pass only one of the two. */
   ttlMs?: number | undefined;
 }
 
 /**
- * Writes a string to Redis, unless a greater fencing token was used for `key` before. Use
- * it for data on the same server as the lock.
+ * Writes a string to Redis, unless a greater fencing token has already been used for `key`. Use it
+ * for data on the same server as the lock.
  *
- * The greatest token is kept as `{key}:seen`, for as long as the value. All writers of
- * the key have to use this function, and the server must not evict keys.
+ * The server keeps the greatest token in `{key}:seen`, for as long as it keeps the value. This only
+ * protects the value if all its writers use this function, and the server doesn't evict keys.
  *
  * @param on Where to write; see {@linkcode acquireLock}.
- * @param key The key to write to, not that of the lock.
+ * @param key The key to write to. It is not the key of the lock.
  * @param value The string to write.
- * @param fencingToken The token of the lock that protects the key: `lock.fencingToken`.
+ * @param fencingToken The `fencingToken` of the lock that protects the key.
  * @param options How long to keep the value.
- * @returns `true` if it was written, `false` if the token was too old.
- * @throws {LockBackendError} The server failed, or did not answer in time.
- * @throws {TypeError | RangeError} An argument is bad; nothing was sent.
+ * @returns `true` if the value was written, or `false` if the token was too old.
+ * @throws {LockBackendError} The server failed, or didn't reply in time.
+ * @throws {TypeError | RangeError} An argument is invalid. Nothing was sent.
  *
  * @example
  * ```ts

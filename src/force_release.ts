@@ -13,30 +13,35 @@ import { inspectable, INSPECTED } from "./inspect.ts";
 /** Options of {@linkcode forceRelease}. */
 export interface ForceReleaseOptions {
   /**
-   * Releases only this hold: an `id` that {@linkcode inspectLock} returned. So it can't hit
-   * the next holder, nor others who share the lock. Waiters of one process that use one
-   * grant in a row count as one hold: see `localTurns`. Of more than 100 holders, only
-   * those that `inspectLock` lists now are found. Default, also for `undefined`: all holders.
+   * Releases only the hold with this `id`, which {@linkcode inspectLock} returned. The call then
+   * can't affect the next holder, or others who share the lock. Default: all holders. That also
+   * applies if you pass `undefined`, so check that `inspectLock` returned an id.
+   *
+   * Waiters in one process that use a grant in a row count as one hold: see `localTurns`. If a lock
+   * has more than 100 holders, only those that `inspectLock` currently lists can be found.
    */
   id?: string | undefined;
 }
 
 /**
- * Releases a lock, whoever holds it, and passes it to the next waiter. Use it only if the
- * holder is gone or stuck: until the old holder learns of it, two may hold the lock. It
- * learns of it at once if it had waited for the lock and can be notified. Otherwise it
- * does with its next renewal, `extend()` or `release()`.
+ * Releases a lock, whoever holds it, and passes it to the next waiter. Use it only if the holder is
+ * gone or stuck, because two callers can hold the lock until the old holder learns of the release.
  *
- * With `permits` or `shared`, it releases the lock of all holders, unless `id` names one.
- * It never releases a lock that is acquired after the call has ended, also if it failed.
+ * The old holder learns of it immediately if it waited for the lock and its client receives
+ * notifications, except on a quorum. Otherwise it finds out at its next renewal, `extend()` or
+ * `release()`. Prefer this function to deleting the key yourself: a deletion notifies nobody, so
+ * waiters only notice it at their next poll, after up to 1.2 seconds, or later on a quorum.
  *
- * @param on Where the lock lives; see {@linkcode acquireLock}.
+ * With `permits` or `shared`, this releases the lock of all holders, unless `id` names one. It
+ * never releases a lock that is acquired after the call has settled, even if the call failed.
+ *
+ * @param on Where the lock is stored; see {@linkcode acquireLock}.
  * @param key The key of the lock.
  * @param options Which hold to release.
- * @returns Whether the lock was held, by the holder that `id` names if there is one.
- * @throws {LockBackendError} The server failed. Or the value of the key is not a string,
- * and so not a lock: it stays as it is.
- * @throws {TypeError | RangeError} An argument is bad; nothing was sent.
+ * @returns Whether the lock was held. With `id`, whether that hold still existed.
+ * @throws {LockBackendError} The server failed, or the key holds data other than a string. Such a
+ * key is not a lock, and stays unchanged.
+ * @throws {TypeError | RangeError} An argument is invalid. Nothing was sent.
  *
  * @example
  * ```ts
@@ -49,7 +54,7 @@ export interface ForceReleaseOptions {
  * if (await lock.release()) throw new Error("still ours");
  * ```
  *
- * @example Only the holder that was seen
+ * @example Releasing only the holder that you inspected
  * ```ts
  * import { acquireLock, forceRelease, inspectLock } from "@dreamer/utils/lock";
  * import { memory } from "@dreamer/utils/lock/memory";
@@ -59,7 +64,7 @@ export interface ForceReleaseOptions {
  * const { id } = await inspectLock(here, "report");
  * await seen.release();
  * await using next = await acquireLock(here, "report");
- * // Without an id, nobody held it.
+ * // If there is no id, nobody held the lock.
  * if (id && await forceRelease(here, "report", { id })) throw new Error("hit the next");
  * next.assertHeld();
  * ```
@@ -97,12 +102,12 @@ async function releaseById(
       ? await backend.forceReleaseOwner({ key, owner })
       : isReleased(await backend.release({ key, owner }));
   }
-  // A replica that is behind answers the inspection, but rejects this.
+  // A lagging replica may have served the inspection. This request fails on a replica.
   await backend.inquire({ key, owner: "nobody" });
   return false;
 }
 
-/** The lock as `listLocks` shows it: on a quorum, also while its votes are split. */
+/** Reads the lock as `listLocks()` does, which works on a quorum even while its votes are split. */
 async function entryOf(backend: Backend, key: string): Promise<Entry> {
   if (backend.servers === undefined || backend.inspectAll === undefined) {
     return await inspectable(backend, "free a lock").inspect(key);

@@ -1,4 +1,4 @@
-/** Finds locks by their keys, or those that somebody waits for. */
+/** Lists the locks whose keys match a pattern. */
 
 import { glob } from "./backends/shared/glob.ts";
 import { inspection } from "./backends/redis/features/inspect.ts";
@@ -14,41 +14,44 @@ import {
 } from "./core/common/checks.ts";
 import { inspectable, inspectAll, type LockInfo } from "./inspect.ts";
 
-/** Which targets can list their keys, for messages. */
+/** Describes the targets that can list their keys, for error messages. */
 const CAN_SCAN = "a client that can SCAN";
 
 /** Options of {@linkcode listLocks}. */
 export interface ListLocksOptions {
   /**
-   * Lists only locks that somebody waits for, those of one second or less aside. They are
-   * found at once, however many keys the server has. Waiters of version 0.1, and those of a
-   * quorum, are not found. Default: `false`.
+   * Lists only locks that have had a waiter for more than a second. This is fast however many keys
+   * the server has. On Redis, it covers the 1,000 most recent queues. It doesn't find waiters of
+   * version 0.1, and is not supported on a quorum. Default: `false`.
    */
   waiting?: boolean | undefined;
   /**
-   * Whether to list strings of other programs, too, as they may be locks. Without them, a
-   * server that has many of them is searched much faster. Default: `true`.
+   * Whether to also list string keys of other programs, which may be locks. If the server has many
+   * such keys, the search is much faster without them. Default: `true`.
    */
   foreign?: boolean | undefined;
 }
 
 /**
- * Finds all locks whose key matches `pattern`, by `SCAN` on every master. It does not
- * block the server, but takes time if there are many keys of any kind.
+ * Lists all locks whose key matches `pattern`. On Redis it uses `SCAN` on every master, which
+ * doesn't block the server, but takes time if the server has many keys of any kind.
  *
- * Every matching key with a string value counts as a lock, except the keys that belong to
- * a lock, such as `{…}:fence`. A lock that is acquired or released meanwhile may be
- * missing. So may one of a quorum that too few of the servers know that answer. None comes
- * twice.
+ * Every matching key with a string value counts as a lock, except the helper keys of a lock, such
+ * as `{…}:fence`. No lock is listed twice. A lock can be missing if it is acquired or released
+ * during the search, or if too few of a quorum's reachable servers have it.
  *
- * @param on Where the locks live; see {@linkcode acquireLock}.
- * @param pattern A glob pattern as in Redis: `*`, `?`, `[a-z]`. A backslash escapes a
- * special character.
- * @param options Which locks to list: only those that somebody waits for, or also those
- * of other programs.
- * @throws {LockBackendError} The server failed, or did not answer in time.
- * @throws {TypeError | RangeError} An argument is bad, or the client can't SCAN;
- * nothing was sent.
+ * If Redis restarts or fails over during the search, the search starts again a limited number of
+ * times. Only plain ioredis and node-redis clients are certain to notice this. With other clients,
+ * or in a Cluster, the search can miss locks.
+ *
+ * @param on Where the locks are stored; see {@linkcode acquireLock}.
+ * @param pattern A Redis glob pattern, with `*`, `?` and `[a-z]`. A backslash escapes a special
+ * character.
+ * @param options Whether to list only locks with waiters, and whether to include other programs'
+ * keys.
+ * @throws {LockBackendError} The server failed, or didn't reply in time.
+ * @throws {TypeError | RangeError} An argument is invalid, or the client can't run `SCAN`. Nothing
+ * was sent.
  *
  * @example
  * ```ts
@@ -99,5 +102,5 @@ export async function* listLocks(
   }
 }
 
-/** How many locks to inspect by one command, so that it does not delay others. */
+/** How many locks one command inspects. The limit keeps it from delaying other commands. */
 const AT_ONCE = 100;

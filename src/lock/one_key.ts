@@ -1,4 +1,4 @@
-/** Acquires the lock on one key, or waits for it; and the result if it stays taken. */
+/** Acquires the lock on one key, and creates the result for a lock that stays taken. */
 
 import { attempt, claimFor } from "../core/attempt/attempt.ts";
 import type { Backend, Refusal } from "../core/backend/backend.ts";
@@ -14,8 +14,8 @@ import type { WaitOptions } from "../core/wait/caller_queues.ts";
 import { wait } from "../core/wait/wait.ts";
 
 /**
- * Makes one attempt to acquire the lock on `key`, or waits for it, and reports the outcome
- * before any other event of the lock.
+ * Makes one attempt to acquire the lock on `key`, or waits for it. It reports the outcome to the
+ * observer before any other event of that lock.
  *
  * @param toResult Turns the held lock, or the refusal, into the result.
  */
@@ -44,7 +44,7 @@ export function acquireOrWait<T>(
   );
 }
 
-/** The result of a call whose lock is taken: an error or `null`. */
+/** Finishes a call whose lock is taken: it throws, or returns `null` if `throwOnFail` is false. */
 export function refused(
   backend: Backend,
   key: string,
@@ -55,7 +55,7 @@ export function refused(
   throw notAcquired(backend, key, settings, answer);
 }
 
-/** The error for a taken lock. */
+/** Creates the error for a taken lock. */
 export function notAcquired(
   backend: Backend,
   key: string,

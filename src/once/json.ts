@@ -1,8 +1,8 @@
-/** Turns values into JSON for other processes, and back. */
+/** Converts the results of `once()` to and from JSON, and rejects values that JSON would change. */
 
 import { wrongType } from "../core/common/checks.ts";
 
-/** `T` without the parts that have methods, such as a `Date`, down to `Depth` levels. */
+/** `T` with `never` for each part that isn't JSON, such as a `Date`, down to `Depth` levels. */
 export type JSONPart<T, Depth extends number> = unknown extends T ? T
   : Depth extends 0 ? T
   : T extends string | number | boolean | null | undefined | void ? T
@@ -14,24 +14,24 @@ export type JSONPart<T, Depth extends number> = unknown extends T ? T
   : never;
 
 /**
- * `Argument` if `T` has a part that can't be stored as JSON, and else `never`. So it
- * selects an overload, and leaves alone a `T` that is `unknown` or a type parameter.
+ * `Argument` if `T` has a part that can't be stored as JSON, and `never` otherwise. `once()` uses
+ * it to select an overload. It doesn't affect a `T` that is `unknown` or a type parameter.
  */
 export type OnlyUnstorable<T, Argument> = [T] extends [JSONPart<T, 4>] ? never
   : Argument;
 
-/** What the compiler takes the result of `once()` for if it can't be stored. */
+/** The type that the result of `once()` gets if it can't be stored as JSON. */
 export interface NotStorable {
-  /** Return plain data instead. */
+  /** If you see this in a type error, make your function return plain data. */
   readonly "this result can't be stored as JSON": never;
 }
 
 /**
- * `value` as JSON; empty for `undefined`.
+ * Returns `value` as JSON, or an empty string for `undefined`.
  *
- * @param action What it is for, for the message.
- * @throws {TypeError} A part of it would not be the same after `JSON.parse()`. The
- * message names that part.
+ * @param action What the caller is doing, for the error message.
+ * @throws {TypeError} A part of `value` would be different after `JSON.parse()`. The message names
+ * that part.
  */
 export function toJSONText(action: string, value: unknown): string {
   if (value === undefined) return "";
@@ -39,12 +39,12 @@ export function toJSONText(action: string, value: unknown): string {
   return JSON.stringify(value);
 }
 
-/** The value of a text that `toJSONText()` returned. */
+/** Parses a text that `toJSONText()` returned. */
 export function fromJSONText(text: string): unknown {
   return text === "" ? undefined : JSON.parse(text);
 }
 
-/** @param above The objects that contain `value`. */
+/** Throws unless `value` is a JSON value. `above` has the objects that contain it. */
 function checkPart(
   action: string,
   name: string,
@@ -65,7 +65,7 @@ function checkPart(
     }
   } else {
     for (const [key, part] of Object.entries(value)) {
-      // JSON omits it, and reading it gives `undefined` again.
+      // JSON omits this property, and reading it later gives `undefined` again.
       if (part === undefined) continue;
       checkPart(action, `${name}.${key}`, part, above);
     }
@@ -73,7 +73,7 @@ function checkPart(
   above.delete(value);
 }
 
-/** Whether `value` is an array or a plain object, also from another realm. */
+/** Whether `value` is an array or a plain object. This also works across realms. */
 function isPlain(value: object): boolean {
   if (Array.isArray(value)) return true;
   const prototype = Object.getPrototypeOf(value);

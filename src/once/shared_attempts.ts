@@ -13,11 +13,11 @@ import { noAnswer, responseMs, withTimeout } from "../core/backend/timeout.ts";
 export type Outcome =
   | { readonly type: "done"; readonly value: unknown }
   | { readonly type: "failed"; readonly error: unknown }
-  /** The lock was taken for as long as the caller would wait. */
+  /** The lock stayed taken for as long as the caller was willing to wait. */
   | { readonly type: "taken"; readonly error: LockNotAcquiredError }
-  /** The server failed for as long as the caller would wait, and the function has not run. */
+  /** The server kept failing for as long as the caller was willing to wait. `fn` has not run. */
   | { readonly type: "overdue"; readonly error: unknown }
-  /** The signal of the caller aborted. */
+  /** The caller's signal aborted. */
   | { readonly type: "aborted"; readonly error: unknown };
 
 /** How long a caller waits. */
@@ -26,44 +26,44 @@ export interface CallerTerms {
   readonly signal?: Signal | undefined;
 }
 
-/** What an attempt tells those who share it. */
+/** What an attempt reports to the callers that share it. */
 export interface Progress {
-  /** To be called if there is no result yet. Only then is a caller refused that does not wait. */
+  /** Call this if there is no stored result. Only then can other callers' `waitMs` run out. */
   readonly begin: () => void;
-  /** To be called if callers that come from now on are to make an attempt of their own. */
+  /** Call this to make callers that arrive from now on start an attempt of their own. */
   readonly retire: () => void;
-  /** The last error of the server before `begin()`. */
+  /** The server's last error before `begin()`. */
   error?: unknown;
-  /** The `start` of an earlier attempt, if one of its callers waits for this one. */
+  /** The `start` of an earlier attempt, if one of its callers is now waiting for this attempt. */
   inherited: Baseline | undefined;
-  /** Set at the first answer. Before that, later callers must not take over `inherited`. */
+  /** Set at the first reply. Until then, later callers must not take over `inherited`. */
   start?: Baseline;
 }
 
-/** How things stood when callers began to wait. */
+/** What was stored when the callers started waiting. */
 export interface Baseline {
-  /** The id of the old result, if there was one. Any other result is theirs. */
+  /** The id of the old result, if there was one. The callers accept a result with any other id. */
   readonly seen: string | undefined;
 }
 
-/** An attempt that is under way. */
+/** An attempt in progress. */
 interface Attempt {
   readonly progress: Progress;
-  /** Resolves when it is known that there is no result yet. */
+  /** Resolves once it is known that there is no stored result, or the attempt has finished. */
   readonly begun: Promise<void>;
   readonly outcome: Promise<Outcome>;
 }
 
-/** The attempts for each backend, by key. */
+/** Returns the attempts in progress on a backend, by key. */
 const attemptsOf = perObject(() => new Map<string, Attempt>());
 
 /**
- * The outcome of the attempt for `key` that is under way, or of a new one.
+ * Joins the attempt for `key` that is in progress, or starts a new one, and returns its outcome.
  *
- * @param make Makes an attempt that waits for `waitMs`, and never rejects.
- * @returns `undefined` if the attempt of another caller took too long.
- * @throws The signal's reason, or the error of a server that holds up the attempt of another
- * caller, as a rejection.
+ * @param make Makes an attempt that waits for up to `waitMs`. It must never reject.
+ * @returns `undefined` if another caller's attempt took longer than this caller's `waitMs`.
+ * @throws As a rejection: the signal's reason, or the error of a server that is holding up another
+ * caller's attempt.
  */
 export async function shareAttempt(
   backend: Backend,
@@ -103,7 +103,7 @@ export async function shareAttempt(
   };
   const progress: Progress = { begin, retire, inherited: start };
   const outcome = make(leftMs(), progress).finally(() => {
-    // Before the outcome is known, so that later callers make a new attempt.
+    // Retire the attempt before its outcome is known, so that later callers start a new one.
     retire();
     begin();
   });
@@ -111,7 +111,7 @@ export async function shareAttempt(
   return await outcome;
 }
 
-/** Resolves when no first read for `key` is under way that a new caller would share. */
+/** Waits until a new caller for `key` can no longer share a first read that is in progress. */
 export async function waitForRead(
   backend: Backend,
   key: string,

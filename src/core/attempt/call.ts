@@ -1,7 +1,8 @@
 /**
- * Ends a call that acquires a lock in several steps. The caller's signal, the time limit and
- * `releaseAll()` all abort one signal, which is the only thing that a step has to watch.
- * `nested.ts` takes the place of the caller's signal.
+ * Runs a call that acquires a lock in several steps, and cancels it when necessary.
+ *
+ * The caller's signal, the time limit and `releaseAll()` all abort one signal, so a step has to
+ * watch nothing else. If the caller has no signal, `nested.ts` may supply one.
  */
 
 import { type Backend, clockOf } from "../backend/backend.ts";
@@ -16,7 +17,7 @@ import { firstOf, type Keys, type Settings } from "../common/settings.ts";
 import { CallStart } from "./disconnects.ts";
 import { OpenCall, registryOf } from "../hold/registry.ts";
 
-/** The steps of a call. They clean up when `settings.signal` aborts, and reject with its reason. */
+/** The steps of a call. When `settings.signal` aborts, they clean up and reject with its reason. */
 export interface Steps<T> {
   run(backend: Backend, keys: Keys, settings: Settings): Promise<T>;
   /** Disposes of a result that arrives after the time limit. */

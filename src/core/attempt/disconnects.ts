@@ -1,19 +1,19 @@
-/** Tells a connection that breaks, as in every failover, from a server that is not there. */
+/** Distinguishes a connection that has just broken from a server that was already down. */
 
 import { type Backend, clockOf } from "../backend/backend.ts";
 import { isConnected } from "../backend/timeout.ts";
 import { hasNoReply, isLasting, saysCut } from "../common/errors.ts";
 import { registryOf } from "../hold/registry.ts";
 
-/** The beginning of a call that may wait. All of its steps have the same. */
+/** Records the start of a call that may wait. All steps of the call share one instance. */
 export class CallStart {
-  /** When that was, by the monotonic clock. */
+  /** When the call started, on the monotonic clock. */
   readonly at: number;
   readonly #backend: Backend;
   readonly #wasConnected: boolean;
   #wasCut = false;
 
-  /** A call on `backend` begins now. */
+  /** Records that a call on `backend` starts now. */
   constructor(backend: Backend, now: number = clockOf(backend).now()) {
     this.at = now;
     this.#backend = backend;
@@ -21,12 +21,13 @@ export class CallStart {
   }
 
   /**
-   * Whether `error` is a cut, after which the call goes on. It is if the client has lost its
-   * connection since the call began, or the server has answered since a moment before.
+   * Whether `error` comes from a connection that has just broken, which happens in every failover,
+   * so that the call should keep waiting. This is the case if the client has lost its connection
+   * since the call started, or if the server was still replying shortly before the call.
    */
   isCut(error: unknown): boolean {
     const backend = this.#backend;
-    // Later errors of the same outage do not show it.
+    // Remember the disconnect, because later errors from the same outage don't show it.
     this.#wasCut ||= saysCut(error) ||
       this.#wasConnected && !isConnected(backend);
     return hasNoReply(error) && !isLasting(error) && !backend.isClosed?.() &&

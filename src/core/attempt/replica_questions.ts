@@ -1,7 +1,9 @@
 /**
- * Sends the questions of one client to its replicas. Each keeps the connection busy until
- * they answer, so many at once would keep other locks from being renewed. Those that come
- * while one is under way are sent as one after it.
+ * Batches the requests with which one client has its replicas confirm locks.
+ *
+ * Each request blocks the connection until the replicas reply, so many concurrent requests would
+ * keep other locks from being renewed. Requests that arrive while one is in progress are combined,
+ * and sent after it.
  */
 
 import {
@@ -19,35 +21,35 @@ import {
 import { perObject } from "../util/per_object.ts";
 import { extendAll } from "../hold/renewal.ts";
 
-/** How many locks go into one command, as a script blocks the server. */
+/** The most locks in one command. There is a limit because a script blocks the server. */
 const MOST_AT_ONCE = 250;
-/** How many questions a burst begins with in a Cluster, whose keys can't share one. */
+/** How many concurrent requests a burst starts with in a Cluster, where they can't be combined. */
 const FIRST_IN_CLUSTER = 8;
-/** How much later than its limit an answer may come before the next question is sent. */
+/** How long after its time limit a request stops holding up the next one. */
 const LATE_MS = 1_000;
 
-/** Whether `replicas` have the locks of `claims`. They have `ms` to say so. */
+/** A request for `replicas` replicas to confirm the locks of `claims` within `ms`. */
 export interface Question {
   readonly claims: readonly Claim[];
   readonly replicas: number;
   readonly ms: number;
-  /** Whether somebody still waits for the answer. */
+  /** Whether a caller is still waiting for the reply. */
   isWanted(): boolean;
 }
 
-/** How many replicas have them, the verdict on a lock that is gone, or the failure. */
+/** The number of replicas that confirmed, the verdict for a lock that is gone, or an error. */
 export type Answer = number | Exclude<Verdict, "done"> | LockBackendError;
 
-/** A question that is not sent yet. */
+/** A request that has not been sent yet. */
 interface Pending extends Question {
-  /** Whether it needs a command of its own. */
+  /** Whether the request needs a command of its own. */
   readonly isAlone: boolean;
   readonly resolve: (answer: Answer) => void;
 }
 
 const mastersOf = perObject(() => new Map<unknown, ReplicaQuestions>());
 
-/** Asks the replicas of `backend`, as soon as it is the turn of `question`. */
+/** Queues a request for the replicas of `backend`, and resolves to its reply. */
 export function askReplicas(
   backend: Backend,
   question: Question,
@@ -59,16 +61,16 @@ export function askReplicas(
   return questions.ask(question);
 }
 
-/** The questions to the replicas of one server. */
+/** The requests for the replicas of one server. */
 class ReplicaQuestions {
   readonly #backend: Backend;
   readonly #isCluster: boolean;
-  /** In the order of their arrival. */
+  /** The requests that have not been sent yet, in their order of arrival. */
   readonly #pending = new Set<Pending>();
   #underWay = 0;
   /**
-   * How many may be under way in a Cluster: one more with each that is confirmed, and only
-   * one after one that is not.
+   * How many requests can be in progress in a Cluster. The limit grows by one with each confirmed
+   * request, and drops to one when a request is not confirmed.
    */
   #most = FIRST_IN_CLUSTER;
 
@@ -78,7 +80,7 @@ class ReplicaQuestions {
   }
 
   ask(question: Question): Promise<Answer> {
-    // The replicas may have gone since the last burst.
+    // Lower the limit again, because the replicas may have gone away since the last burst.
     if (this.#underWay === 0) {
       this.#most = Math.min(this.#most, FIRST_IN_CLUSTER);
     }
@@ -103,7 +105,7 @@ class ReplicaQuestions {
     }
   }
 
-  /** Takes out the first question, and those that can share a command with it. */
+  /** Removes and returns the first request, along with those that can share its command. */
   #takeBatch(): Pending[] {
     const batch: Pending[] = [];
     let locks = 0;
@@ -140,16 +142,16 @@ class ReplicaQuestions {
       this.#sendNext();
     };
     if (isShared && typeof answer === "string") {
-      // One is gone. Renewing them tells which; the callers of the others ask again.
+      // One of the locks is gone. Renewing them shows which one, and the other callers try again.
       const verdicts = [...await extendAll(this.#backend, claims, true)];
-      // Unless it was granted again, with another token.
+      // If all locks are held, the missing one was granted again with another token.
       if (verdicts.every((it) => it === "done")) return askAlone();
       for (const { claims, resolve } of batch) {
         const own = verdicts.splice(0, claims.length);
         resolve(own.find((it) => it !== "done") ?? 0);
       }
     } else if (isShared && isLasting(answer)) {
-      // It may be about one of their keys, or about having them in one command.
+      // The error may concern only one of the keys, or the fact that they share a command.
       askAlone();
     } else for (const { resolve } of batch) resolve(answer);
   }

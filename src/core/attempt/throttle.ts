@@ -1,10 +1,12 @@
 /**
- * Lets a server catch up. A client sends its commands in order, none can be called back, and a
- * call that times out sends more of them than one that succeeds. So after a stall, new calls
- * would wait behind those that are over, and time out, too; and renewals with them.
+ * Limits the attempts that are waiting for a reply, so that an overloaded server can catch up.
  *
- * A call that has sent nothing costs nothing when it fails. So only a limited number of attempts
- * may be unanswered. Further calls wait in the process, in order. Renewals and releases never do.
+ * A client sends its commands in order and can't cancel them, and a call that times out sends more
+ * commands than one that succeeds. Without a limit, new calls and renewals after a stall would
+ * queue behind calls that have already timed out, and would time out too.
+ *
+ * A call that has sent nothing costs nothing when it fails. So calls beyond the limit wait inside
+ * the process, in order. Renewals and releases are never held back.
  */
 
 import { type Backend, clockOf } from "../backend/backend.ts";
@@ -14,21 +16,23 @@ import { callAsync, hasNoReply } from "../common/errors.ts";
 import { perObject } from "../util/per_object.ts";
 import type { Settings } from "../common/settings.ts";
 
-/** The limit aims at this delay: the time that an answer takes beyond the round trip. */
+/** The delay that the limit aims for. The delay is the time a reply takes beyond the round trip. */
 const DELAY_MS = 1_000;
-/** It is at least so many attempts while the delay is shorter; and so many while it is not. */
+/** The lowest limit while the delay is below that target, and the lowest while it is above. */
 const LEAST = 64;
 const LEAST_IF_SLOW = 8;
-/** For how long it stays at that after a failure: the client may give up sooner than `DELAY_MS`. */
+/**
+ * How long the limit stays at its lowest after a failure, in case the client's timeout is short.
+ */
 const CAUTION_MS = 5_000;
-/** Which part of its time for an answer a call needs to have left, or it is not sent. */
+/** The fraction of its reply time that a call must have left in order to be sent. */
 const NEEDED = 1 / 3;
-/** An answer that takes longer is put down to a stall, never to distance. */
+/** A reply that takes longer than this is attributed to a stall, never to network distance. */
 const FARTHEST_MS = 3_400;
 
 const throttlesOf = perObject(() => new Map<string | undefined, Throttle>());
 
-/** The throttle of the server that has `key`. Each master of a Cluster has its own. */
+/** Returns the throttle for the server that has `key`. Each master of a Cluster has its own. */
 export function throttleOf(backend: Backend, key: string): Throttle {
   const all = throttlesOf(backend);
   const master = backend.masterOf?.(key);
@@ -37,20 +41,21 @@ export function throttleOf(backend: Backend, key: string): Throttle {
   return throttle;
 }
 
-/** The unanswered attempts at one server, and the calls that wait for room among them. */
+/** Counts the open attempts at one server, and queues the calls that exceed the limit. */
 export class Throttle {
   readonly #backend: Backend;
-  /** What lets each of these calls go on, in the order of their arrival. */
+  /** For each deferred call, the function that starts it, in their order of arrival. */
   readonly #waiting = new Set<() => void>();
   #unanswered = 0;
   #limit = LEAST;
   /** When an attempt last failed without a reply. */
   #failedAt = -Infinity;
-  /** What the last answer took; 0 if that says nothing about the distance. */
+  /** How long the last reply took, or 0 if that says nothing about the network distance. */
   #lastMs = Infinity;
   /**
-   * The shortest time of an answer. An attempt with few ahead of it measures it anew, but the last
-   * answer before it was sent must have taken as long, too: a stall delays only one of the two.
+   * The shortest reply time so far, which estimates the round trip. An attempt with few others
+   * ahead of it can raise the estimate, but only if the last reply before it was just as slow. A
+   * stall delays only one of the two, whereas a more distant server delays both.
    */
   #roundTripMs = Infinity;
   #isFilling = false;
@@ -84,9 +89,12 @@ export class Throttle {
   }
 
   /**
-   * The limit after an answer with a delay of `delayMs`, to the last of `ahead` attempts. It
-   * doubles in a round trip at most. A fixed one would be too low for a distant server, or too
-   * high for a small one. A late answer never raises it, so that a longer round trip gets measured.
+   * Returns the new limit after a reply that was delayed by `delayMs`, and whose attempt was the
+   * last of `ahead` open attempts.
+   *
+   * A fixed limit would be too low for a distant server or too high for a small one. This limit at
+   * most doubles per round trip. A late reply never raises it, so that it falls far enough for a
+   * longer round trip to be measured.
    */
   #limitAfter(ahead: number, delayMs: number, now: number): number {
     const isLate = delayMs > DELAY_MS;
@@ -97,9 +105,9 @@ export class Throttle {
   }
 
   /**
-   * The result of `call`, which is made when there is room, and told how long that took.
+   * Calls `call` as soon as there is room, passing the time that it had to wait.
    *
-   * @throws {LockBackendError} As a rejection: there was none in time.
+   * @throws {LockBackendError} As a rejection: there was no room in time.
    * @throws The signal's reason, as a rejection.
    */
   defer<T>(
@@ -142,7 +150,7 @@ export class Throttle {
     this.#isFilling = true;
     while (this.#waiting.size > 0 && this.#unanswered < this.#limit) {
       this.#admit(this.#limit - this.#unanswered);
-      // Waiters send their requests together, in the next microtask, or join others and send none.
+      // Recount after a microtask. Waiters send their requests then, or share one and send nothing.
       await undefined;
     }
     this.#isFilling = false;
@@ -155,7 +163,7 @@ export class Throttle {
     }
   }
 
-  /** There is a timer for the next probe exactly while calls wait. */
+  /** Keeps a timer for the next probe while calls are deferred, and clears it otherwise. */
   #planProbe(): void {
     if (this.#waiting.size > 0) {
       const clock = clockOf(this.#backend);
@@ -167,8 +175,9 @@ export class Throttle {
   }
 
   /**
-   * A client may lose attempts without a word. So one call is admitted all the same, and its
-   * answer makes room for the others. If the client was closed, all are, and fail.
+   * Admits one call despite the limit. A client can drop attempts without reporting an error, and
+   * the reply to this call then makes room for the others. If the client was closed, all calls are
+   * admitted, so that they fail immediately.
    */
   readonly #probe = (): void => {
     this.#cancelProbe = undefined;

@@ -1,13 +1,13 @@
-/** Decides which locks are asked for together. */
+/** Decides which locks can share a command. */
 
 import type { Backend } from "./backend.ts";
 
-/** How many go into one command, as a script blocks the server. */
+/** The most locks in one command. There is a limit because a script blocks the server. */
 const MOST_AT_ONCE = 250;
 
 /**
- * Splits `items` into batches, each for one call of `backend`. A call is answered as a whole,
- * so a batch has keys of one shard only: one that hangs must not hold up the others.
+ * Splits `items` into batches, each for one call of `backend`. A call gets a single reply, so a
+ * batch only has keys from one shard. Otherwise a shard that hangs would delay the others.
  */
 export function batchesOf<T>(
   backend: Backend,

@@ -1,9 +1,9 @@
-/** Checks whether a backend has an optional member, with the error if it has not. */
+/** Checks that a backend has an optional member, and throws if it doesn't. */
 
 import type { Backend } from "./backend.ts";
 import { wrongType } from "../common/checks.ts";
 
-/** Which targets have the features that need one server, for messages. */
+/** Describes the targets that support single-server features, for error messages. */
 export const ONE_SERVER = "one server, and no quorum";
 
 /** A backend that has `Member`. */
@@ -14,8 +14,8 @@ export type BackendWith<Member extends keyof Backend> =
 /**
  * Returns `backend` if it has `member`.
  *
- * @param what Which targets have it, for the message.
- * @throws {TypeError} `backend` does not have it.
+ * @param what Describes the targets that have the member, for the error message.
+ * @throws {TypeError} `backend` doesn't have the member.
  */
 export function requireMember<Member extends keyof Backend>(
   backend: Backend,

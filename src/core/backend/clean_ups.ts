@@ -1,15 +1,15 @@
-/** Waits for a moment until nothing is left of a call that got no lock. */
+/** Waits briefly for the clean-up after a call that didn't get its lock. */
 
 import { type Backend, clockOf } from "./backend.ts";
 import { type Clock, within } from "../util/clock.ts";
 
-/** For how long a caller that gives up is held up at most, in milliseconds. */
+/** The longest time that the clean-up can delay a caller that gives up. */
 export const HOLD_UP_MS = 100;
 
 /**
- * Resolves when nothing of a call that gave up is left on the server, after 100 ms at most.
- * Its process may end right after it, and node-redis sends a command only in the next turn
- * of the event loop.
+ * Waits up to 100 ms until the backend has removed what a failed call left on the server. The
+ * process may exit right after the call, and node-redis only sends a command in the next turn of
+ * the event loop.
  */
 export async function awaitCleanUps(backend: Backend): Promise<void> {
   const { discarded } = backend;
@@ -20,8 +20,9 @@ export async function awaitCleanUps(backend: Backend): Promise<void> {
 }
 
 /**
- * Waits until `cleanUp` has succeeded or failed, for `limitMs` at most. The timer keeps the
- * process alive: in an outage the client may have no socket, and the call would never end.
+ * Waits up to `limitMs` for `cleanUp` to succeed or fail. The timer keeps the process alive,
+ * because during an outage the client may have no socket that does, and the call would never
+ * settle.
  */
 export async function holdUp(
   clock: Clock,

@@ -1,39 +1,38 @@
-/** The interface of a server that debounces calls, and its times. Optional for a backend. */
+/** Defines the optional interface for debouncing calls on a server, and its timing constants. */
 
-/** A call that has waited and asks what to do. */
+/** A debounced call that has waited, and now needs to know whether it should run. */
 export interface DebouncedCall {
-  /** The name of the function: calls with the same key belong together. */
+  /** The name of the debounced function. Calls with the same key belong together. */
   readonly key: string;
-  /** The number that `join()` gave it. */
+  /** The number that `join()` returned for this call. */
   readonly number: number;
-  /** The wait in milliseconds. */
+  /** The debounce interval in milliseconds. */
   readonly waitMs: number;
-  /** In how many milliseconds a later call of this process asks, if there is one. */
+  /** Milliseconds until a later call from this process polls, if there is such a call. */
   readonly nextMs?: number | undefined;
 }
 
 /**
- * What a call has to do: `run`; nothing, as another call has run or will run (`done`); or
- * ask again after this many milliseconds.
+ * What a debounced call must do. `run` means that it runs its function. `done` means that it does
+ * nothing, because another call has run or will run. A number means that it polls again after that
+ * many milliseconds.
  */
 export type DebounceAnswer = "run" | "done" | number;
 
 /**
- * Debounces calls across processes. The last call of a burst runs. In a burst that does
- * not end, one call runs in every wait. Two never run within one wait.
+ * Debounces calls across processes. The last call of a burst runs. If a burst never stops, one call
+ * runs in every interval. Two calls never run within the same interval.
  */
 export interface Debouncer {
-  /** Adds a call of `key`. Returns its number, which is greater than all before. */
+  /** Registers a call for `key`. Returns its number, which is greater than all earlier ones. */
   join(key: string, waitMs: number): Promise<number>;
-  /** What a call has to do. It gets the same answer if it asks again. */
+  /** Returns what a call must do. It is safe to repeat: the call gets the same reply. */
   ask(call: DebouncedCall): Promise<DebounceAnswer>;
 }
 
-/** How soon to ask again whether the last call of a burst has run. */
+/** How soon a call polls again to see whether the last call of its burst has run. */
 export const SOON_MS = 20;
-/**
- * If a later call of this process asks within this time, the earlier one need not wait.
- */
+/** A call stops waiting if a later call of its process polls at most this long after it would. */
 export const NEAR_MS = 5;
-/** For how long a burst is remembered, in addition to some waits. */
+/** How long the server remembers a burst, in addition to a few debounce intervals. */
 export const REMEMBER_MS = 10_000;

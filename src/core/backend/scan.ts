@@ -1,11 +1,8 @@
-/** Finds keys in pages, with any backend. */
+/** Lists matching keys in pages, on any backend that can scan. */
 
 import type { Backend } from "./backend.ts";
 
-/**
- * The keys that match a glob pattern, as `scanPages()` of the backend returns them, or
- * else one by one.
- */
+/** Yields the keys that match a glob pattern. Without `scanPages()`, each page has one key. */
 export async function* pagesOf(
   backend: Backend,
   pattern: string,

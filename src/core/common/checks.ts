@@ -1,6 +1,6 @@
-/** Checks of arguments, with the errors of bad ones. */
+/** Checks arguments, and throws the errors for invalid ones. */
 
-/** A value as an error message shows it: short, and without the content of objects. */
+/** Formats a value for an error message. It shortens strings and hides the content of objects. */
 function show(value: unknown): string {
   if (typeof value === "string") {
     return JSON.stringify(value.length > 80 ? `${value.slice(0, 80)}…` : value);
@@ -11,14 +11,14 @@ function show(value: unknown): string {
   return isClass(value) ? "a class" : "a function";
 }
 
-/** A key as messages show it: at most its first 200 characters. */
+/** Shortens a key to 200 characters, for messages. */
 export function shortKey(key: string): string {
   if (key.length <= 200) return key;
-  // Not between the halves of a surrogate pair.
+  // Don't cut between the two halves of a surrogate pair.
   return `${key.slice(0, 200).replace(/\p{Surrogate}$/u, "")}…`;
 }
 
-/** The start of a message about `action`, which may name a key in quotation marks. */
+/** Returns the start of an error message about `action`, and shortens any quoted key in it. */
 export function cannot(action: string): string {
   return `Cannot ${action.replace(/(?<=").*(?=")/s, shortKey)}`;
 }
@@ -28,10 +28,10 @@ export function isClass(value: object): boolean {
   return /^class\b/.test(Function.prototype.toString.call(value));
 }
 
-/** What kind of thing `value` is, without showing it. */
+/** Describes the type of `value` without revealing its content. */
 export function kindOf(value: unknown): string {
   if (value === null || value === undefined) return String(value);
-  // As of a variable of the environment that is missing.
+  // This case has its own words, because it often means an unset environment variable.
   if (value === "") return "an empty string";
   if (Array.isArray(value)) return "an array";
   if (typeof value === "function" && isClass(value)) return "a class";
@@ -47,7 +47,7 @@ export function isWrongType(error: unknown): error is TypeError {
   return error instanceof TypeError && wrongTypes.has(error);
 }
 
-/** Throws for an argument of the wrong type: `Cannot <action>: <rule>, got <value>`. */
+/** Throws a `TypeError` with the message `Cannot <action>: <rule>, got <value>`. */
 export function wrongType(
   action: string,
   rule: string,
@@ -59,7 +59,7 @@ export function wrongType(
   throw error;
 }
 
-/** Throws for an argument of the right type with a bad value, in the same words. */
+/** Throws a `RangeError` with the same kind of message as `wrongType()`. */
 export function outOfRange(
   action: string,
   rule: string,
@@ -69,7 +69,7 @@ export function outOfRange(
   throw new RangeError(`${cannot(action)}: ${rule}, got ${shown}`);
 }
 
-/** Throws unless `options` is an object, with no other names than those in `names`. */
+/** Throws unless `options` is an object. If `names` is given, other options are rejected. */
 export function checkOptions(
   action: string,
   options: unknown,
@@ -80,10 +80,10 @@ export function checkOptions(
     Array.isArray(options) || options instanceof Promise ||
     options instanceof Map
   ) {
-    // Its kind only: a URL in the wrong place has a password in it.
+    // Show only the type, because a URL that was passed here by mistake may contain a password.
     wrongType(action, "options must be an object", options, kindOf(options));
   }
-  // Inherited names too, as defaults may be misspelt.
+  // The loop includes inherited names, because an object with defaults can have typos too.
   for (const name in options) {
     if (names === undefined || names.has(name)) continue;
     const known = [...names].join(", ");
@@ -104,7 +104,7 @@ export function checkString(
   }
 }
 
-/** The rules for numbers, by their words in the message. */
+/** The rules for numbers. Each key is also the wording of the rule in the error message. */
 const RULES = {
   "at least 0": (value: number) => value >= 0,
   "at least 1": (value: number) => value >= 1,
@@ -115,7 +115,7 @@ const RULES = {
     Number.isSafeInteger(value) && value >= 1,
 };
 
-/** Throws if the option is given and is no number, or breaks the rule `must`. */
+/** Throws unless `value` is `undefined`, or a number that satisfies the rule `must`. */
 export function checkNumber(
   action: string,
   name: string,
@@ -142,7 +142,7 @@ export function checkBoolean(
   }
 }
 
-/** Throws unless `key` is a text that can be a key. */
+/** Throws unless `key` is a non-empty string that reaches the server unchanged. */
 export function checkKey(
   action: string,
   key: unknown,
@@ -153,14 +153,14 @@ export function checkKey(
   checkText(action, key, name);
 }
 
-/** Matches half of a surrogate pair, as in a text that was cut inside an emoji. */
+/** Matches half of a surrogate pair, for example in a string that was cut inside an emoji. */
 const HALF_PAIR = /\p{Surrogate}/u;
 
 /**
- * Throws for a text that would change on its way to the server: all halves of
- * surrogate pairs are sent as the same character, so two keys could become one.
+ * Throws if `text` contains half of a surrogate pair. Clients send every such half as the same
+ * replacement character, so two different keys could become the same key on the server.
  *
- * @param shown The value as a message shows it, if it may be a secret.
+ * @param shown What the message shows instead of the value, if the value may be a secret.
  */
 export function checkText(
   action: string,

@@ -1,80 +1,80 @@
-/** The events for observers. Each change of each lock is reported once. */
+/** Defines the events for observers, and delivers them. */
 
 import type { LockBackendError, LockLostError, LossReason } from "./errors.ts";
 
-/** What all events have. */
+/** The fields that all events have. */
 export interface LockEventBase {
   /** The key of the lock. */
   readonly key: string;
-  /** Its label, if it has one. Events never contain the owner, which is a secret. */
+  /** The lock's label, if it has one. Events never contain the owner, because it is a secret. */
   readonly label?: string | undefined;
 }
 
-/** A lock was acquired. With `replicas`, they have not confirmed it yet. */
+/** A lock was acquired. With the `replicas` option, the replicas have not confirmed it yet. */
 export interface AcquiredEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "acquired";
   /** Milliseconds from the call to the grant. */
   readonly tookMs: number;
-  /** The fencing token, if one was asked for. */
+  /** The fencing token, if the caller requested one. */
   readonly fencingToken?: number | undefined;
 }
 
-/** The lock was taken for all of `waitMs`. */
+/** A call gave up, because the lock stayed taken for all of `waitMs`. */
 export interface RefusedEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "refused";
   /** Milliseconds from the call to the refusal. */
   readonly tookMs: number;
-  /** Milliseconds until the holder's lease ends, if that is known. */
+  /** Milliseconds until the holder's lease expires, if that is known. */
   readonly retryAfterMs?: number | undefined;
-  /** The position in the wait queue, from 1, of a caller with `waitMs`. */
+  /** The caller's position in the queue, where 1 is next. Only set if the call waited. */
   readonly place?: number | undefined;
 }
 
 /**
- * A caller joined the wait queue, or its position changed. The position is updated about
- * once a second. Waiters of one process with the same `label` share a position, except with
- * `localTurns: 0`, `fencing`, `permits` or `shared`.
+ * A caller joined the queue, or its position changed. The position is updated about once a second.
+ * Waiters in one process with the same `label` share a position, unless they use `localTurns: 0`,
+ * `fencing`, `permits` or `shared`.
  */
 export interface WaitingEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "waiting";
-  /** The position in the wait queue; 1 is the next. */
+  /** The caller's position in the queue, where 1 is next. */
   readonly place: number;
-  /** Milliseconds until the holder's lease ends, if that is known. */
+  /** Milliseconds until the holder's lease expires, if that is known. */
   readonly retryAfterMs?: number | undefined;
   /** Whether this process itself holds the lock, through the same client. */
   readonly isHeldHere?: boolean | undefined;
 }
 
-/** A lease was extended, by hand or in the background. */
+/** A lease was extended, either by `extend()` or by a background renewal. */
 export interface ExtendedEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "extended";
-  /** Milliseconds that the server took to answer. */
+  /** Milliseconds that the server took to reply. */
   readonly tookMs: number;
   /** The new lease in milliseconds. */
   readonly ttlMs: number;
 }
 
-/** An extension failed. The lock is held until its lease ends. */
+/** An extension or renewal failed. The lock is still held until its lease expires. */
 export interface ExtendFailedEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "extend-failed";
-  /** Milliseconds until it failed. */
+  /** Milliseconds from the request to the failure. */
   readonly tookMs: number;
-  /** Why. */
+  /** Why the extension failed. */
   readonly error: LockBackendError;
 }
 
 /** A lock was lost. */
 export interface LostEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "lost";
-  /** Milliseconds for which it was held. */
+  /** How long the lock was held, in milliseconds. */
   readonly heldMs: number;
-  /** Why it was lost. */
+  /** Why the lock was lost. */
   readonly reason: LossReason;
   /** The error, which is also the reason of the lock's signal. */
   readonly error: LockLostError;
@@ -82,43 +82,44 @@ export interface LostEvent extends LockEventBase {
 
 /** A lock was released. */
 export interface ReleasedEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "released";
-  /** Milliseconds for which it was held, or since it was resumed here. */
+  /** How long the lock was held, in milliseconds. A resumed lock counts from `resume()`. */
   readonly heldMs: number;
   /** Milliseconds that the release took. */
   readonly tookMs: number;
 }
 
-/** A release failed. It is tried again in the background until the lease ends. */
+/** A release failed. The library retries it in the background until the lease expires. */
 export interface ReleaseFailedEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "release-failed";
-  /** Milliseconds for which it was held. */
+  /** How long the lock was held, in milliseconds. */
   readonly heldMs: number;
-  /** Milliseconds until it failed. */
+  /** Milliseconds from the request to the failure. */
   readonly tookMs: number;
-  /** Why. */
+  /** Why the release failed. */
   readonly error: unknown;
 }
 
 /**
- * Waiters can't be notified, and poll: the client can't subscribe, is not allowed to,
- * or lost the connection for it. Reported once, until they can be notified again.
+ * Waiters have fallen back to polling, because the server can't notify them: the client can't
+ * subscribe, lacks permission to, or has lost that connection. The event is not repeated until
+ * notifications have worked again.
  */
 export interface PushFailedEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "push-failed";
-  /** Why. */
+  /** Why notifications don't work. */
   readonly error: unknown;
 }
 
 /**
- * The function of `once()` failed while it made a new result in the background. Callers
- * get the old one for as long as `stale` says.
+ * The function of `once()` failed while it was refreshing a result in the background. Callers keep
+ * getting the old result until the `stale` period is over.
  */
 export interface RefreshFailedEvent extends LockEventBase {
-  /** What happened. */
+  /** The type of the event. */
   readonly type: "refresh-failed";
   /** What the function threw, or why its result could not be stored. */
   readonly error: unknown;
@@ -127,8 +128,9 @@ export interface RefreshFailedEvent extends LockEventBase {
 /**
  * An event for an observer. Durations are in milliseconds.
  *
- * No type is added, as programs list them all. An observer that also handles a
- * {@linkcode RefreshFailedEvent} takes `LockEvent | RefreshFailedEvent`.
+ * This union is fixed, so a `switch` over all its types keeps compiling after an upgrade. To handle
+ * {@linkcode RefreshFailedEvent} as well, declare your observer's parameter as
+ * `LockEvent | RefreshFailedEvent`.
  */
 export type LockEvent =
   | AcquiredEvent
@@ -146,20 +148,20 @@ export type AnyEvent = LockEvent | RefreshFailedEvent;
 
 /** Something with an observer, such as a backend. */
 export interface Observed {
-  /** Told of every transition of every lock made on it. */
+  /** Receives the events of all locks on this backend. */
   readonly onEvent?: ((event: LockEvent) => void) | undefined;
 }
 
 /**
- * Passes an event to the observer. Callers create the event only if there is an observer,
- * to save time.
+ * Passes an event to the observer. To save time, callers on the path of every lock check that there
+ * is an observer before they create the event.
  */
 export function tell(observed: Observed, event: AnyEvent): void {
   try {
     observed.onEvent?.(event as LockEvent);
   } catch (error) {
-    // The error of an observer must not harm a lock, and must not be lost. So it becomes
-    // an uncaught exception, like that of an event listener.
+    // An observer's error must neither harm the lock nor get lost. So it is rethrown as an uncaught
+    // exception, like the error of an event listener.
     queueMicrotask(() => {
       throw error;
     });

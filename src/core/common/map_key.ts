@@ -1,6 +1,9 @@
-/** Names a hold within this process. */
+/** Identifies a hold within this process. */
 
-/** One text for an owner and a key, for maps. Callers may choose both, so no separator would do. */
+/**
+ * Combines an owner and a key into one string, for use as a map key. It starts with the owner's
+ * length, because callers can choose both strings, so either could contain any separator.
+ */
 export function mapKeyOf(owner: string, key: string): string {
   return `${owner.length}:${owner}${key}`;
 }

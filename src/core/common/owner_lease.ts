@@ -1,9 +1,9 @@
 /**
- * The lease that an owner carries in its last digits, so that others can tell how long a
- * lock has been held. Version 0.1 takes these digits for random ones.
+ * Encodes the lease in the last digits of an owner, so that other processes can work out how long a
+ * lock has been held. Version 0.1 treats these digits as part of the random value.
  */
 
-/** Tells such owners from those of version 0.1: one in a million of them has it, too. */
+/** Marks an owner that contains a lease. One in a million owners of version 0.1 has it too. */
 const MARK = "1ea5e";
 const MS_DIGITS = 7;
 const LONGEST_MS = 16 ** MS_DIGITS - 1;
@@ -13,16 +13,16 @@ export const LEASE_LENGTH: number = MARK.length + 1 + MS_DIGITS;
 
 /** The lease of a hold. */
 export interface OwnerLease {
-  /** How long it is, from each renewal. */
+  /** The length of the lease after each renewal, in milliseconds. */
   readonly leaseMs: number;
-  /** Whether it is renewed in the background. */
+  /** Whether the holder renews the lease in the background. */
   readonly autoExtend: boolean;
 }
 
-/** The last digits, which most locks of a program have in common. */
+/** Caches the last result, because most locks of a program have the same lease. */
 let last = { ttlMs: 0, autoExtend: false, digits: "" };
 
-/** The digits for a lease; empty if it is longer than 74 hours. */
+/** Encodes a lease as digits. Returns an empty string if the lease is longer than 74 hours. */
 export function leaseDigits(ttlMs: number, autoExtend: boolean): string {
   if (last.ttlMs !== ttlMs || last.autoExtend !== autoExtend) {
     const digits = ttlMs > LONGEST_MS ? "" : MARK + Number(autoExtend) +
@@ -32,7 +32,7 @@ export function leaseDigits(ttlMs: number, autoExtend: boolean): string {
   return last.digits;
 }
 
-/** The lease in an owner; `undefined` if it carries none. */
+/** Decodes the lease in an owner. Returns `undefined` if the owner contains none. */
 export function leaseIn(owner: string): OwnerLease | undefined {
   const found = LEASE.exec(owner);
   return found === null

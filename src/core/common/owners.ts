@@ -1,42 +1,43 @@
-/** Draws the owners of locks, and reads what they contain. */
+/** Generates the owners of locks, and reads the information that is encoded in them. */
 
 import { kindOf, outOfRange } from "./checks.ts";
 import { LEASE_LENGTH, leaseIn } from "./owner_lease.ts";
 
-/** How many random digits to draw at once: a call of the generator costs as much as 10 owners. */
+/** How many random digits to fetch per call of the generator, which costs as much as 10 owners. */
 const BLOCK = 2_048;
 /**
- * After a pause of this length on the wall clock, the rest of a block is discarded. The process
- * may have been restored from a snapshot, and all its copies would have the same digits.
+ * After a pause of this length on the wall clock, the rest of the block is discarded. The process
+ * may have been restored from a snapshot, and then all its copies would use the same digits.
  */
 const PAUSE_MS = 20;
 const DIGITS = 32;
-/** Follows the random part of each owner: see `drawOwner`. */
+/** Follows the 32 digits of each owner: see `drawOwner()`. */
 const MARK = "@";
 /** The length of an owner, up to and including the mark. */
 export const OWNER_LENGTH: number = DIGITS + MARK.length;
 const HEX = Array.from("0123456789abcdef", (digit) => digit.charCodeAt(0));
 const random = new Uint8Array(BLOCK);
-/** The characters of the owner that is being drawn, up to and including the mark. */
+/** The character codes of the owner that is being generated, up to and including the mark. */
 const codes = Array.from({ length: OWNER_LENGTH }, () => MARK.charCodeAt(0));
 let next = BLOCK;
 let usedAt = 0;
 
 /**
- * A new owner. It consists of:
+ * Generates a new owner, which consists of:
  *
- * - 128 random bits in hexadecimal, or 76 and its lease; and `@`, which owners of other
- *   libraries lack
- * - the inbox of the process, if it has one
- * - `#` if the hold draws a fencing token
- * - `&` and the permits, if others may hold the lock at the same time
- * - `:` and the label, if there is one
+ * - 32 hexadecimal digits. The first 19 are random (76 bits), and the other 13 encode the lease. If
+ *   `lease` is empty, those are random too.
+ * - `@`, which distinguishes it from the owners of other libraries.
+ * - The inbox of the process, if it has one.
+ * - `#`, if the hold gets a fencing token.
+ * - `&` and the number of permits, if others can hold the lock concurrently.
+ * - `:` and the label, if there is one.
  *
- * As parts of the owner, they need no key and no command of their own, and disappear with
- * the lock.
+ * Because this information is part of the owner, it needs no extra key or command, and it
+ * disappears with the lock.
  *
- * @param permits How many may hold the lock: see `permitsOf()`.
- * @param lease The digits of its lease: see `leaseDigits()`.
+ * @param permits How many callers can hold the lock: see `permitsOf()`.
+ * @param lease The encoded lease: see `leaseDigits()`.
  */
 export function drawOwner(
   label?: string,
@@ -57,7 +58,7 @@ export function drawOwner(
       ? HEX[random[next++] & 15]
       : lease.charCodeAt(i - leaseAt);
   }
-  // In one piece, as a client would have to join the parts of a concatenation.
+  // Build the string in one piece. A client would have to flatten a concatenated string first.
   let owner = String.fromCharCode(...codes);
   if (inbox !== undefined) owner += inbox;
   if (isFenced) owner += "#";
@@ -65,12 +66,12 @@ export function drawOwner(
   return label === undefined ? owner : `${owner}:${label}`;
 }
 
-/** The part of an owner that says how many may hold the lock: see `permitsOf()`. */
+/** Returns the part of an owner that encodes its permits: see `permitsOf()`. */
 function permitsMark(permits: number): string {
   return permits === Infinity ? "&" : `&${permits}`;
 }
 
-/** The owner that a caller chose, with the mark for its permits. */
+/** Turns a custom owner, which must be a UUID, into an owner that encodes `permits`. */
 export function sharingOwner(
   action: string,
   value: string,
@@ -84,9 +85,7 @@ export function sharingOwner(
   return `${digits}@${permitsMark(permits)}`;
 }
 
-/**
- * A new owner with the same lease, label, inbox and other marks as `owner`.
- */
+/** Generates a new owner with the same lease, label, inbox and other marks as `owner`. */
 export function successorOf(owner: string): string {
   const drawn = drawOwner();
   if (!isOurs(owner)) return drawn;
@@ -94,32 +93,32 @@ export function successorOf(owner: string): string {
   return drawn.slice(0, kept) + owner.slice(kept);
 }
 
-/** The label in an owner of {@linkcode drawOwner}; `undefined` if there is none. */
+/** Returns the label in an owner from {@linkcode drawOwner}, or `undefined` if it has none. */
 export function labelOf(owner: string): string | undefined {
   return /^[0-9a-f]{32}@[0-9a-f]*\*?#?(?:&\d*)?:(.*)$/s.exec(owner)?.[1];
 }
 
-/** Whether this library drew the owner, and not another one. */
+/** Whether the owner has this library's format. */
 export function isOurs(owner: string): boolean {
   return /^[0-9a-f]{32}@/.test(owner);
 }
 
-/** Whether the process of `owner` can be notified, as it waited for the lock. */
+/** Whether the server can notify the process of `owner`, which requires that it has waited. */
 export function hasInbox(owner: string): boolean {
   return /^[0-9a-f]{32}@[0-9a-f]/.test(owner);
 }
 
-/** Whether the hold of `owner` drew a fencing token as it began. */
+/** Whether the hold of `owner` got a fencing token with its grant. */
 export function drewToken(owner: string): boolean {
   return /^[0-9a-f]{32}@[0-9a-f]*\*?#/.test(owner);
 }
 
 /**
- * How many may hold the lock together with `owner`: 0 if it is exclusive, and `Infinity`
- * if it is shared.
+ * Returns how many callers can hold the lock according to `owner`: 0 for an exclusive lock, and
+ * `Infinity` for a shared lock.
  */
 export function permitsOf(owner: string): number {
-  // A fast answer for most owners, as every release calls this.
+  // Every release calls this function, so most owners skip the regular expression.
   if (owner.length === OWNER_LENGTH || !owner.includes("&")) return 0;
   const permits = /^[0-9a-f]{32}@[0-9a-f]*\*?#?&(\d*)/.exec(owner)?.[1];
   if (permits === undefined) return 0;

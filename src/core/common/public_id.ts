@@ -1,11 +1,11 @@
-/** The public name of a hold, as its owner is a secret. */
+/** Derives a public id for a hold, because its owner is a secret. */
 
-/** So many digits tell 10 million holds apart, and don't help to guess an owner. */
+/** This many digits distinguish 10 million holds, but don't help anyone guess an owner. */
 const DIGITS = 12;
 
 /**
- * A short hash of the owner: different for each hold, and no secret. `undefined` where there
- * is no hash function, as in Jest's jsdom.
+ * Returns a short hash of the owner, which is different for each hold and safe to show. Returns
+ * `undefined` if the runtime has no hash function, for example in Jest's jsdom.
  */
 export async function publicIdOf(owner: string): Promise<string | undefined> {
   if (globalThis.TextEncoder === undefined || crypto.subtle === undefined) {

@@ -1,24 +1,24 @@
 /**
- * Removes passwords, URLs and owners from the errors of clients. Some carry the whole
- * command that failed, such as AUTH with its password, and loggers print causes.
+ * Removes passwords, URLs and owners from the errors of clients. Some of these errors contain the
+ * whole command that failed, such as AUTH with its password, and loggers print an error's cause.
  */
 
-/** What follows in a message is the command. */
+/** Matches the end of a message that quotes the failed command. */
 const COMMAND = /, (?:with args beginning with|command was): .*/gs;
-/** The parameters of a statement, as PostgreSQL repeats them or as they stand in it. */
+/** Matches a statement's parameters, as PostgreSQL quotes them or as they appear in the SQL. */
 const PARAMETERS = /(?<=\$1 = ').*|(?<=decode\(')[0-9a-f]+/gs;
-/** The token in a header of HTTP. */
+/** Matches the token in an HTTP header. */
 const TOKEN = /(?<=Bearer )[^"]+/g;
 const URLS = /\b[a-z][\w+.-]*:\/\/(?:\S*@)?[^\s"'`<>]+/gi;
-/** The address of a line of code, as in a stack. In a file's, `@` begins a scope of npm. */
+/** Matches a source location in a stack trace. In a file URL, `@` starts an npm scope. */
 const LINE = /^(?:file:\/\/\/\S*|[^@]*):\d+:\d+[),]*$/;
 
-/** Errors inside errors, deeper than this, are left out. */
+/** Errors that are nested more deeply than this are left out. */
 const DEPTH = 8;
 
 /**
- * `cause` itself if there is nothing to hide. Otherwise a copy of the same class, with its
- * texts, numbers and inner errors, but without other objects.
+ * Returns `cause` itself if it contains nothing to hide. Otherwise it returns a copy of the same
+ * class, which keeps the cleaned strings, numbers and nested errors, but no other objects.
  */
 export function withoutSecrets(cause: unknown): unknown {
   return clean(cause, DEPTH);
@@ -32,7 +32,7 @@ function clean(value: unknown, depth: number): unknown {
       .replace(URLS, (url) => LINE.test(url) ? url : "<URL>");
   }
   if (Array.isArray(value)) {
-    // A list of words is a command.
+    // An array of anything but errors may be a command with its arguments.
     if (!value.every(isError)) return undefined;
     const all = value.map((one) => clean(one, depth));
     return all.every((one, i) => one === value[i]) ? value : all;
@@ -42,7 +42,7 @@ function clean(value: unknown, depth: number): unknown {
   return isError(value) && depth > 0 ? cleanError(value, depth - 1) : undefined;
 }
 
-/** Not by its class: test runners have several of them. */
+/** Also checks the shape, because test runners have several `Error` classes. */
 function isError(value: unknown): value is Error {
   return value instanceof Error ||
     typeof (value as Partial<Error> | undefined)?.stack === "string";
@@ -58,7 +58,7 @@ function cleanError(error: Error, depth: number): Error {
     if (after !== undefined) members.set(name, after);
   }
   if (isClean) return error;
-  // Some classes compute these, and only for their own objects.
+  // Some classes compute these two with getters that would fail on a copy.
   members.set("name", error.name);
   members.set("message", clean(error.message, depth));
   const copy = new Error();
@@ -72,9 +72,9 @@ function cleanError(error: Error, depth: number): Error {
 }
 
 /**
- * `error` without `secret`, wherever that stands in it. For errors that the caller has to
- * get as they are, as it tells them by their class and members. So it is changed in place,
- * and copied only where it can't be.
+ * Removes every occurrence of `secret` from `error`. This is for errors that the caller must get in
+ * their original form, because it recognizes them by their class and members. So the error is
+ * changed in place, and copied only if it is read-only.
  */
 export function withoutText(error: unknown, secret: string): unknown {
   const seen = new Map<unknown, unknown>();
@@ -88,7 +88,7 @@ export function withoutText(error: unknown, secret: string): unknown {
     const members = Object.getOwnPropertyDescriptors(value);
     let isFixed = false;
     for (const [name, member] of Object.entries(members)) {
-      // No getters, but that of the stack.
+      // Don't call any getter, except the one for the stack.
       const before = name === "stack" ? (value as Error).stack : member.value;
       const after = hide(before);
       if (Object.is(after, before)) continue;
@@ -108,7 +108,7 @@ export function withoutText(error: unknown, secret: string): unknown {
   }
 }
 
-/** Whether it is an array or a plain object, and no part of a client. */
+/** Whether `value` is an array or a plain object, and therefore not part of a client. */
 function isData(value: unknown): boolean {
   return Array.isArray(value) ||
     (value as object | undefined)?.constructor === Object;

@@ -1,17 +1,17 @@
 /**
- * Asks the engine which functions await the current one.
+ * Finds out from async stack traces which functions are awaiting the current one.
  *
- * V8 (Node, Deno) and Bun name them in stack traces. `AsyncLocalStorage` would tell only where
- * a call was made, not whether anybody awaits it, and slows down all promises of a process on
- * Node 20 and 22.
+ * V8 (in Node and Deno) and Bun list those functions in stack traces. `AsyncLocalStorage` would
+ * only show where a call was made, not whether anyone awaits it. It also slows down every promise
+ * in the process on Node 20 and 22.
  */
 
 import { drawOwner } from "../common/owners.ts";
 
-/** How many functions to look at. */
+/** How many stack frames to examine. */
 const DEPTH = 200;
 
-/** A line of a stack trace. */
+/** One frame of a stack trace. */
 interface CallSite {
   getFunctionName(): string | null;
 }
@@ -26,16 +26,18 @@ interface Engine {
 export interface Call {
   /** The function, which is called once. */
   readonly call: () => Promise<unknown>;
-  /** What it returned. */
+  /** The promise that the function returned. */
   result?: Promise<unknown>;
-  /** What it is called in stack traces, once it was looked for. */
+  /** The function's unique name in stack traces. It is assigned at the first search. */
   name?: string;
 }
 
 /**
- * One of `callers` that `counts`, and awaits the function that calls this and awaits the answer.
- * None if the engine doesn't tell: in code that was compiled to ES2016 or older, and under Bun
- * if there is a `Promise.all()` in between. It can't tell `Promise.race()` from `await`.
+ * Returns one of `callers` that satisfies `counts` and is awaiting the current function. The
+ * current function must await the result, so that it stays on the async stack.
+ *
+ * It finds nothing in code that was compiled to ES2016 or older, or under Bun if there is a
+ * `Promise.all()` in between. It can't distinguish `Promise.race()` from `await`.
  */
 export async function findAwaiter<C extends { readonly run: Call }>(
   callers: readonly C[],
@@ -47,18 +49,18 @@ export async function findAwaiter<C extends { readonly run: Call }>(
   }
 }
 
-/** All of `callers` that await the current function, by one stack trace. None under Bun. */
+/** Returns all `callers` that are awaiting the current function. It finds none under Bun. */
 export function awaitersNow<C extends { readonly run: Call }>(
   callers: readonly C[],
 ): C[] {
   for (const { run } of callers) {
     if (run.name !== undefined) continue;
-    // Not counted, as a program may have two copies of this package.
+    // The name is random rather than a counter, because a program may load this package twice.
     run.name = `holds a lock ${drawOwner()}`;
     Object.defineProperty(run.call, "name", { value: run.name });
   }
   const names = namesOfCallers();
-  // With Promise.any() they may go on without this call.
+  // Functions above a Promise.any() can continue without this call, so they don't count.
   const end = names.indexOf("any");
   const awaiting = new Set(end < 0 ? names : names.slice(0, end));
   return callers.filter(({ run }) => awaiting.has(run.name!));
@@ -69,7 +71,7 @@ function namesOfCallers(): (string | null)[] {
   const { stackTraceLimit, prepareStackTrace } = engine;
   try {
     engine.stackTraceLimit = DEPTH;
-    // Not that of an error tracker, which may read source maps.
+    // Replace any hook of an error tracker, which might be slow because it reads source maps.
     engine.prepareStackTrace = (_, sites) =>
       sites.map((site) => site.getFunctionName());
     try {
@@ -80,17 +82,21 @@ function namesOfCallers(): (string | null)[] {
       engine.prepareStackTrace = prepareStackTrace;
     }
   } catch {
-    return []; // `Error` is frozen.
+    return []; // The program has frozen `Error`.
   }
 }
 
-/** Resolves when the look before has ended, as all of them use the same names. */
+/**
+ * Resolves when the previous search has finished. Searches take turns, because they share names.
+ */
 let isFree: Promise<void> = Promise.resolve();
 
 /**
- * Bun shows names as they are in the source, so all calls look the same. But of the functions
- * that await a promise it shows the latest. If that is each time the one that was added, the
- * trace leads through the promise.
+ * Whether the current stack leads through the promise of this call, under Bun.
+ *
+ * Bun shows function names as they appear in the source, so all calls look the same. But if several
+ * functions await a promise, Bun shows the latest one. So we add two awaiters in turn: if each of
+ * them appears in the trace, the trace leads through that promise.
  */
 async function isShownByBun({ result }: Call): Promise<boolean> {
   const awaiters = {
@@ -112,13 +118,16 @@ async function isShownByBun({ result }: Call): Promise<boolean> {
     }
     return true;
   } catch {
-    return false; // `Error` is frozen.
+    return false; // The program has frozen `Error`.
   } finally {
     end();
   }
 }
 
-/** Bun follows a `return` without `await` only for errors of files. */
+/**
+ * Returns an async stack trace under Bun. It provokes a file error, because only for those does Bun
+ * follow a `return` without `await`.
+ */
 async function traceOfBun(): Promise<string> {
   const { Bun } = globalThis as unknown as {
     Bun: { file(path: string): { text(): Promise<string> } };

@@ -1,40 +1,40 @@
-/** What can happen to a held lock, and what is to be done: for `held_lock.ts`. */
+/** Defines the events and effects of the state machine in `hold_state.ts`. */
 
 import type { Standing, Verdict } from "../backend/backend.ts";
 import type { Moment } from "../util/clock.ts";
 import type { LockBackendError, LossReason } from "../common/errors.ts";
 
-/** A request that the lease be longer, or shorter. */
+/** A request to make the lease longer or shorter. */
 export interface Extension {
-  /** Whether a caller waits for it; if not, it is a renewal. */
+  /** Whether a caller is awaiting the extension. If not, it is a background renewal. */
   readonly isAwaited: boolean;
-  /** How long the lease is to be, in milliseconds, from when it is sent. */
+  /** The new length of the lease in milliseconds, counted from when the request is sent. */
   readonly ms: number;
-  /** When it was sent, and as which of all requests about this lock. */
+  /** When the request was sent. `order` is its number among all requests about this lock. */
   asked: Moment | undefined;
   order: number;
-  /** Whether the lease may end sooner with it than without. */
+  /** Whether the extension can make the lease expire sooner than it otherwise would. */
   canShorten: boolean;
-  /** How long later ones wait for its answer, by the monotonic clock. */
+  /** Until when later extensions wait for this one's reply, on the monotonic clock. */
   waitUntil: number;
 }
 
-/** A question: is it ours, and for how long? */
+/** A request to find out whether the lock is still held, and for how long. */
 export interface Inquiry {
   readonly asked: Moment;
   readonly order: number;
 }
 
-/** What happened. */
+/** Something that happens to a held lock. */
 export type HoldEvent =
-  /** Time went by. `isShared`: other locks of the client are renewed now. */
+  /** Time has passed. `isShared` means that other locks of the client are being renewed now. */
   | { readonly type: "tick"; readonly isShared?: boolean }
   | { readonly type: "extend"; readonly extension: Extension }
   | {
     readonly type: "extended";
     readonly extension: Extension;
     readonly verdict: Verdict;
-    /** What is left of the lease, where the server said so. */
+    /** The rest of the lease, if the server reported it. */
     readonly leftMs?: number | undefined;
   }
   | {
@@ -48,42 +48,42 @@ export type HoldEvent =
     readonly answer: Standing;
   }
   | { readonly type: "question failed"; readonly error: LockBackendError }
-  /** The server may lack the lock. If a renewal is planned, it is due at `renewAt` at the latest. */
+  /** The server may have lost the lock. A planned renewal is brought forward to `renewAt`. */
   | { readonly type: "reconnected"; readonly renewAt: number }
   | { readonly type: "release" }
-  /** It was released by force, or is over for another reason. */
+  /** The lock is known to be lost, for example because it was released by force. */
   | {
     readonly type: "end";
     readonly reason: LossReason;
     readonly cause?: unknown;
   };
 
-/** What to do. */
+/** Something that the driver has to do. */
 export type HoldEffect =
   | { readonly type: "extend"; readonly extension: Extension }
   | { readonly type: "ask"; readonly question: Inquiry }
-  /** Abort the signal, and tell observers. */
+  /** Abort the signal, and inform observers. */
   | {
     readonly type: "lose";
     readonly reason: LossReason;
     readonly cause: unknown;
-    /** For how long a renewal was due and not sent. */
+    /** How long a renewal had been overdue. */
     readonly lateMs: number;
   }
-  /** Tell observers what became of an extension. */
+  /** Inform observers of the outcome of an extension. */
   | {
     readonly type: "report";
     readonly extension: Extension;
     readonly error?: LockBackendError;
   }
-  /** Tell the caller who waits for it: without an error, the state says all. */
+  /** Settle the promise of the caller. Without an error, the lock's state decides the outcome. */
   | {
     readonly type: "settle";
     readonly extension: Extension;
     readonly error?: LockBackendError;
   };
 
-/** An extension to `ms` that is yet to be sent. */
+/** Creates an extension to `ms` that has not been sent yet. */
 export function newExtension(ms: number, isAwaited: boolean): Extension {
   return {
     isAwaited,

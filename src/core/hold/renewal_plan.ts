@@ -3,46 +3,47 @@
 import type { Moment } from "../util/clock.ts";
 import { type Lease, leaseStatus, type Margin, validMs } from "./lease.ts";
 
-/** On what terms a lock is held. */
+/** The settings with which a lock is held. */
 export interface HoldTerms extends Margin {
-  /** Whether to renew it in the background. */
+  /** Whether to renew the lock in the background. */
   readonly autoExtend: boolean;
-  /** The longest time between two renewals, if that is less than a third of the lease. */
+  /** The longest time between two renewals. It applies if it is less than a third of the lease. */
   readonly renewEveryMs?: number | undefined;
-  /** After how many milliseconds it ends, however often it was renewed. */
+  /** After how many milliseconds the hold ends, however often the lock was renewed. */
   readonly maxHoldMs: number;
 }
 
 /** The next renewal of a lock, and what it depends on. */
 export interface RenewalPlan {
-  /** The lease that counts. */
+  /** The current lease. */
   lease: Lease;
-  /** How long a renewal makes it at least, in milliseconds. */
+  /** The shortest lease that a renewal requests, in milliseconds. */
   readonly ttlMs: number;
   terms: HoldTerms;
-  /** When the hold began, by the monotonic clock. */
+  /** When the hold started, on the monotonic clock. */
   since: number;
-  /** Whether the first lease was shorter than `ttlMs`, and is to be renewed. */
+  /** Whether the first lease is shorter than `ttlMs`, and so needs one renewal in any case. */
   isPartial: boolean;
-  /** When to renew it, by the monotonic clock. */
+  /** When to renew the lock, on the monotonic clock. */
   renewAt: number;
 }
 
-/** When the lease is over, by the monotonic clock. */
+/** Returns when the lease expires, on the monotonic clock. */
 export function endOf({ lease, terms }: RenewalPlan): number {
   return lease.asked.now + validMs(lease.ms, terms);
 }
 
-/** By this, retries and time limits grow with the lease. */
+/** Returns a third of the lease. Retry pauses and time limits are fractions of this unit. */
 export function retryUnitMs({ lease, ttlMs }: RenewalPlan): number {
   return Math.min(lease.ms, ttlMs) / 3;
 }
 
 /**
- * Plans the renewal of a lock whose lease or terms have changed. A lease that is longer than
- * `ttlMs` does not put it off: a failover may lose that extension, and leave the lease before.
+ * Plans the next renewal after a lock's lease or settings have changed. A lease that is longer than
+ * `ttlMs` doesn't postpone the renewal, because a failover can lose that extension and leave the
+ * earlier lease on the server.
  *
- * @param askedAt When the last extension was sent that the server has confirmed.
+ * @param askedAt When the last extension that the server confirmed was sent.
  */
 export function planRenewal(
   lock: RenewalPlan,
@@ -52,13 +53,15 @@ export function planRenewal(
   const ms = Math.min(lease.ms, ttlMs);
   const isWanted = (terms.autoExtend || lock.isPartial) &&
     askedAt + validMs(ms, terms) < since + terms.maxHoldMs &&
-    // A renewal would give an expiry to a key that has none.
+    // Don't renew a key that has no expiry, because the renewal would give it one.
     lease.ms < Number.MAX_SAFE_INTEGER;
   const periodMs = Math.min(ms / 3, terms.renewEveryMs ?? Infinity);
   lock.renewAt = isWanted ? askedAt + periodMs : Infinity;
 }
 
-/** Puts off the next renewal of a long lease, as unanswered ones would fill a pool. */
+/**
+ * Postpones the next renewal of a long lease, so that renewals without a reply don't fill a pool.
+ */
 export function backOff(lock: RenewalPlan, { now }: Moment): void {
   const overdueMs = now - lock.lease.asked.now - lock.ttlMs;
   const pauseMs = Math.min(overdueMs, (endOf(lock) - now - lock.ttlMs) / 2);
@@ -66,8 +69,8 @@ export function backOff(lock: RenewalPlan, { now }: Moment): void {
 }
 
 /**
- * The lease that a renewal asks for. No less than what the holder counts on: after a failover,
- * the server may have missed a long extension.
+ * Returns the lease that a renewal requests. It is never less than what the holder relies on,
+ * because after a failover the new server may have missed a long extension.
  */
 export function renewalMs(
   { lease, ttlMs, terms }: RenewalPlan,

@@ -1,25 +1,27 @@
-/** Calls functions, or ends waiting, when a signal aborts. */
+/** Helpers for reacting to abort signals. */
 
 import { perObject } from "./per_object.ts";
 
 /**
  * A signal and its controller in one object, for use inside the library. Every call that may wait
- * has one, and an `AbortController` would cost more than the rest of such a call.
+ * needs a signal, and an `AbortController` would cost more than the rest of the call.
  */
 export class Aborter {
   aborted = false;
   reason: unknown;
-  /** A linked list, newest first. A call has one step at a time, so it is short. */
+  /** The subscribers as a linked list, newest first. It is short, because steps run one by one. */
   #last: Subscriber | undefined;
 
-  /** Calls `callback` at the abort, unless the returned function is called before. */
+  /** Calls `callback` when this signal aborts. Returns a function that unsubscribes. */
   onAbort(callback: () => void): () => void {
     const subscriber: Subscriber = { callback, previous: this.#lastActive() };
     this.#last = subscriber;
     return () => subscriber.callback = undefined;
   }
 
-  /** Aborts with `reason`, once. Returns whether that interrupted anything. */
+  /**
+   * Aborts with `reason`, unless it has aborted before. Returns whether a subscriber was called.
+   */
   abort(reason: unknown): boolean {
     if (this.aborted) return false;
     this.aborted = true;
@@ -43,7 +45,7 @@ interface Subscriber {
 /** A caller's signal, or one of the library's own. */
 export type Signal = AbortSignal | Aborter;
 
-/** The one listener of a signal, and the functions that it calls. */
+/** The single listener that the library adds to a signal, and the callbacks that it calls. */
 interface Listener {
   readonly callbacks: Set<() => void>;
   readonly tell: () => void;
@@ -52,10 +54,10 @@ interface Listener {
 const listeners = new WeakMap<AbortSignal, Listener>();
 
 /**
- * Calls `callback` when `signal` aborts, unless the returned function is called before.
+ * Calls `callback` when `signal` aborts. Returns a function that unsubscribes.
  *
- * Each signal has one listener for all callbacks. A program may have one signal for its
- * shutdown and many waiters, and Node warns about more than ten listeners.
+ * All callbacks of a signal share one listener. A program may pass its shutdown signal to many
+ * waiters, and Node prints a warning if a signal has more than ten listeners.
  */
 export function onAbort(signal: Signal, callback: () => void): () => void {
   if (signal instanceof Aborter) return signal.onAbort(callback);
@@ -72,7 +74,7 @@ function listen(signal: AbortSignal): Listener {
   const callbacks = new Set<() => void>();
   const tell = () => {
     listeners.delete(signal);
-    // A callback that another one removed meanwhile is not called.
+    // If one callback unsubscribes a later one, the loop skips the later one.
     for (const callback of callbacks) callback();
   };
   const listener = { callbacks, tell };
@@ -81,7 +83,7 @@ function listen(signal: AbortSignal): Listener {
   return listener;
 }
 
-/** The result of `promise`, or the signal's reason as soon as that aborts. */
+/** Settles like `promise`, but rejects with the signal's reason as soon as the signal aborts. */
 export function unlessAborted<T>(
   signal: Signal | undefined,
   promise: Promise<T>,
@@ -91,7 +93,7 @@ export function unlessAborted<T>(
     const abort = () => reject(reasonOf(signal));
     if (signal.aborted) abort();
     const ignore = onAbort(signal, abort);
-    // The listener is removed in the callback of the answer. Otherwise an abort in the
+    // Unsubscribe in the same microtask in which the promise settles. Otherwise an abort in the
     // next microtask would release the lock that the caller is about to use.
     promise.then(
       (answer) => (ignore(), resolve(answer)),
@@ -101,10 +103,10 @@ export function unlessAborted<T>(
 }
 
 /**
- * Calls `call` with a signal that aborts as soon as `one` or `other` does.
+ * Calls `call` with a signal that aborts as soon as `one` or `other` aborts.
  *
- * Not by `AbortSignal.any()`: Node 20 keeps something of each for as long as its sources
- * live, and lets that of `AbortSignal.timeout()` be collected before its time.
+ * This avoids `AbortSignal.any()`. In Node 20, that function leaks memory for as long as its source
+ * signals live, and a source from `AbortSignal.timeout()` can be garbage-collected before it fires.
  */
 export async function withEither<T>(
   one: AbortSignal,
@@ -124,7 +126,7 @@ export async function withEither<T>(
   }
 }
 
-/** By shape: signals of another realm, and polyfills, are signals too. */
+/** Checks the shape rather than the class, to accept polyfills and signals of other realms. */
 export function isAbortSignal(value: unknown): value is AbortSignal {
   const signal = value as Partial<AbortSignal> | null;
   return typeof signal === "object" && signal !== null &&
@@ -132,17 +134,17 @@ export function isAbortSignal(value: unknown): value is AbortSignal {
     typeof signal.addEventListener === "function";
 }
 
-/** What stands in for the reasons that polyfills do not have. */
+/** Supplies a reason for signals from polyfills, which have none. */
 const defaultReasonOf = perObject(() => AbortSignal.abort().reason);
 
-/** Why `signal` has aborted: always the same value, so that it can be compared. */
+/** Returns why `signal` aborted. The value is the same each time, so callers can compare it. */
 export function reasonOf(signal: Signal): unknown {
   return signal.reason !== undefined ? signal.reason : defaultReasonOf(signal);
 }
 
 /**
- * A signal that was handed out is read without passing through its maker. After
- * a stalled event loop that read may come before any timer, so it judges too.
+ * Makes `signal` call `judge` whenever someone reads its state. After the event loop was blocked,
+ * user code may read the signal before any timer has fired, and `judge` can abort it in time.
  */
 export function judgeWhenRead(signal: AbortSignal, judge: () => void): void {
   const judged = <T>(read: () => T) => () => (judge(), read());

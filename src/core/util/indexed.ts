@@ -1,21 +1,23 @@
 /**
- * Lists whose entries know their place, so that one is removed without a search. Not
- * sets: V8 keeps what was removed from a busy set until a full garbage collection.
+ * Lists whose entries store their own index, so that removing an entry needs no search.
+ *
+ * They replace `Set`, because V8 keeps the removed entries of a busy set alive until the next full
+ * garbage collection.
  */
 
-/** An entry of at most one such list. */
+/** An entry that can be in one such list at a time. */
 export interface Indexed {
-  /** Its place in the list; -1 if it is in none. */
+  /** The entry's index in the list, or -1 if it is in no list. */
   index: number;
 }
 
-/** Puts `entry` at the end of `list`. */
+/** Appends `entry` to `list`. */
 export function insert<T extends Indexed>(list: T[], entry: T): void {
   entry.index = list.length;
   list.push(entry);
 }
 
-/** Takes `entry` out of `list`, whose last one gets its place: whether it was there. */
+/** Removes `entry`, and moves the last entry into its slot. Returns whether it was in the list. */
 export function remove<T extends Indexed>(list: T[], entry: T): boolean {
   const { index } = entry;
   if (index < 0) return false;

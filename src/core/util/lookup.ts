@@ -1,9 +1,12 @@
-/** Finds the entries of a list by a name that they have, without a search if the list is long. */
+/** Finds the entries of a list by name, using an index if the list is long. */
 
-/** Up to this length, a search costs less than keeping a map. */
+/** Up to this length, a linear search costs less than maintaining a map. */
 const SHORT = 64;
 
-/** For one list, whose owner reports each change. There is no map before it is needed. */
+/**
+ * An index for one list. The code that changes the list must call `add()` and `remove()`. The map
+ * is built at the first search of a long list.
+ */
 export class Lookup<T, Name = string> {
   readonly #list: readonly T[];
   readonly #nameOf: (entry: T) => Name;
@@ -14,7 +17,7 @@ export class Lookup<T, Name = string> {
     this.#nameOf = nameOf;
   }
 
-  /** One of the entries called `name` that `isWanted`. */
+  /** Returns an entry that has this `name` and satisfies `isWanted`, if there is one. */
   find(
     name: Name,
     isWanted: (entry: T) => boolean = () => true,
@@ -33,14 +36,14 @@ export class Lookup<T, Name = string> {
     }
   }
 
-  /** `entry` was put into the list. */
+  /** Records that `entry` was added to the list. */
   add(entry: T): void {
     if (this.#byName === undefined) return;
     const name = this.#nameOf(entry);
     this.#byName.set(name, (this.#byName.get(name) ?? new Set<T>()).add(entry));
   }
 
-  /** `entry` was taken out of the list. */
+  /** Records that `entry` was removed from the list. */
   remove(entry: T): void {
     if (this.#list.length < SHORT / 2) this.#byName = undefined;
     if (this.#byName === undefined) return;

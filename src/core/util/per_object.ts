@@ -1,6 +1,6 @@
-/** Keeps state beside objects that have no member for it, such as clients. */
+/** Attaches state to objects that have no member for it, such as clients. */
 
-/** A function that calls `make` once for each object, and returns that result from then on. */
+/** Returns a function that calls `make` once for each object, and caches the result. */
 export function perObject<Key extends object, Value>(
   make: (key: Key) => Value,
 ): (key: Key) => Value {

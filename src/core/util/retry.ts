@@ -1,17 +1,17 @@
-/** Repeats an operation that failed, with growing pauses. */
+/** Retries a failed operation with growing pauses. */
 
 import type { Signal } from "./aborts.ts";
 import { type Clock, pause } from "./clock.ts";
 
-/** The pause between two attempts, at first and at most. */
+/** The first and the longest pause between two attempts. */
 const FIRST_PAUSE_MS = 10;
 const LAST_PAUSE_MS = 200;
 
 /**
- * The result of `attempt`, which is repeated after each error that `mayPass`.
+ * Calls `attempt` until it succeeds, or until it fails with an error that `mayPass` doesn't accept.
  *
- * @param until When to make the last attempt, by the monotonic clock.
- * @param signal Ends a pause with its reason.
+ * @param until When to make the last attempt, on the monotonic clock.
+ * @param signal Cancels a pause. The call then rejects with the signal's reason.
  */
 export async function retry<T>(
   clock: Clock,

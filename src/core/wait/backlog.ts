@@ -1,29 +1,29 @@
-/** Tells a command that only waits for its turn in a busy client from one that is lost. */
+/** Distinguishes a command that is still queued in a busy client from one that got lost. */
 
-/** For how long an answer shows that the client works through its commands. */
+/** For this long after a reply, the client counts as working through its commands. */
 const MOVING_MS = 500;
 
 /**
- * Commands of one kind through one client. Sending one again that is still in the client's
- * backlog would only make that longer, until renewals are late.
+ * Numbers the commands of one kind that go through one client. Resending a command that is still in
+ * the client's backlog would only make the backlog longer, until renewals are late too.
  */
 export class Backlog {
   #sent = 0;
-  /** The greatest number that was answered, and the last time; in a Cluster, for each master. */
+  /** For each master, the highest number that got a reply, and the time of the last reply. */
   readonly #answered = new Map<unknown, { nth: number; at: number }>();
 
-  /** The number of a command that is sent now. */
+  /** Returns the number for a command that is being sent. */
   add(): number {
     return ++this.#sent;
   }
 
-  /** The command with that number is answered `now`. */
+  /** Records that command number `nth` got its reply at `now`. */
   answer(nth: number, now: number, master?: unknown): void {
     const greatest = this.#answered.get(master)?.nth ?? 0;
     this.#answered.set(master, { nth: Math.max(greatest, nth), at: now });
   }
 
-  /** Whether commands before it are being answered, and none behind it was. */
+  /** Whether command `nth` is still in the backlog: only earlier commands are getting replies. */
   has(nth: number, now: number, master?: unknown): boolean {
     const last = this.#answered.get(master);
     return last !== undefined && nth > last.nth && now - last.at < MOVING_MS;

@@ -1,38 +1,38 @@
-/** The last requests of this process that are over. */
+/** Remembers the most recent finished requests of this process. */
 
 import type { QueueEntry } from "./queue_entry.ts";
 
 /**
- * How many to remember. After a failover those can come back that ended while the new
- * primary missed its data: a moment's worth.
+ * How many requests to remember. A failover only brings back the requests that finished in the
+ * short period that the new primary missed.
  */
 const MOST = 1_000;
 
-/** A request that is over, and the key that it was for. */
+/** A finished request and its key. */
 interface Ended {
   readonly key: string;
   readonly entry: QueueEntry;
 }
 
 /**
- * Remembers requests that are over. After a failover or a restart the server may have
- * forgotten their end, and grant one of them the lock. Nobody would release it then.
+ * Remembers finished requests. After a failover or a restart, the server may have forgotten that a
+ * request finished, and grant it the lock. Without this record, nobody would release that lock.
  */
 export class EndedRequests {
-  /** A ring, as a busy map would hold on to much more. */
+  /** A ring buffer, because a busy map would keep much more memory alive. */
   readonly #all: Ended[] = [];
   #count = 0;
 
   /** Remembers a request that was released, withdrawn or replaced. */
   add(key: string, entry: QueueEntry): void {
-    // A plain attempt was in no queue.
+    // A plain attempt was never in the server's queue.
     if (!entry.isPlain) this.#all[this.#count++ % MOST] = { key, entry };
   }
 
-  /** The request of `owner`, if it is over and its grant at `serverTime` is news. */
+  /** Returns the finished request of `owner`, unless its grant at `serverTime` is already known. */
   find(owner: string, serverTime: number): Ended | undefined {
     const found = this.#all.find(({ entry }) => entry.owner === owner);
-    // In a Cluster each notification comes several times, also after a short hold.
+    // In a Cluster, each notification arrives several times, possibly after the hold has ended.
     return found?.entry.notifiedAt === serverTime ? undefined : found;
   }
 }
