@@ -23,7 +23,7 @@ export function acquireOrWait<T>(
   backend: Backend,
   key: string,
   settings: Settings & WaitOptions,
-  toResult: (answer: HoldDriver | Refusal) => T,
+  toResult: (reply: HoldDriver | Refusal) => T,
 ): Promise<T> {
   const { ttlMs, waitMs, label } = settings;
   const wanted = { key, ttlMs };
@@ -33,10 +33,10 @@ export function acquireOrWait<T>(
     return attempt(backend, claim, settings, told, responseMs(backend, ttlMs));
   }
   return wait(backend, wanted, settings, settings).then(
-    (answer) =>
-      answer instanceof HoldDriver
-        ? told(answer)
-        : awaitCleanUps(backend).then(() => told(answer)),
+    (reply) =>
+      reply instanceof HoldDriver
+        ? told(reply)
+        : awaitCleanUps(backend).then(() => told(reply)),
     async (error) => {
       await awaitCleanUps(backend);
       throw error;
@@ -48,11 +48,11 @@ export function acquireOrWait<T>(
 export function refused(
   backend: Backend,
   key: string,
-  answer: Refusal,
+  reply: Refusal,
   settings: Settings,
 ): null {
   if (!settings.throwOnFail) return null;
-  throw notAcquired(backend, key, settings, answer);
+  throw notAcquired(backend, key, settings, reply);
 }
 
 /** Creates the error for a taken lock. */

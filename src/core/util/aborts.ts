@@ -96,7 +96,7 @@ export function unlessAborted<T>(
     // Unsubscribe in the same microtask in which the promise settles. Otherwise an abort in the
     // next microtask would release the lock that the caller is about to use.
     promise.then(
-      (answer) => (ignore(), resolve(answer)),
+      (reply) => (ignore(), resolve(reply)),
       (error) => (ignore(), reject(error)),
     );
   });
