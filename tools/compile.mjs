@@ -1,27 +1,34 @@
 /**
- * Compiles TypeScript for a Node that takes none, once for all processes: what
- * tsx does anew in each of them costs the suites as much as they do themselves.
+ * Compiles TypeScript for Node 20, once for all processes. With tsx, each process would compile it
+ * again, which takes as long as the tests themselves.
  */
-import { readFileSync } from "node:fs";
-import { readFile, rm } from "node:fs/promises";
+import { mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { readFile } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { join } from "node:path";
+import process from "node:process";
 import { pathToFileURL } from "node:url";
 
 import { ROOT } from "./bring.mjs";
 
+const folders = [];
+process.on("exit", () => {
+  for (const folder of folders) rmSync(folder, { recursive: true });
+});
+
 /**
- * Compiles `files`, paths from the root, with all that they import, against the
- * packages of the folder `home`. Gives where each of them is then: in a folder
- * called `name`, whose former content is gone.
+ * Compiles `files` and their imports against the packages of the folder `home`. Returns the
+ * compiled path of each file. The output is deleted when this process exits.
  */
-export async function compile(files, home = "tests", name = "compiled") {
+export async function compile(files, home = "tests") {
   const manifest = join(ROOT, home, "package.json");
-  // Beside the packages, so that Node finds them from there.
-  const folder = join(ROOT, home, "node_modules", ".cache", name);
+  // The output goes beside the packages, so that Node finds them from there.
+  const cache = join(ROOT, home, "node_modules", ".cache");
+  mkdirSync(cache, { recursive: true });
+  const folder = mkdtempSync(join(cache, "compiled-"));
+  folders.push(folder);
   const { build } = createRequire(manifest)("esbuild");
   const { devDependencies } = JSON.parse(readFileSync(manifest, "utf8"));
-  await rm(folder, { recursive: true, force: true });
   await build({
     absWorkingDir: ROOT,
     entryPoints: files,

@@ -11,8 +11,6 @@
  *     node tools/faults.mjs --judge FILE   # the history of a failed round
  */
 import { spawn } from "node:child_process";
-import { rm } from "node:fs/promises";
-import { join } from "node:path";
 import process from "node:process";
 
 import {
@@ -26,24 +24,21 @@ import { compile } from "./compile.mjs";
 
 const MAIN = "tests/stress/main.ts";
 const PROCESSES = [
-  "tests/stress/client_process.ts",
+  "tests/stress/comparison/client_process.ts",
   "tests/stress/soak/worker_process.ts",
 ];
 const PAGES = ["docs/guarantees.md", "README.md"];
 
-const packages = await bringBenchPackages();
+await bringBenchPackages();
 await bringRedis();
 await bringPostgres();
-// A soak may run while something else is looked at.
-const name = `faults-${process.pid}`;
-const places = await compile([MAIN, ...PROCESSES], "tools/bench", name);
+const places = await compile([MAIN, ...PROCESSES], "tools/bench");
 const args = process.argv.slice(2);
 const code = await run(
   process.execPath,
   ["--enable-source-maps", places[MAIN], ...args],
   { COMPILED: JSON.stringify(places) },
 );
-await rm(join(packages, ".cache", name), { recursive: true, force: true });
 if (args.includes("--write")) {
   await run(await bringDeno(), ["fmt", "--quiet", ...PAGES]);
 }

@@ -891,7 +891,7 @@ test("many that close at the same time leave nothing of what their waiters had",
 });
 
 test("with its mutex closed a process ends by itself, and has printed nothing", async () => {
-  const script = new URL("./closer.ts", import.meta.url);
+  const script = new URL("../support/programs/closer.ts", import.meta.url);
   await using own = spawnScript(script, [server.url]);
   const { failed, taken } = await own.next("closed");
   assertEquals({ failed, taken }, {

@@ -22,7 +22,11 @@ import {
   redis,
 } from "@dreamer/utils/lock";
 import { Lock } from "@dreamer/utils/lock/upstash";
-import { type ClientKind, clients, clientsOnce } from "../support/clients.ts";
+import {
+  type ClientKind,
+  clients,
+  runtimeClients,
+} from "../support/clients.ts";
 import { areInLine } from "../support/line.ts";
 import { type Script, spawnScript } from "../support/process.ts";
 import { type Proxy, startProxy } from "../support/proxy.ts";
@@ -30,12 +34,12 @@ import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
-const WAITER = new URL("./waiter.ts", import.meta.url);
+const WAITER = new URL("../support/programs/waiter.ts", import.meta.url);
 /** Less than the lease: nobody waits for its end. With LINE_DELAYS, the times are printed. */
 const LIMIT_MS = 20_000;
 const PATIENT: LockOptions = { ttl: 30, waitMs: 25_000, localTurns: 0 };
 
-const kinds = clientsOnce.filter(({ name }) =>
+const kinds = runtimeClients.filter(({ name }) =>
   ["ioredis", "redis", "bun"].includes(name)
 );
 

@@ -10,7 +10,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { Lock } from "@dreamer/utils/lock/upstash";
-import { clientsOnce } from "../support/clients.ts";
+import { runtimeClients } from "../support/clients.ts";
 import { areInLine } from "../support/line.ts";
 import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";
@@ -24,7 +24,7 @@ const LOST: readonly [what: string, key: string][] = [
   ["the result", "{once-waits-on}:result"],
 ];
 
-for (const { name, open } of clientsOnce) {
+for (const { name, open } of runtimeClients) {
   // Others send again by themselves, or poll.
   if (!["ioredis", "redis", "bun"].includes(name)) continue;
   test(

@@ -5,14 +5,14 @@ import { parseArgs } from "node:util";
 
 import { postgresVersion } from "../support/postgres_server.ts";
 import { startRedis } from "../support/redis_server.ts";
-import { compare } from "./compare.ts";
-import { withSection } from "./document.ts";
-import { compared, libraryNamed } from "./libraries/all.ts";
-import { scenarios } from "./scenarios/all.ts";
+import { compare } from "./comparison/compare.ts";
+import { withSection } from "./comparison/document.ts";
+import { compared, libraryNamed } from "./comparison/libraries/all.ts";
+import { scenarios } from "./comparison/scenarios/all.ts";
 import { judge, readHistory } from "./soak/history.ts";
 import { sites, soak } from "./soak/soak.ts";
-import { section, summary } from "./table.ts";
-import { describe, failureOf } from "./verdict.ts";
+import { section, summary } from "./comparison/table.ts";
+import { describe, failureOf } from "./comparison/verdict.ts";
 
 const PAGE = new URL("../../docs/guarantees.md", import.meta.url);
 const README = new URL("../../README.md", import.meta.url);

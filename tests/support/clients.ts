@@ -26,6 +26,7 @@ import {
   createLazyClient,
   createPoolClient,
 } from "./deno_redis.ts";
+import { runtime } from "./process.ts";
 import { isFull } from "./test.ts";
 import { startUpstash } from "./upstash_server.ts";
 
@@ -285,14 +286,12 @@ export const clients: readonly ClientKind[] = isFull
     ["ioredis", "ioredis5", "redis", "upstash"].includes(name)
   );
 
-/**
- * The same for suites that run under Bun only for the sake of its own client: the
- * others go through them under Deno.
- */
-export const clientsOnce: readonly ClientKind[] =
-  isFull || process.versions.bun === undefined
-    ? clients
-    : allClients.filter(({ name }) => name === "bun");
+const CLIENT_OF = { deno: "ioredis", bun: "bun", node: "redis" };
+
+/** The clients for tests that run under every runtime: one for each, or all in the full tier. */
+export const runtimeClients: readonly ClientKind[] = isFull
+  ? allClients
+  : allClients.filter(({ name }) => name === CLIENT_OF[runtime]);
 
 /** ioredis clients of both versions, as far as they are alike. */
 type AnyIoredis = IoredisClient & {

@@ -10,7 +10,10 @@ import process from "node:process";
 import { createInterface } from "node:readline";
 import { fileURLToPath, pathToFileURL } from "node:url";
 
-import { compiledOf } from "./compiled.ts";
+/** The scripts that tools/compile.mjs has compiled for Node, by their path from the root. */
+const COMPILED: Record<string, string | undefined> = JSON.parse(
+  process.env.COMPILED ?? "{}",
+);
 
 /** Under what this file runs. */
 export const runtime: "deno" | "bun" | "node" = "Deno" in globalThis
@@ -65,7 +68,7 @@ export function spawnScript(
   env: Record<string, string> = {},
 ): Script {
   const path = fileURLToPath(file);
-  const compiled = compiledOf(relative(ROOT, path));
+  const compiled = COMPILED[relative(ROOT, path)];
   const how = {
     deno: ["run", "-A", "--no-check", "--quiet", path],
     bun: ["run", path],

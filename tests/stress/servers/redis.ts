@@ -1,7 +1,7 @@
 /** A Redis server that can fail. */
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { until } from "../../support/until.ts";
-import { follow, handOver } from "../group.ts";
+import { follow, handOver } from "../comparison/group.ts";
 import type { Replica, Server } from "./server.ts";
 
 /** What makes locks survive a restart. */

@@ -1,5 +1,5 @@
 /** Finds more holders at once than a lock allows, in the writes of a register. */
-import type { Entry, Write } from "../register.ts";
+import type { Entry, Write } from "../comparison/register.ts";
 
 /** What a holder writes in a soak. */
 export interface SoakEntry extends Entry {

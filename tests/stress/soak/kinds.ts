@@ -1,6 +1,6 @@
 /** The kinds of locks that a soak takes. */
 import type { LockOptions } from "../../../mod.ts";
-import type { Protocol } from "../libraries/clients.ts";
+import type { Protocol } from "../comparison/libraries/clients.ts";
 
 /** Numbers in [0, 1). */
 export type Random = () => number;

@@ -2,7 +2,7 @@
 import { startProxy } from "../../support/proxy.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { until } from "../../support/until.ts";
-import { follow, handOver, isReady } from "../group.ts";
+import { follow, handOver, isReady } from "../comparison/group.ts";
 import { DURABLE } from "../servers/redis.ts";
 import { LONGEST_MS, sleep } from "./faults.ts";
 import { pick } from "./kinds.ts";

@@ -1,7 +1,7 @@
 /** One round of a soak: everything that it uses is its own. */
 import { randomBy } from "../../support/overlap.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { openRegister, type Register } from "../register.ts";
+import { openRegister, type Register } from "../comparison/register.ts";
 import type { SoakEntry } from "./checker.ts";
 import { causeFaults, networkFaults, processFaults } from "./faults.ts";
 import { type History, judge } from "./history.ts";

@@ -1,5 +1,5 @@
 /** Where the locks of a soak are. */
-import type { Protocol } from "../libraries/clients.ts";
+import type { Protocol } from "../comparison/libraries/clients.ts";
 import type { Random } from "./kinds.ts";
 
 /** A fault, whose name is that of its function. */

@@ -1,7 +1,7 @@
 /** A process of a soak, as seen from the program that runs it. */
 import { spawnScript } from "../../support/process.ts";
 import { type Proxy, startProxy } from "../../support/proxy.ts";
-import { START_MS } from "../client.ts";
+import { START_MS } from "../comparison/client.ts";
 import type { Site } from "./site.ts";
 import type { Order } from "./worker_process.ts";
 

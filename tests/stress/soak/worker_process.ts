@@ -13,8 +13,12 @@ import { args, lines, say } from "../../support/child.ts";
 import { randomBy } from "../../support/overlap.ts";
 import { stall } from "../../support/stall.ts";
 import { postgres } from "../../../src/postgres.ts";
-import { openIoredis, openPool, type Protocol } from "../libraries/clients.ts";
-import { openRegister } from "../register.ts";
+import {
+  openIoredis,
+  openPool,
+  type Protocol,
+} from "../comparison/libraries/clients.ts";
+import { openRegister } from "../comparison/register.ts";
 import type { SoakEntry } from "./checker.ts";
 import { choose, type Random } from "./kinds.ts";
 import { transact } from "./transaction.ts";

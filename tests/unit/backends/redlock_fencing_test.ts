@@ -22,7 +22,7 @@ const timeoutMs = 120_000;
 
 /** So many holds, one after the other; see `fences.ts`. */
 async function live(holds: number, how: string) {
-  const script = new URL("./fences.ts", import.meta.url);
+  const script = new URL("../../support/programs/fences.ts", import.meta.url);
   await using living = spawnScript(script, [SEED, holds, how]);
   const sums = await living.next("done", timeoutMs);
   assertEquals(await living.exited, { code: 0, signal: null });

@@ -1,0 +1,68 @@
+/** Locks through `Bun.sql`, which no other runtime has. */
+import { assertEquals, assertRejects } from "@std/assert";
+
+import { acquireLock, LockBackendError, withLock } from "@dreamer/utils/lock";
+import { postgres, type PostgresClient } from "@dreamer/utils/lock/postgres";
+import { pgKind } from "../../support/postgres_clients.ts";
+import { startPostgres } from "../../support/postgres_server.ts";
+import { test, timersEnd } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+type Sql = PostgresClient & { close(): Promise<void> };
+const { Bun } = globalThis as { Bun?: { SQL: new (url: string) => Sql } };
+
+/** Runs `story` with a call through `Bun.sql` that waits for a lock of another client. */
+async function whileWaiting(
+  story: (it: {
+    sql: Sql;
+    waiting: Promise<unknown>;
+    release(): Promise<unknown>;
+    restart(): Promise<void>;
+    listeners(): Promise<number>;
+  }) => Promise<void>,
+): Promise<void> {
+  await using server = await startPostgres();
+  {
+    await using db = await pgKind.open(server.url);
+    const lock = await acquireLock(postgres(db.client), "k", { ttl: 600 });
+    const sql = new Bun!.SQL(server.url);
+    const options = { waitMs: 30_000 };
+    const waiting = withLock(postgres(sql), "k", () => "done", options);
+    const count = async (from: string) =>
+      (await db.query(`SELECT FROM ${from}`)).length;
+    await until("it waits", () => count("dreamer_lock.queue"));
+    await story({
+      ...{ sql, waiting, restart: server.restart },
+      release: () => lock.release(),
+      listeners: () => count("pg_stat_activity WHERE query ILIKE 'listen%'"),
+    }).finally(() => sql.close());
+  }
+  await timersEnd();
+}
+
+for (const name of Bun ? ["Bun.sql"] : []) {
+  test(`${name}: it stops listening after the last waiter`, () =>
+    whileWaiting(async ({ waiting, release, listeners }) => {
+      await until("it listens", listeners);
+      await release();
+      assertEquals(await waiting, "done");
+      await until(
+        "nobody listens",
+        async () => await listeners() === 0,
+        10_000,
+      );
+    }));
+
+  test(`${name}: a waiter is told that its client is closed`, () =>
+    whileWaiting(async ({ sql, waiting }) => {
+      await sql.close();
+      await assertRejects(() => waiting, LockBackendError, "client is closed");
+    }));
+
+  test(`${name}: a restart of the server closes no client`, () =>
+    whileWaiting(async ({ waiting, release, restart }) => {
+      await restart();
+      await release().catch(() => {});
+      assertEquals(await waiting, "done");
+    }));
+}

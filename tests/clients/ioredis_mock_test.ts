@@ -1,0 +1,100 @@
+/** The contract on ioredis-mock, by which people replace ioredis in their tests. */
+import { assertEquals } from "@std/assert";
+import type { Redis } from "ioredis";
+import IoredisMock from "ioredis-mock";
+
+import {
+  acquireLock,
+  forgetResult,
+  listLocks,
+  once,
+  redis,
+  withLock,
+} from "@dreamer/utils/lock";
+import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+import { lockContract } from "../contracts/lock.ts";
+
+/** A client of the store at `host`; those of one host share it. */
+function open(host: string, settings: object = {}): Redis {
+  return new IoredisMock({ host, ...settings });
+}
+
+let serial = 0;
+
+lockContract("ioredis-mock", () => {
+  const on = open(`contract-${++serial}`);
+  return Promise.resolve({
+    on,
+    pass: (ms: number) => new Promise<void>((done) => setTimeout(done, ms)),
+    keysLeft: async () =>
+      (await on.keys("*")).filter((key) => !/:(fence|seen)$/.test(key)).length,
+    [Symbol.asyncDispose]: () => Promise.resolve(),
+  });
+});
+
+test("ioredis-mock: waiters of two clients get the lock one at a time", async () => {
+  const on = [open("waiting"), open("waiting")];
+  let inside = 0;
+  const served: number[] = [];
+  await Promise.all(
+    Array.from({ length: 10 }, (_, i) =>
+      withLock(on[i % 2], "k", async () => {
+        assertEquals(++inside, 1, "two inside");
+        await new Promise((go) => setTimeout(go, 1));
+        inside--;
+        served.push(i);
+      }, { waitMs: 10_000 })),
+  );
+  assertEquals(served.length, 10);
+  assertEquals(await on[0].keys("*"), []);
+});
+
+test("ioredis-mock: as many hold a lock as have permits", async () => {
+  const on = [open("permits"), open("permits")];
+  let inside = 0;
+  let most = 0;
+  await Promise.all(
+    Array.from({ length: 10 }, (_, i) =>
+      withLock(on[i % 2], "k", async () => {
+        most = Math.max(most, ++inside);
+        await new Promise((go) => setTimeout(go, 5));
+        inside--;
+      }, { waitMs: 10_000, permits: 3 })),
+  );
+  assertEquals(most, 3);
+  assertEquals(await on[0].exists("k"), 0);
+});
+
+test("ioredis-mock: several keys are renewed together", async () => {
+  const client = open("renewal");
+  const renewed = new Set<string>();
+  const on = redis(client, {
+    onEvent: ({ type, key }) => type === "extended" && renewed.add(key),
+  });
+  await withLock(on, ["a", "b", "c"], async (lock) => {
+    await until("all are renewed", () => renewed.size === 3);
+    lock.assertHeld();
+    assertEquals((await client.keys("*")).sort(), ["a", "b", "c"]);
+  }, { ttl: 10 });
+});
+
+test("ioredis-mock: a result of once() is shared, and forgotten", async () => {
+  const on = open("results");
+  let runs = 0;
+  const get = () => once(on, "k", () => ++runs, { keep: 60 });
+  assertEquals(await Promise.all([get(), get()]), [1, 1]);
+  assertEquals(await get(), 1);
+  assertEquals(await forgetResult(on, "k"), true);
+  assertEquals(await get(), 2);
+});
+
+test("ioredis-mock: a prefix is the client's affair", async () => {
+  const on = open("prefix", { keyPrefix: "app:" });
+  const lock = await acquireLock(on, "k");
+  assertEquals(await open("prefix").keys("*"), ["app:k"]);
+  const found: string[] = [];
+  for await (const { key } of listLocks(on, "*")) found.push(key);
+  assertEquals(found, ["k"]);
+  assertEquals(await lock.release(), true);
+});

@@ -1,0 +1,345 @@
+/**
+ * What locks with `permits` and `shared` do, wherever they live: who may hold one
+ * beside whom, in which order, and what a handle of one of several is worth.
+ */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertRejects,
+  assertStrictEquals,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  DistributedLock,
+  forceRelease,
+  inspectLock,
+  LockLostError,
+  LockNotAcquiredError,
+  type LockOptions,
+  withLock,
+} from "@dreamer/utils/lock";
+import { test } from "../support/test.ts";
+import type { Side, WaitWorld, Way } from "./wait.ts";
+
+const TTL = 60;
+/** Less than a lease: who is served only as that ends was forgotten. */
+const PATIENT = { ttl: TTL, waitMs: 40_000 } as const;
+const LISTENS_ON = "who waited listens on for a second";
+
+const READER = { shared: true } as const;
+const WRITER = {} as const;
+const ONE_OF_TWO = { permits: 2 } as const;
+
+type Told = WaitWorld & {
+  key: string;
+  /** Waits for a lock on the key. */
+  wait(side: Side, options: LockOptions): Promise<DistributedLock>;
+  /** Makes one attempt; `null` where it is refused. */
+  attempt(side: Side, options: LockOptions): Promise<DistributedLock | null>;
+};
+
+/** Runs the suite in the world that `open` opens, once for each test. */
+export function permitsContract(
+  name: string,
+  way: Way,
+  open: () => Promise<WaitWorld & AsyncDisposable>,
+): void {
+  let serial = 0;
+
+  /** One test, with a key of its own, that must leave nothing behind. */
+  function holds(sentence: string, fn: (it: Told) => Promise<void>): void {
+    test(`${name}: ${sentence}`, async () => {
+      await using world = await open();
+      const key = `permits:${name}:${++serial}`;
+      const wait = (side: Side, options: LockOptions) =>
+        acquireLock(side.on, key, {
+          ...PATIENT,
+          ...options,
+          throwOnFail: true,
+        });
+      const attempt = (side: Side, options: LockOptions) =>
+        acquireLock(side.on, key, { ttl: TTL, ...options, throwOnFail: false });
+      await fn({ ...world, key, wait, attempt });
+      for (let ms = 0; await world.keysLeft(key) > 0; ms += 2) {
+        assert(ms < 2_000, "keys are left behind");
+        await world.pass(2);
+      }
+    }, { allowTimers: LISTENS_ON });
+  }
+
+  /** A lock that has to be granted. */
+  async function granted(
+    lock: Promise<DistributedLock | null>,
+  ): Promise<DistributedLock> {
+    const held = await lock;
+    assert(held !== null, "it was refused");
+    assert(held.isAcquired());
+    return held;
+  }
+
+  async function releaseAll(locks: readonly DistributedLock[]): Promise<void> {
+    for (const lock of locks) assertEquals(await lock.release(), true);
+  }
+
+  holds(
+    "`permits` locks are held at once, and one more is refused",
+    async (it) => {
+      const { attempt, here, there, key } = it;
+      const first = await granted(attempt(here, ONE_OF_TWO));
+      const second = await granted(attempt(there, ONE_OF_TWO));
+      assertStrictEquals(await attempt(here, ONE_OF_TWO), null);
+      const error = await assertRejects(
+        () => acquireLock(there.on, key, ONE_OF_TWO),
+        LockNotAcquiredError,
+      );
+      assert(error.retryAfterMs! > 0);
+      assertEquals(await first.release(), true);
+      assertEquals(await first.release(), false);
+      const third = await granted(attempt(there, ONE_OF_TWO));
+      assertStrictEquals(await attempt(here, ONE_OF_TWO), null);
+      await releaseAll([second, third]);
+    },
+  );
+
+  holds("each request counts by its own `permits`", async (it) => {
+    const { attempt, here, there } = it;
+    const first = await granted(attempt(here, { permits: 3 }));
+    const second = await granted(attempt(there, { permits: 3 }));
+    assertStrictEquals(await attempt(here, { permits: 2 }), null);
+    const third = await granted(attempt(there, { permits: 3 }));
+    await releaseAll([first, second, third]);
+  });
+
+  holds("readers hold the lock together, a writer alone", async (it) => {
+    const { attempt, here, there } = it;
+    const readers = await Promise.all(
+      [here, there, here].map((side) => granted(attempt(side, READER))),
+    );
+    for (const side of [here, there]) {
+      assertStrictEquals(await attempt(side, WRITER), null);
+    }
+    await releaseAll(readers);
+    const writer = await granted(attempt(here, WRITER));
+    for (const options of [READER, ONE_OF_TWO, WRITER]) {
+      assertStrictEquals(await attempt(there, options), null);
+    }
+    await releaseAll([writer]);
+  });
+
+  holds(
+    "readers who come after a waiting writer are served after it",
+    async (it) => {
+      const { attempt, wait, served, inLine, here, there, key } = it;
+      const order: string[] = [];
+      const reader = await granted(attempt(here, READER));
+      const enter = async (who: string, lock: Promise<DistributedLock>) => {
+        const held = await lock;
+        order.push(who);
+        return held;
+      };
+      const writer = enter("writer", wait(there, WRITER));
+      await inLine(key, 1);
+      assertStrictEquals(await attempt(here, READER), null);
+      const later = [here, there].map((side) =>
+        enter("reader", wait(side, READER))
+      );
+      await inLine(key, 3);
+      assertEquals(order, []);
+      assertEquals(await reader.release(), true);
+      const held = await served(writer);
+      assertEquals(order, ["writer"]);
+      assertEquals(await held.release(), true);
+      await releaseAll(await served(Promise.all(later)));
+    },
+  );
+
+  holds("a writer that gives up lets in the readers behind it", async (it) => {
+    const { attempt, wait, served, inLine, here, there, key } = it;
+    const reader = await granted(attempt(here, READER));
+    const end = new AbortController();
+    const writer = wait(there, { signal: end.signal, waitMs: Infinity });
+    const ended = writer.catch((error) => error);
+    await inLine(key, 1);
+    const later = wait(here, READER);
+    await inLine(key, 2);
+    end.abort("enough");
+    assertEquals(await ended, "enough");
+    await releaseAll([await served(later), reader]);
+  });
+
+  holds(
+    "whoever waits for a permit has it when one is released",
+    async (it) => {
+      const { attempt, wait, served, inLine, here, there, key } = it;
+      const held = await Promise.all(
+        [here, there].map((side) => granted(attempt(side, ONE_OF_TWO))),
+      );
+      const waiting: Promise<DistributedLock>[] = [];
+      for (const side of [there, here, there]) {
+        waiting.push(wait(side, ONE_OF_TWO));
+        await inLine(key, waiting.length);
+      }
+      for (const next of waiting) {
+        assertEquals(await held.shift()!.release(), true);
+        held.push(await served(next));
+      }
+      for (const lock of held) lock.assertHeld();
+      await releaseAll(held);
+    },
+  );
+
+  holds("a permit whose lease ends is granted to the next", async (it) => {
+    const { attempt, wait, served, inLine, here, there, key } = it;
+    const short = await granted(attempt(here, { ...ONE_OF_TWO, ttl: 2 }));
+    const other = await granted(attempt(there, ONE_OF_TWO));
+    const { signal } = short;
+    const next = wait(there, ONE_OF_TWO);
+    await inLine(key, 1);
+    const lock = await served(next);
+    assertFalse(short.isAcquired(), "one holder too many");
+    assertEquals((signal.reason as LockLostError).reason, "expired");
+    assertEquals(await short.release(), false);
+    other.assertHeld();
+    await releaseAll([lock, other]);
+  });
+
+  holds("a permit whose lease is over is released by nobody", async (it) => {
+    const { attempt, here, there, pass } = it;
+    const other = await granted(attempt(there, ONE_OF_TWO));
+    const short = await granted(attempt(here, { ...ONE_OF_TWO, ttl: 1 }));
+    await pass(1_100);
+    assertEquals(await short.release(), false);
+    assertEquals(await other.release(), true);
+  });
+
+  holds(
+    "each holder has a lease, a label and a token of its own",
+    async (it) => {
+      const { attempt, here, there, key } = it;
+      const options = { permits: 3, fencing: true };
+      const first = await granted(attempt(here, { ...options, label: "a" }));
+      const second = await granted(
+        attempt(there, { ...options, label: "b & c", ttl: 20 }),
+      );
+      assert(second.fencingToken! > first.fencingToken!);
+      await first.extend(90);
+      assert(first.remainingMs > 60_000 && first.remainingMs < 90_000);
+      assert(second.remainingMs < 20_000);
+      const info = await inspectLock(here.on, key);
+      assert(info.held && info.label === undefined && !info.isForeign);
+      const holders = info.holders!.toSorted((a, b) =>
+        a.label!.localeCompare(b.label!)
+      );
+      assertEquals(holders.map(({ label }) => label), ["a", "b & c"]);
+      assert(holders[0].remainingMs > 60_000);
+      assert(holders[1].remainingMs > 0 && holders[1].remainingMs <= 20_000);
+      assert(info.remainingMs! > 60_000);
+      await releaseAll([first]);
+      const alone = await inspectLock(there.on, key);
+      assertEquals(alone.holders!.map(({ label }) => label), ["b & c"]);
+      assertEquals(alone.label, "b & c");
+      await releaseAll([second]);
+      assertEquals((await inspectLock(here.on, key)).holders, undefined);
+    },
+  );
+
+  holds(
+    "a released one can be acquired again, on the same terms",
+    async (it) => {
+      const { attempt, here, there } = it;
+      const first = await granted(attempt(here, ONE_OF_TWO));
+      const second = await granted(attempt(there, ONE_OF_TWO));
+      assertEquals(await first.release(), true);
+      assertEquals(await first.acquire(), true);
+      assertStrictEquals(await attempt(there, ONE_OF_TWO), null);
+      await releaseAll([first, second]);
+    },
+  );
+
+  holds("one of several moves to another process by toJSON()", async (it) => {
+    const { attempt, here, there } = it;
+    const first = await granted(attempt(here, { ...ONE_OF_TWO, label: "a" }));
+    const second = await granted(attempt(there, ONE_OF_TWO));
+    const json = JSON.stringify(first);
+    const resumed = await DistributedLock.resume(there.on, json);
+    assert(resumed.isAcquired());
+    assertStrictEquals(await attempt(here, ONE_OF_TWO), null);
+    await assertRejects(
+      () => DistributedLock.resume(here.on, json),
+      LockLostError,
+    );
+    await resumed.extend();
+    await releaseAll([second, resumed]);
+  });
+
+  holds("a handle with an owner of one's own takes a permit", async (it) => {
+    const { attempt, here, there, key } = it;
+    const [first, second, third] = [here, there, here].map(({ on }) =>
+      new DistributedLock(on, key, crypto.randomUUID(), TTL, ONE_OF_TWO)
+    );
+    assertEquals(await first.acquire(), true);
+    assertEquals(await second.acquire(), true);
+    assertEquals(await third.acquire(), false);
+    assertStrictEquals(await attempt(there, WRITER), null);
+    await releaseAll([first, second]);
+  });
+
+  holds("forceRelease() takes the lock from all who hold it", async (it) => {
+    const { attempt, wait, pass, served, inLine, here, there, key } = it;
+    const writer = await granted(attempt(here, WRITER));
+    const waiting = [here, there].map((side) => wait(side, READER));
+    await inLine(key, 2);
+    assertEquals(await writer.release(), true);
+    const readers = await served(Promise.all(waiting));
+    const signals = readers.map(({ signal }) => signal);
+    assertEquals(await forceRelease(here.on, key), true);
+    assertFalse((await inspectLock(there.on, key)).held);
+    // Who waited with a subscription is told.
+    for (let ms = 0; way === "called" && !signals.every(isAborted); ms += 2) {
+      assert(ms < 2_000, "not all were told");
+      await pass(2);
+    }
+    for (const reader of readers) {
+      const error = await reader.extend().catch((error) => error);
+      assert(error instanceof LockLostError);
+      assertEquals(error.reason, "deleted");
+    }
+  });
+
+  holds("a `&` in its label makes no reader of a writer", async (it) => {
+    const { attempt, here, there, key } = it;
+    const reader = await granted(attempt(here, READER));
+    const read = async () => {
+      await forceRelease(there.on, key);
+      writer = await granted(attempt(there, { ...WRITER, label: "R&D" }));
+    };
+    let writer: DistributedLock | undefined;
+    const errors = [
+      await withLock(here.on, key, read, { ...READER, ttl: TTL })
+        .catch((error) => error),
+      await reader.extend().catch((error) => error),
+    ];
+    assertEquals(errors.map(({ reason }) => reason), ["taken", "taken"]);
+    await writer?.release();
+  });
+
+  holds("withLock() never runs more than `permits` functions", async (it) => {
+    const { served, here, there, key } = it;
+    let running = 0;
+    let most = 0;
+    const run = (side: Side) =>
+      withLock(side.on, key, async (lock) => {
+        most = Math.max(most, ++running);
+        for (let turns = 0; turns < 20; turns++) await Promise.resolve();
+        lock.assertHeld();
+        running--;
+      }, { ...PATIENT, permits: 3 });
+    const all = Array.from({ length: 20 }, (_, i) => run(i % 2 ? here : there));
+    await served(Promise.all(all));
+    assert(most <= 3, `${most} at once`);
+  });
+}
+
+const isAborted = ({ aborted }: AbortSignal) => aborted;

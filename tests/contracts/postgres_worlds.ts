@@ -1,0 +1,112 @@
+/** Where the contracts run on PostgreSQL. */
+import { type LockEvent, releaseAll } from "@dreamer/utils/lock";
+import { postgres } from "@dreamer/utils/lock/postgres";
+import type {
+  OpenPostgres,
+  PostgresKind,
+} from "../support/postgres_clients.ts";
+import { startProxy } from "../support/proxy.ts";
+import { freePort } from "../support/ports.ts";
+import { stall } from "../support/stall.ts";
+import { until } from "../support/until.ts";
+import type { World as EventWorld } from "./event.ts";
+import type { World as LockWorld } from "./lock.ts";
+import type { WaitWorld } from "./wait.ts";
+
+const pass = (ms: number) => new Promise<void>((done) => setTimeout(done, ms));
+
+/** What is left of locks, but for fencing tokens, which are remembered for a day. */
+const LEFT = `FROM dreamer_lock.locks l, dreamer_lock.ms() t WHERE (waiting > 0
+  OR dreamer_lock.live(holders, t) <> '{}' OR greatest(token_until, result_until) > t + 86400000
+  OR value_until > t)`;
+
+async function countOf({ query }: OpenPostgres, sql: string): Promise<number> {
+  const [{ n }] = await query(`SELECT count(*)::int AS n ${sql}`);
+  return Number(n);
+}
+
+/** One client; `admin` looks at what is left. */
+export function onPostgres(
+  { client }: OpenPostgres,
+  admin: OpenPostgres,
+): LockWorld & AsyncDisposable {
+  const on = postgres(client);
+  return {
+    on,
+    pass,
+    async keysLeft() {
+      // What is given up is released in the background.
+      await until(
+        "it is released",
+        async () => await countOf(admin, LEFT) === 0,
+      );
+      return 0;
+    },
+    async [Symbol.asyncDispose]() {
+      await releaseAll(on);
+    },
+  };
+}
+
+/** Two clients, as two processes have them. */
+export function twoOnPostgres(
+  here: OpenPostgres,
+  there: OpenPostgres,
+  admin: OpenPostgres,
+): WaitWorld & AsyncDisposable {
+  const events: LockEvent[] = [];
+  const onEvent = (event: LockEvent) => events.push(event);
+  const all = [
+    postgres(here.client),
+    postgres(there.client),
+    postgres(here.client, { onEvent }),
+  ];
+  return {
+    here: { on: all[0] },
+    there: { on: all[1] },
+    observed: { on: all[2], events },
+    pass,
+    stall,
+    served: (waiting) => waiting,
+    inLine: (key, size) =>
+      until(`${size} in line`, async () => {
+        const sql = `FROM dreamer_lock.queue WHERE id = '${key}'`;
+        return await countOf(admin, sql) === size;
+      }),
+    keysLeft: (key) => countOf(admin, `${LEFT} AND id = '${key}'`),
+    async [Symbol.asyncDispose]() {
+      await Promise.all(all.map((on) => releaseAll(on)));
+    },
+  };
+}
+
+/** One client whose connections can be cut. */
+export async function cutFromPostgres(
+  { open }: PostgresKind,
+  port: number,
+  onEvent: (event: LockEvent) => void,
+): Promise<EventWorld> {
+  const between = await freePort();
+  let proxy = await startProxy(port, between);
+  const { client, close } = await open(
+    `postgres://lock@127.0.0.1:${between}/lock`,
+  );
+  const on = postgres(client, { onEvent });
+  const answers = () =>
+    on.inquire({ key: "k", owner: "o" }).then(() => true, () => false);
+  return {
+    on,
+    pass,
+    async fail(isDown: boolean) {
+      // Without a listener, as postgres.js waits for ever for one that hangs up.
+      if (isDown) await proxy.stop();
+      else proxy = await startProxy(port, between);
+      const what = isDown ? "cut" : "connected again";
+      await until(what, async () => await answers() !== isDown);
+    },
+    async [Symbol.asyncDispose]() {
+      await close();
+      await proxy.stop();
+    },
+  };
+}

@@ -1,0 +1,111 @@
+/** Where {@linkcode waitContract} and the like run. */
+import { assertEquals } from "@std/assert";
+
+import { type IoredisClient, type LockEvent, redis } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import type { OpenClient } from "../support/clients.ts";
+import { FakeClock, settle } from "../support/fake_clock.ts";
+import { stall } from "../support/stall.ts";
+import { until } from "../support/until.ts";
+import type { WaitWorld } from "./wait.ts";
+
+/**
+ * Two clients of one kind, as two processes have them.
+ *
+ * @param command Sends a command to the server that has `key`.
+ */
+export async function twoClients(
+  open: () => Promise<OpenClient>,
+  command: (key: string, ...args: (string | number)[]) => Promise<unknown>,
+): Promise<WaitWorld & AsyncDisposable> {
+  const [here, there] = await Promise.all([open(), open()]);
+  const events: LockEvent[] = [];
+  const on = redis(here.client as IoredisClient, {
+    onEvent: (event) => events.push(event),
+  });
+  return {
+    here: { on: here.client },
+    there: { on: there.client },
+    observed: { on, events },
+    pass: (ms) => new Promise((go) => setTimeout(go, ms)),
+    stall,
+    served: (waiting) => waiting,
+    inLine: (key, count) =>
+      until(
+        `${count} in line`,
+        async () => await command(key, "ZCARD", `{${key}}:line`) === count,
+      ),
+    async keysLeft(key) {
+      const [line, fence, seen] = ["line", "fence", "seen"]
+        .map((what) => `{${key}}:${what}`);
+      const fenceMs = Number(await command(key, "PTTL", fence));
+      const left = Number(await command(key, "EXISTS", key, line, seen));
+      return fenceMs === -1 ? left + 1 : left;
+    },
+    async [Symbol.asyncDispose]() {
+      await Promise.all([here.close(), there.close()]);
+    },
+  };
+}
+
+const pass = (ms: number) => new Promise<void>((go) => setTimeout(go, ms));
+const noKeys = () => Promise.resolve(0);
+
+/** One place for all: who is who is told by the label. */
+function sidesInMemory(clock?: FakeClock) {
+  const events: LockEvent[] = [];
+  const on = memory({
+    ...clock && { clock },
+    onEvent(event) {
+      if (event.label === "patient" || event.type === "refused") {
+        events.push(event);
+      }
+    },
+  });
+  return {
+    here: { on, options: { label: "here" } },
+    there: { on, options: { label: "there" } },
+    observed: { on, events },
+    keysLeft: noKeys,
+  };
+}
+
+/** In memory, by the clock of the machine. */
+export function inMemory(): Promise<WaitWorld & AsyncDisposable> {
+  return Promise.resolve({
+    ...sidesInMemory(),
+    pass,
+    stall,
+    served: (waiting) => waiting,
+    inLine: () => settle(),
+    [Symbol.asyncDispose]: () => Promise.resolve(),
+  });
+}
+
+/** In memory, where time goes by only as the test lets it. */
+export function inFakeMemory(): Promise<WaitWorld & AsyncDisposable> {
+  const clock = new FakeClock();
+  return Promise.resolve({
+    ...sidesInMemory(clock),
+    hasFakeClock: true,
+    pass: (ms) => clock.advance(ms),
+    stall: (ms) => clock.stall(ms),
+    async served(waiting) {
+      let isDone = false;
+      const done = () => isDone = true;
+      waiting.then(done, done);
+      await settle();
+      for (let ms = 0; !isDone; ms++) {
+        if (ms > 20_000) throw new Error("Not served in 20 s by that clock");
+        await clock.advance(1);
+      }
+      return await waiting;
+    },
+    inLine: () => settle(),
+    async [Symbol.asyncDispose]() {
+      // Who waited listens on for a second after the last of it.
+      await clock.advance(3_000);
+      assertEquals(clock.pending, 0, "timers left behind");
+    },
+  });
+}

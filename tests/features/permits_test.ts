@@ -1,0 +1,123 @@
+/** Locks with several holders, in memory, on a server and in a Cluster. */
+import { assertEquals, assertRejects, assertThrows } from "@std/assert";
+
+import {
+  acquireLock,
+  DistributedLock,
+  type LockOptions,
+  redlock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { runtimeClients } from "../support/clients.ts";
+import { clusterClients } from "../support/cluster_clients.ts";
+import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
+import { permitsContract } from "../contracts/permits.ts";
+import {
+  inFakeMemory,
+  inMemory,
+  twoClients,
+} from "../contracts/wait_worlds.ts";
+
+let server: RedisServer;
+let cluster: RedisCluster;
+before(async () => {
+  [server, cluster] = await Promise.all([startRedis(), startCluster()]);
+});
+after(async () => {
+  await Promise.all([server.stop(), cluster.stop()]);
+  await timersEnd();
+});
+
+permitsContract("memory", "called", inMemory);
+permitsContract("memory, fake clock", "called", inFakeMemory);
+
+for (const { name, isCalled, open } of runtimeClients) {
+  permitsContract(name, isCalled ? "called" : "asking", () =>
+    twoClients(
+      () => open(server.url),
+      (_, ...args) => server.command(...args),
+    ));
+}
+
+for (const { name, isCalled, open } of clusterClients) {
+  permitsContract(
+    `${name} in a Cluster`,
+    isCalled ? "called" : "asking",
+    () => twoClients(() => open(cluster.urls), cluster.commandFor),
+  );
+}
+
+test("options that can't be had together are refused in a sentence", async () => {
+  const here = memory();
+  const quorum = redlock([memory(), memory(), memory()]);
+  const refused: [
+    on: typeof here,
+    keys: string | string[],
+    LockOptions,
+    string,
+  ][] = [
+    [here, "k", { permits: 0 }, "permits must be a whole number of at least 1"],
+    [
+      here,
+      "k",
+      { permits: 1.5 },
+      "permits must be a whole number of at least 1",
+    ],
+    [here, "k", { permits: "3" as never }, "permits must be a number"],
+    [here, "k", { shared: 1 as never }, "shared must be a boolean"],
+    [
+      here,
+      "k",
+      { permits: 2, shared: true },
+      "permits must not be set with shared",
+    ],
+    [
+      here,
+      "k",
+      { shared: true, localTurns: 4 },
+      "localTurns must be 0 with permits or shared",
+    ],
+    [
+      here,
+      ["k", "l"],
+      { permits: 2 },
+      "permits must not be set for several keys",
+    ],
+    [
+      here,
+      ["k", "l"],
+      { shared: true },
+      "shared must be false for several keys",
+    ],
+    [
+      quorum,
+      "k",
+      { permits: 2 },
+      "permits must not be set on redlock, whose locks have one holder",
+    ],
+    [
+      quorum,
+      "k",
+      { shared: true },
+      "shared must be false on redlock, whose locks have one holder",
+    ],
+  ];
+  for (const [on, keys, options, why] of refused) {
+    const error = await assertRejects(
+      () => acquireLock(on, keys, options),
+      Error,
+    );
+    const [rule] = error.message.split(", got ");
+    assertEquals(rule, `Cannot acquire "k": ${why}`);
+  }
+  assertThrows(
+    () => new DistributedLock(here, "k", "mine", 10, { permits: 2 }),
+    RangeError,
+    "value must be a UUID with permits or shared",
+  );
+  // What says nothing is no option.
+  const options = { shared: false, permits: undefined, localTurns: 4 };
+  await (await acquireLock(here, ["k", "l"], options)).release();
+});

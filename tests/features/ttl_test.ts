@@ -1,0 +1,109 @@
+/** `ttl` and `ttlMs`: the two units of a lease, and the warning about the wrong one. */
+import { assert, assertEquals, assertMatch, assertRejects } from "@std/assert";
+import { Redis } from "ioredis";
+
+import {
+  acquireLock,
+  DistributedLock,
+  fencedSet,
+  lead,
+  once,
+  withLock,
+} from "@dreamer/utils/lock";
+import { spawnScript } from "../support/process.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test } from "../support/test.ts";
+
+let server: RedisServer;
+let client: Redis;
+
+before(async () => {
+  server = await startRedis();
+  client = new Redis(server.url);
+});
+
+after(async () => {
+  await client.quit();
+  await server.stop();
+});
+
+type Lease = { ttl?: number; ttlMs: number };
+
+/** Each use of a lease. It calls `look` while the key has that lease. */
+const uses: Record<
+  string,
+  (key: string, lease: Lease, look: () => Promise<void>) => Promise<unknown>
+> = {
+  "acquireLock()": async (key, lease, look) => {
+    await using _ = await acquireLock(client, key, lease);
+    await look();
+  },
+  "withLock()": (key, lease, look) => withLock(client, key, look, lease),
+  "once()": (key, lease, look) => once(client, key, look, lease),
+  "lead()": (key, lease, look) => lead(client, key, look, lease),
+  "fencedSet()": (key, lease, look) =>
+    fencedSet(client, key, "value", 1, lease).then(look),
+};
+
+async function assertLease(key: string): Promise<void> {
+  const leftMs = await client.pttl(key);
+  assert(leftMs > 300_000 && leftMs <= 600_000, `${leftMs} ms`);
+}
+
+for (const [name, use] of Object.entries(uses)) {
+  test(`${name} takes ttlMs, but not together with ttl`, async () => {
+    let looks = 0;
+    await use(name, { ttlMs: 600_000 }, () => (looks++, assertLease(name)));
+    assertEquals(looks, 1);
+    await assertRejects(
+      () => use(name, { ttl: 1, ttlMs: 1 }, () => Promise.resolve()),
+      TypeError,
+      "give either ttl or ttlMs",
+    );
+  });
+}
+
+test("extend() and the constructor take { ttlMs } in place of seconds", async () => {
+  await using extended = await acquireLock(client, "extended");
+  await extended.extend({ ttlMs: 600_000 });
+  await assertLease("extended");
+  await using made = new DistributedLock(client, "made", "owner", {
+    ttlMs: 600_000,
+  });
+  assert(await made.acquire());
+  await assertLease("made");
+});
+
+test("a bad ttlMs is refused under its own name", async () => {
+  const call = (ttlMs: unknown) => () =>
+    acquireLock(client, "k", { ttlMs: ttlMs as number });
+  await assertRejects(
+    call("5"),
+    TypeError,
+    "ttlMs must be a number of milliseconds",
+  );
+  await assertRejects(call(0), RangeError, "ttlMs must be greater than 0");
+  await assertRejects(call(0.1), RangeError, "ttlMs must be at least 1");
+  await assertRejects(call(Infinity), RangeError, "ttlMs must be at most");
+});
+
+async function warningsOf(way: string): Promise<string[]> {
+  await using user = spawnScript(
+    new URL("../support/programs/ttl_user.ts", import.meta.url),
+    [
+      way,
+    ],
+  );
+  return (await user.next("warnings")).warnings as string[];
+}
+
+test("a ttl that looks like milliseconds warns once, with its length and the remedy", async () => {
+  const [warning, ...others] = await warningsOf("option");
+  assertMatch(warning, /30000 means 8\.3 hours.*ttlMs: 30000/);
+  assertEquals(others, []);
+  assertMatch((await warningsOf("extend"))[0], /1000 means 17 minutes/);
+});
+
+test("ttlMs, resume() and the APIs of other libraries never warn", async () => {
+  assertEquals(await warningsOf("explicit"), []);
+});

@@ -1,0 +1,52 @@
+/**
+ * Our column of the fault comparison, but for failovers; and locks with a known flaw,
+ * which the same scenarios have to catch.
+ */
+import { assert, assertEquals, assertMatch } from "@std/assert";
+
+import type { Scenario } from "../stress/comparison/scenario.ts";
+import { scenarios } from "../stress/comparison/scenarios/all.ts";
+import { failover } from "../stress/comparison/scenarios/failover.ts";
+import { failureOf } from "../stress/comparison/verdict.ts";
+import {
+  type NamedTest,
+  run,
+  runAll,
+  surviveOnPostgres,
+  survives,
+} from "../stress/comparison/as_tests.ts";
+
+function scenarioNamed(text: string): Scenario {
+  const scenario = scenarios.find(({ title }) => title.includes(text));
+  assert(scenario !== undefined, `no scenario "${text}"`);
+  return scenario;
+}
+
+/** What each flawed lock lacks, and the scenario that shows it. */
+const FLAWS: [flaw: string, title: string, failure: RegExp][] = [
+  ["no owner check", "The release reaches the server after", /^two holders/],
+  ["no expiry", "The holder's process is killed", /^next client got no lock/],
+  ["no clock", "The holder's process is suspended", /^two holders/],
+];
+
+const others = scenarios.filter((it) => !failover.includes(it));
+const tests: NamedTest[] = [
+  ...FLAWS.map(([flaw, title, failure]): NamedTest => [
+    `a lock with ${flaw} is caught, and a correct one is not`,
+    async () => {
+      // These locks are not renewed, and have to last until the fault.
+      const scenario = { ...scenarioNamed(title), leaseMs: 8_000 };
+      const [caught, passed] = await Promise.all([
+        run(scenario, flaw),
+        run(scenario, "simple lock"),
+      ]);
+      const found = failureOf(scenario, caught) ?? "no failure";
+      assertMatch(found, failure, JSON.stringify(caught));
+      assertEquals(failureOf(scenario, passed), undefined);
+    },
+  ]),
+  ...others.map(survives),
+  ...surviveOnPostgres(others),
+];
+
+runAll("the fault comparison", tests);

@@ -1,0 +1,86 @@
+/** Locks in Cloudflare Workers, where timers end with the request that set them. */
+import { assertEquals } from "@std/assert";
+
+import { startRedis } from "../support/redis_server.ts";
+import { test } from "../support/test.ts";
+import { startUpstash } from "../support/upstash_server.ts";
+import { startWorker } from "../support/workerd.ts";
+import type { Job } from "./worker.ts";
+
+test(
+  "Cloudflare Workers: requests that share a client don't share timers",
+  async () => {
+    const servers = await Promise.all([1, 2, 3].map(() => startRedis()));
+    const rest = await Promise.all(servers.map(({ url }) => startUpstash(url)));
+    await using worker = await startWorker("tests/release/worker.ts", {
+      UPSTASH_URLS: rest.map(({ url }) => url).join(" "),
+      UPSTASH_TOKEN: rest[0].token,
+    });
+    const request = async (job: Job) => {
+      const body = JSON.stringify(job);
+      const response = await fetch(worker.url, { method: "POST", body });
+      return await response.text();
+    };
+    for (const on of ["client", "send", "observed", "quorum"] as const) {
+      const lasting = { ttl: 3 };
+      const short = request({
+        ...{ on, key: `${on}:short`, workMs: 500, options: lasting },
+      });
+      const long = request({
+        ...{ on, key: `${on}:long`, workMs: 4_500, options: lasting },
+      });
+      // The first of them is over long before the others are served.
+      const waiting = Array.from({ length: 6 }, () =>
+        request({
+          ...{ on, key: `${on}:one`, workMs: 20, options: { waitMs: 30_000 } },
+        }));
+      assertEquals(await short, "done");
+      assertEquals(
+        await Promise.all(waiting),
+        waiting.map(() => "done"),
+        `${on}: all who wait are served`,
+      );
+      assertEquals(await long, "done", `${on}: a lock is renewed`);
+    }
+    const cached = (result: string) =>
+      request({
+        on: "client",
+        key: "stale",
+        workMs: 200,
+        options: { waitMs: 0 },
+        result,
+      });
+    assertEquals(
+      [await cached("a"), await cached("b"), await cached("c")],
+      ["a", "a", "b"],
+      "a refresh does not end with its request",
+    );
+    const hung = {
+      workMs: 3_600_000,
+      options: { maxHoldMs: 100 },
+      result: "d",
+    };
+    assertEquals(await request({ on: "client", key: "stale", ...hung }), "c");
+    const ask = async (verb: string, afterMs = 0) => {
+      await new Promise((done) => setTimeout(done, afterMs));
+      return await (await fetch(new URL(verb, worker.url))).text();
+    };
+    assertEquals(await ask("acquire"), "true");
+    servers[0].freeze();
+    const verbs = ["getStatus", "getStatus", "extend"];
+    assertEquals(
+      await Promise.all(verbs.map((verb, i) => ask(verb, i * 1_000))),
+      verbs.map(() => "LockBackendError"),
+      "each call of a shared Lock ends at a silent server",
+    );
+    assertEquals(
+      await Promise.all([0, 1_000].map((ms) => ask("page?part=data", ms))),
+      ["503", "503"],
+      "and so does each request for the page",
+    );
+    servers[0].thaw();
+    assertEquals(await ask("page?part=data"), "200");
+    await Promise.all([...rest, ...servers].map((server) => server.stop()));
+  },
+  { timeoutMs: 120_000 },
+);

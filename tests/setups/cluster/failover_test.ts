@@ -1,0 +1,78 @@
+/** Clients of a Cluster that would stay with a master after its replica has taken over. */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, listLocks, type LockTarget } from "@dreamer/utils/lock";
+import { allClusterClients } from "../../support/cluster_clients.ts";
+import { meet, startCluster, startNode } from "../../support/redis_cluster.ts";
+import { test } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+async function openNodeRedis(name: string, urls: readonly string[]) {
+  const { createCluster } = await import(name);
+  const client = createCluster({ rootNodes: urls.map((url) => ({ url })) });
+  client.on("error", () => {});
+  await client.connect();
+  return { client, close: () => client.disconnect() };
+}
+
+async function keysOf(on: LockTarget, pattern: string): Promise<string[]> {
+  const keys: string[] = [];
+  for await (const { key } of listLocks(on, pattern)) keys.push(key);
+  return keys;
+}
+
+const glide = allClusterClients.find(({ name }) => name === "glide cluster")!;
+
+for (const fault of ["crashes", "hangs"]) {
+  test(
+    `a lock is extended, listed and released after its master ${fault}`,
+    async () => {
+      await using cluster = await startCluster();
+      await using replica = await startNode();
+      // It has the hash tag `a`.
+      const [first, second, former] = cluster.masters;
+      const id = String(await former.command("CLUSTER", "MYID"));
+      await former.command("CONFIG", "SET", "repl-diskless-sync-delay", 0);
+      for (const master of cluster.masters) await meet(replica, master);
+      await until(
+        "it is a replica",
+        () => replica.command("CLUSTER", "REPLICATE", id).catch(() => false),
+      );
+      const all = await Promise.all([
+        openNodeRedis("redis4", cluster.urls),
+        openNodeRedis("redis5", cluster.urls),
+        // It stays with one that hangs.
+        ...fault === "crashes" ? [glide.open(cluster.urls)] : [],
+      ]);
+      try {
+        const locks = await Promise.all(
+          all.map(({ client }, i) =>
+            acquireLock(client, `${i}:{a}`, { ttl: 600 })
+          ),
+        );
+        await until("all know it, and it has the locks", async () => {
+          const nodes = await Promise.all(
+            [first, second].map((it) => it.command("CLUSTER", "NODES")),
+          );
+          return nodes.every((it) => /slave/.test(String(it))) &&
+            await replica.command("DBSIZE").catch(() => 0) === all.length;
+        });
+        if (fault === "hangs") former.freeze();
+        else await former.kill();
+        await replica.command("CLUSTER", "FAILOVER", "TAKEOVER");
+        await Promise.all(locks.map(async (lock, i) => {
+          await until(
+            "it is extended",
+            () => lock.extend().then(() => true, () => false),
+          );
+          assertEquals(await keysOf(all[i].client, `${i}:*`), [lock.key]);
+          assert(await lock.release());
+        }));
+      } finally {
+        if (fault === "hangs") former.thaw();
+        for (const { close } of all) await close();
+      }
+    },
+    { allowTimers: "commands without an answer are waited for" },
+  );
+}

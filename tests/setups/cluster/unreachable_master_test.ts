@@ -1,0 +1,198 @@
+/** One master of a Cluster is out of reach. The others go on, and so does its replica. */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, releaseAll } from "@dreamer/utils/lock";
+import { slotOf } from "../../../src/backends/redis/clients/slots.ts";
+import { clusterClients } from "../../support/cluster_clients.ts";
+import {
+  meet,
+  type RedisCluster,
+  startCluster,
+  startNode,
+} from "../../support/redis_cluster.ts";
+import { after, before, isFull, test } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+const LATE = { allowTimers: "who waited listens on for a second" };
+
+/** Hash tags of the first master, and of the last. */
+const [HEALTHY, HANGING] = ["{b}", "{a}"];
+
+let cluster: RedisCluster;
+before(async () => {
+  cluster = await startCluster();
+  await cluster.command("CONFIG", "SET", "cluster-require-full-coverage", "no");
+});
+after(() => cluster.stop());
+
+const isInLine = async (key: string) =>
+  await cluster.commandFor(key, "EXISTS", `{${key}}:line`) === 1;
+
+test(
+  "while a master hangs, locks at the others are renewed, and waiters served",
+  async () => {
+    // That of @db/redis sends one command after the other.
+    const kinds = clusterClients.filter(({ name }) => !/^deno/.test(name));
+    const all = await Promise.all(kinds.map(({ open }) => open(cluster.urls)));
+    const [healthy, , hanging] = cluster.masters;
+    try {
+      const stories = await Promise.all(all.map(async ({ client }, i) => {
+        const hold = (tag: string) =>
+          acquireLock(client, `held:${i}:${tag}`, {
+            ttl: 10,
+            autoExtend: true,
+          });
+        const [lock] = await Promise.all([HEALTHY, HANGING].map(hold));
+        const keys = [HEALTHY, HANGING].map((tag) => `wanted:${i}:${tag}`);
+        for (const key of keys) {
+          await cluster.commandFor(key, "SET", key, "old");
+        }
+        const waits = keys.map((key) =>
+          acquireLock(client, key, { waitMs: 40_000 }).catch((error) => error)
+        );
+        await until("both wait", async () => {
+          const lines = await cluster.command("KEYS", `*wanted:${i}:*line*`);
+          return lines.flat().length === 2;
+        });
+        return { lock, key: keys[0], waiting: waits[0] };
+      }));
+      hanging.freeze();
+      await Promise.all(stories.map(async ({ lock, key, waiting }) => {
+        let leastMs = Infinity;
+        await until("it is renewed, or lost", () => {
+          const { remainingMs } = lock;
+          leastMs = Math.min(leastMs, remainingMs);
+          return remainingMs === 0 || remainingMs > leastMs + 1_000;
+        });
+        lock.assertHeld();
+        // Nobody is notified of that: the waiter has to ask.
+        await healthy.command("DEL", key);
+        assertEquals((await waiting).isAcquired?.(), true);
+      }));
+    } finally {
+      hanging.thaw();
+      await Promise.allSettled(all.map(({ client }) => releaseAll(client)));
+      await Promise.all(all.map((it) => it.close()));
+    }
+  },
+  LATE,
+);
+
+test("the first call of a client does not wait for those at a master that hangs", async () => {
+  await using it = await clusterClients[0].open(cluster.urls);
+  const hanging = cluster.masters[2];
+  hanging.freeze();
+  try {
+    for (let i = 0; i < 100; i++) {
+      acquireLock(it.client, `first:${i}:${HANGING}`).catch(() => {});
+    }
+    assert(await (await acquireLock(it.client, `first:${HEALTHY}`)).release());
+  } finally {
+    hanging.thaw();
+    await releaseAll(it.client);
+  }
+});
+
+for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis"]) {
+  test(
+    `${name}: a waiter is passed over where its client gave up reconnecting`,
+    async () => {
+      const { createCluster } = await import(name) as typeof import("redis");
+      const client = createCluster({
+        rootNodes: cluster.urls.map((url) => ({ url })),
+        defaults: { socket: { reconnectStrategy: false } },
+      });
+      client.on("error", () => {});
+      await client.connect();
+      await using other = await clusterClients[0].open(cluster.urls);
+      const key = `gave-up:${name}`;
+      const ask = (...words: string[]) => cluster.commandFor(key, ...words);
+      const end = new AbortController();
+      try {
+        const holder = await acquireLock(other.client, key);
+        const options = { waitMs: Infinity, signal: end.signal };
+        acquireLock(client, key, options).catch(() => {});
+        await until("it waits", () => isInLine(key));
+        const node = await client.nodeClient(client.slots[slotOf(key)].master);
+        await ask("CLIENT", "KILL", "ID", String(await node.clientId()));
+        await until(
+          "it is subscribed there no more",
+          async () => String(await ask("PUBSUB", "CHANNELS", "lock:*")) === "",
+        );
+        assert(await holder.release());
+        assertEquals(await ask("EXISTS", key), 0);
+      } finally {
+        end.abort();
+        // They throw for the node that is closed.
+        for (const { client: node } of client.masters) {
+          if (node?.isOpen) await node.disconnect();
+        }
+        await (async () => await client.disconnect())().catch(() => {});
+      }
+    },
+    LATE,
+  );
+}
+
+test(
+  "clients leave a master that hangs, when its replica has taken over, and repeat the releases that it missed",
+  async () => {
+    await using own = await startCluster();
+    await using replica = await startNode();
+    const [first, second, hanging] = own.masters;
+    const id = String(await hanging.command("CLUSTER", "MYID"));
+    await hanging.command("CONFIG", "SET", "repl-diskless-sync-delay", 0);
+    for (const master of own.masters) await meet(replica, master);
+    await until(
+      "it is a replica",
+      () => replica.command("CLUSTER", "REPLICATE", id).catch(() => false),
+    );
+    const kinds = clusterClients.filter(({ isCalled }) => isCalled);
+    const all = await Promise.all(kinds.map(({ open }) => open(own.urls)));
+    try {
+      const locks = await Promise.all(
+        all.map(({ client }, i) =>
+          acquireLock(client, `${i}:${HANGING}`, { ttl: 600 })
+        ),
+      );
+      const missed = await Promise.all(
+        all.map(({ client }, i) =>
+          acquireLock(client, `missed:${i}:${HANGING}`, { ttl: 600 })
+        ),
+      );
+      await until("all know it, and it has the locks", async () => {
+        const nodes = [first, second].map((it) =>
+          it.command("CLUSTER", "NODES")
+        );
+        const isKnown = (await Promise.all(nodes)).every((it) =>
+          /slave/.test(String(it))
+        );
+        return isKnown &&
+          await replica.command("DBSIZE").catch(() => 0) === 2 * all.length;
+      });
+      await replica.command("CONFIG", "SET", "masterauth", "wrong");
+      await hanging.command("CLIENT", "KILL", "TYPE", "replica");
+      for (const lock of missed) assert(await lock.release());
+      assertEquals(await replica.command("DBSIZE"), 2 * all.length);
+      hanging.freeze();
+      await replica.command("CLUSTER", "FAILOVER", "TAKEOVER");
+      for (const lock of locks) {
+        await until(
+          "it is extended",
+          () => lock.extend().then(() => true, () => false),
+        );
+        assert(await lock.release());
+      }
+      for (const [i, { client }] of all.entries()) {
+        await until(
+          "its lock is free",
+          () => acquireLock(client, missed[i].key, { throwOnFail: false }),
+        );
+      }
+    } finally {
+      hanging.thaw();
+      await Promise.all(all.map((it) => it.close()));
+    }
+  },
+  { allowTimers: "copies of commands are expected for some seconds" },
+);

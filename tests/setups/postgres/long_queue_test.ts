@@ -1,0 +1,212 @@
+/** Many waiters or holders of one key cost PostgreSQL no more each than a few do. */
+import { assert, assertEquals } from "@std/assert";
+import pg from "pg";
+
+import {
+  acquireLock,
+  listLocks,
+  redlock,
+  releaseAll,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { postgres, SETUP } from "@dreamer/utils/lock/postgres";
+import { claimOf } from "../../support/direct.ts";
+import {
+  type PostgresServer,
+  startPostgres,
+} from "../../support/postgres_server.ts";
+import { after, before, test } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+const MANY = 100;
+
+let server: PostgresServer;
+let client: pg.Client;
+const url = () => `postgres://lock@127.0.0.1:${server.port}/lock`;
+before(async () => {
+  server = await startPostgres();
+  client = new pg.Client(url());
+  await client.connect();
+  await client.query(SETUP);
+});
+after(async () => {
+  await client.end();
+  await server.stop();
+});
+
+/** The answers of a function that takes several requests. */
+async function call(name: string, argument: object) {
+  const text = `SELECT dreamer_lock.${name}($1)::jsonb AS answers`;
+  const { rows } = await client.query(text, [JSON.stringify(argument)]);
+  return Object.values<Record<string, number>>(rows[0].answers);
+}
+
+/** By how much `work` raises a counter of `table`. */
+async function count(
+  counter: string,
+  table: string,
+  work: () => Promise<void>,
+): Promise<number> {
+  const text =
+    `SELECT ${counter} AS n FROM pg_stat_xact_user_tables WHERE relname = $1`;
+  const read = async () => +(await client.query(text, [table])).rows[0].n;
+  await client.query("BEGIN");
+  try {
+    const before = await read();
+    await work();
+    return await read() - before;
+  } finally {
+    await client.query("COMMIT");
+  }
+}
+
+/** A request of a process that counts as alive, as nobody can see whether it listens. */
+const requestOf = (key: string, permits: number) => (
+  { ...claimOf(key, permits, "0123456789abcdef*"), fencing: false, seq: 1 }
+);
+
+/** Enqueues new requests, and returns them as they are repeated. */
+async function enqueue(key: string, permits: number[]) {
+  const requests = permits.map((each) => requestOf(key, each));
+  const answers = await call("enqueue", requests);
+  return requests.map((it, i) => ({ ...it, ticket: answers[i].ticket }));
+}
+
+test("waiters that ask together don't each count from the head of the queue", async () => {
+  await enqueue("queue", [2, 2]);
+  let waiting: object[] = [];
+  const entering = await count("idx_tup_fetch", "queue", async () => {
+    waiting = await enqueue("queue", Array(MANY).fill(2));
+  });
+  const repeating = await count("idx_tup_fetch", "queue", async () => {
+    const answers = await call("enqueue", waiting.toReversed());
+    assertEquals(
+      answers.map(({ position }) => position),
+      waiting.map((_, i) => MANY - i),
+    );
+  });
+  assert(entering > 0 && entering < 5 * MANY, `${entering} rows`);
+  assert(repeating > 0 && repeating < 5 * MANY, `${repeating} rows`);
+});
+
+test("waiters that ask together are told what each would be told alone", async () => {
+  const [sooner, later] = [requestOf("mixed", 2), requestOf("mixed", 2)];
+  await call("enqueue", [sooner, { ...later, ttlMs: 600_000 }]);
+  const all = await enqueue("mixed", [2, 2, 0, 2, 0, 0, 2, 2, 2]);
+  await enqueue("other", [0]);
+  const [elsewhere] = await enqueue("other", [0]);
+  // Two belong to another process, and the server has dropped one.
+  const ours = [...all.filter((_, i) => i !== 1 && i !== 6), elsewhere];
+  const drop =
+    "WITH gone AS (DELETE FROM dreamer_lock.queue WHERE owner = $1) " +
+    "UPDATE dreamer_lock.locks SET waiting = waiting - 1 WHERE id = 'mixed'";
+  const ask = async (batches: object[][]) => {
+    await client.query(drop, [all[7].owner]);
+    await client.query("UPDATE dreamer_lock.queue SET asked = asked - 1000");
+    const answers = [];
+    for (const batch of batches) answers.push(...await call("enqueue", batch));
+    return answers.map(({ ticket, position, wasDropped, retryAfterMs }) => (
+      { ticket, position, wasDropped, isLong: retryAfterMs > 60_000 }
+    ));
+  };
+  const alone = await ask(ours.map((each) => [each]));
+  const { rows: [{ since }] } = await client.query(
+    "SELECT dreamer_lock.ms() AS since",
+  );
+  assertEquals(await ask([ours]), alone);
+  const asked = "SELECT FROM dreamer_lock.queue WHERE asked >= $1";
+  assertEquals((await client.query(asked, [since])).rowCount, ours.length);
+});
+
+test("holders that are renewed together have their row written once", async () => {
+  const holders = await enqueue("held", Array(MANY).fill(MANY));
+  const [alone] = await enqueue("alone", [0]);
+  const strangers = [requestOf("held", MANY), requestOf("unknown", 0)];
+  const claims = [...strangers, holders[0], alone, ...holders.slice(1)]
+    .map((claim) => ({ ...claim, ttlMs: 600_000 }));
+  const written = await count("n_tup_upd", "locks", async () => {
+    assertEquals(
+      await call("extend", { atLeast: true, claims }),
+      claims.map((_, i) => i < strangers.length ? "absent" : "done"),
+    );
+  });
+  const renewed = "SELECT FROM dreamer_lock.locks, jsonb_each(holders) each " +
+    "WHERE id IN ('held', 'alone') AND (each.value->>1)::float8 > dreamer_lock.ms() + 60000";
+  assertEquals([written, (await client.query(renewed)).rowCount], [
+    2,
+    MANY + 1,
+  ]);
+});
+
+test("waiters for an exclusive holder leave its row to its renewals", async () => {
+  const [holder, ...waiters] = await enqueue("led", [0, 0, 2]);
+  const other = new pg.Client(url());
+  await other.connect();
+  await client.query("BEGIN");
+  try {
+    for (const [i, waiter] of waiters.entries()) {
+      const [{ position, retryAfterMs }] = await call("enqueue", [waiter]);
+      assertEquals([position, retryAfterMs > 0], [i + 1, true]);
+    }
+    const claims = JSON.stringify({ atLeast: true, claims: [holder] });
+    const renew = "SELECT dreamer_lock.extend($1)::jsonb->>'1' AS verdict";
+    assertEquals((await other.query(renew, [claims])).rows, [{
+      verdict: "done",
+    }]);
+  } finally {
+    await Promise.all([client.query("COMMIT"), other.end()]);
+  }
+});
+
+for (const where of ["alone", "in a quorum"]) {
+  test(`${where}: many locks are listed by few statements, which leave the pool to renewals`, async () => {
+    const pool = new pg.Pool({ connectionString: url(), max: 1 });
+    const one = postgres(pool);
+    const on = where === "alone"
+      ? one
+      : redlock([one, memory(), memory()], { serverTimeoutMs: 10_000 });
+    try {
+      const keys = Array.from({ length: MANY }, (_, i) => `listed:${i}`);
+      for (const key of keys) await acquireLock(on, key, { label: key });
+      // A quorum does not wait for its slowest server.
+      const isIdle = () => pool.idleCount === 1 && pool.waitingCount === 0;
+      await until("the pool is idle", isIdle);
+      let statements = 0;
+      pool.on("acquire", () => statements++);
+      const listed = [];
+      for await (const { key, label } of listLocks(on, "listed:*")) {
+        assertEquals(label, key);
+        listed.push(key);
+      }
+      await until("the pool is idle", isIdle);
+      assertEquals([listed.sort(), statements], [keys.sort(), 2]);
+    } finally {
+      await releaseAll(on);
+      await pool.end();
+    }
+  });
+}
+
+test("while a lock is held, other statements get in between the withdrawals of many waiters", async () => {
+  const pool = new pg.Pool({ connectionString: url(), max: 1 });
+  const on = postgres(pool);
+  const queue = "SELECT FROM dreamer_lock.queue WHERE id = 'left'";
+  const waiting = async () => (await pool.query(queue)).rows.length;
+  const abort = new AbortController();
+  try {
+    const lock = await acquireLock(on, "left", { ttl: 600 });
+    const options = { fencing: true, waitMs: 60_000, signal: abort.signal };
+    for (let i = 0; i < 4 * MANY; i++) {
+      acquireLock(on, "left", options).catch(() => {});
+    }
+    await until("all wait", async () => await waiting() === 4 * MANY);
+    abort.abort();
+    assert(await waiting() > 0, "it has waited for all");
+    // Nothing is kept back after that, as the pool may be closed next.
+    await lock.release();
+    assertEquals(await waiting(), 0);
+  } finally {
+    await releaseAll(on);
+    await pool.end();
+  }
+});

@@ -1,0 +1,216 @@
+/** Standbys: nothing counts as granted that a synchronous one lacks, and callers wait for a promotion. */
+import { assertEquals, assertRejects, assertThrows } from "@std/assert";
+import connect3 from "postgres";
+import oldConnect from "postgres347";
+import connect from "postgres4";
+
+import {
+  acquireLock,
+  lead,
+  LockBackendError,
+  once,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
+import { postgres } from "@dreamer/utils/lock/postgres";
+import { pgKind } from "../../support/postgres_clients.ts";
+import { startPostgres } from "../../support/postgres_server.ts";
+import { startProxy } from "../../support/proxy.ts";
+import { test, timersEnd } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+/** A primary whose standby can be taken away: it then waits for one that does not exist. */
+async function startPrimary() {
+  const server = await startPostgres();
+  const admin = await pgKind.open(server.url.replace("lock@", "postgres@"));
+  const waitFor = async (names: string) => {
+    await admin.query(
+      `ALTER SYSTEM SET synchronous_standby_names = '${names}'`,
+    );
+    await admin.query("SELECT pg_reload_conf()");
+  };
+  /** The sessions whose call of the function `name` waits for the standby. */
+  const waiting = (name: string) =>
+    admin.query(`SELECT pid FROM pg_stat_activity
+      WHERE wait_event = 'SyncRep' AND query LIKE '%${name}(%'`);
+  const cancel = (pid: unknown) =>
+    admin.query(`SELECT pg_cancel_backend(${pid})`);
+  return {
+    url: server.url,
+    port: server.port,
+    waiting,
+    cancel,
+    async loseStandby() {
+      await waitFor("nobody");
+      await until("a commit waits for it", async () => {
+        let isDone = false;
+        const writing = admin.query(
+          "SELECT pg_logical_emit_message(true, '', '')",
+        )
+          .then(() => isDone = true);
+        const find = async () => (await waiting("emit_message"))[0]?.pid;
+        await until("it is done or waits", async () => isDone || await find());
+        const pid = await find();
+        if (pid !== undefined) await cancel(pid);
+        await writing;
+        return pid !== undefined;
+      });
+    },
+    goOnAlone: () => waitFor(""),
+    async [Symbol.asyncDispose]() {
+      await server.kill();
+      await admin.close();
+      await server.stop();
+    },
+  };
+}
+
+test("a waiter does not believe a notification that has not waited for the standby", async () => {
+  await using primary = await startPrimary();
+  {
+    await using here = await pgKind.open(primary.url);
+    await using there = await pgKind.open(primary.url);
+    const holder = await acquireLock(postgres(there.client), "k", { ttl: 600 });
+    let hasBegun = false;
+    const options = { ttl: 600, waitMs: 60_000 };
+    const call = withLock(postgres(here.client), "k", () => {
+      hasBegun = true;
+    }, options);
+    await until("it listens", async () => {
+      const sql = "SELECT FROM dreamer_lock.queue WHERE strpos(owner, '*') = 0";
+      return (await there.query(sql)).length > 0;
+    });
+    await primary.loseStandby();
+    const releasing = holder.release();
+    const waits = async (name: string) => (await primary.waiting(name))[0]?.pid;
+    await until("the release waits", () => waits("release"));
+    // A fast shutdown ends the wait in the same way.
+    await primary.cancel(await waits("release"));
+    await releasing;
+    await until(
+      "the waiter acts",
+      async () => hasBegun || await waits("enqueue"),
+    );
+    const hadBegun = hasBegun;
+    await primary.goOnAlone();
+    await call;
+    assertEquals([hadBegun, hasBegun], [false, true]);
+  }
+  await timersEnd();
+});
+
+test("a grant does not count if query_timeout of postgres.js has ended its wait", async () => {
+  await using primary = await startPrimary();
+  const sql = connect(primary.url, { query_timeout: 1, onnotice() {} });
+  try {
+    await using other = await pgKind.open(primary.url);
+    await acquireLock(postgres(other.client), "installs the schema");
+    await primary.loseStandby();
+    const outcome = await acquireLock(postgres(sql), "k")
+      .then(() => "granted", (error) => error.message);
+    await primary.goOnAlone();
+    assertEquals(
+      outcome,
+      'Cannot acquire "k": no answer from the server (QUERY_TIMEOUT)',
+    );
+    // What was committed is withdrawn.
+    await withLock(postgres(other.client), "k", () => {}, { waitMs: 20_000 });
+  } finally {
+    await sql.end({ timeout: 1 });
+  }
+  await timersEnd();
+});
+
+test("with query_timeout, no statement of postgres.js is sent behind one that it may cancel", async () => {
+  await using primary = await startPrimary();
+  await using wire = await startProxy(primary.port);
+  const url = primary.url.replace(`:${primary.port}`, `:${wire.port}`);
+  const sql = connect(url, { query_timeout: 600, max: 1, onnotice() {} });
+  const sent = () => wire.seen.split("SELECT dreamer_lock.acquire(").length - 1;
+  const waits = async () => (await primary.waiting("acquire")).length > 0;
+  try {
+    const on = postgres(sql);
+    await acquireLock(on, "installs the schema");
+    await primary.loseStandby();
+    const first = acquireLock(on, "first");
+    await until("it waits for the standby", waits);
+    const before = sent();
+    const second = acquireLock(on, "second");
+    // Round trips by another connection, in which it would be written.
+    for (let i = 0; i < 10; i++) await waits();
+    const behind = sent() - before;
+    await primary.goOnAlone();
+    await Promise.all([first, second]);
+    const inAll = sent() - before;
+    await releaseAll(on);
+    assertEquals([behind, inAll], [0, 1]);
+  } finally {
+    await sql.end({ timeout: 1 });
+  }
+  await timersEnd();
+});
+
+test("a refusal of several keys does not wait for the standby", async () => {
+  await using primary = await startPrimary();
+  {
+    await using db = await pgKind.open(primary.url);
+    const on = postgres(db.client);
+    await acquireLock(on, "b", { ttl: 600 });
+    await primary.loseStandby();
+    const outcome = await acquireLock(on, ["a", "b"], { throwOnFail: false })
+      .catch((error) => error.message);
+    await primary.goOnAlone();
+    assertEquals(outcome, null);
+  }
+  await timersEnd();
+});
+
+test("postgres.js is refused before 3.4.8, which answers before the commit", () => {
+  assertThrows(
+    () => postgres(oldConnect("postgres://lock@127.0.0.1:1/lock")),
+    TypeError,
+    "before they are committed. Use 3.4.8 or later",
+  );
+});
+
+/** Version 3 takes a standby for "read-write". */
+const TARGETS = [
+  [3, connect3, "primary"],
+  [4, connect, "primary"],
+  [4, connect, "read-write"],
+] as const;
+
+for (const [version, open, wanted] of TARGETS) {
+  test(`postgres.js ${version} that wants "${wanted}" waits for the promotion`, async () => {
+    await using primary = await startPostgres();
+    await using standby = await startPostgres({ standbyOf: primary });
+    await using admin = await pgKind.open(
+      standby.url.replace("lock@", "postgres@"),
+    );
+    const url = `${standby.url}?target_session_attrs=${wanted}`;
+    const sql = open(url, { onnotice() {}, backoff: () => 0.02 } as never);
+    try {
+      const on = postgres(sql as never);
+      const options = { waitMs: 60_000 };
+      const calls = Promise.all([
+        withLock(on, "one", () => 1, options),
+        withLock(on, ["a", "b"], () => 2, options),
+        once(on, "result", () => 3, options),
+        lead(on, "leader", () => 4),
+      ]);
+      calls.catch(() => {});
+      await assertRejects(
+        () => acquireLock(on, "k"),
+        LockBackendError,
+        "not what target_session_attrs asks for",
+      );
+      await admin.query("SELECT pg_promote()");
+      assertEquals(await calls, [1, 2, 3, 4]);
+      await releaseAll(on);
+    } finally {
+      await sql.end({ timeout: 1 });
+    }
+    await admin.close();
+    await timersEnd();
+  });
+}

@@ -1,0 +1,207 @@
+/** A database with an older or later revision of the schema keeps working. */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+import connect from "postgres";
+
+import {
+  acquireLock,
+  forceRelease,
+  inspectLock,
+  LockNotAcquiredError,
+  once,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
+import { guard, postgres, SETUP } from "@dreamer/utils/lock/postgres";
+import { REVISION, SETUP_ONCE } from "../../../src/backends/postgres/schema.ts";
+import {
+  intercepted,
+  type OpenPostgres,
+  pgKind,
+} from "../../support/postgres_clients.ts";
+import { FIRST_SETUP } from "../../support/postgres_revision_1.ts";
+import {
+  type PostgresServer,
+  startPostgres,
+} from "../../support/postgres_server.ts";
+import { after, before, test, timersEnd } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+const LISTENS_ON = { allowTimers: "a waiter listens for another second" };
+const LATER_SETUP = SETUP.replace(
+  `revision ${REVISION} `,
+  `revision ${REVISION + 1} `,
+);
+
+let server: PostgresServer;
+let root: OpenPostgres;
+/** The functions of a new installation. */
+let current: unknown;
+before(async () => {
+  server = await startPostgres();
+  root = await pgKind.open(urlOf("postgres", "lock"));
+  await root.query("CREATE ROLE app LOGIN");
+  await using owner = await pgKind.open(server.url);
+  await owner.query(SETUP);
+  current = await functionsOf(owner);
+});
+after(async () => {
+  await root.close();
+  await server.stop();
+  await timersEnd();
+});
+
+const urlOf = (user: string, database: string) =>
+  `postgres://${user}@127.0.0.1:${server.port}/${database}`;
+
+/** Opens a new database as its owner. It has the first revision, which `app` may use. */
+async function openOld(name: string): Promise<OpenPostgres> {
+  await root.query(`CREATE DATABASE ${name} OWNER lock`);
+  const owner = await pgKind.open(urlOf("lock", name));
+  await owner.query(FIRST_SETUP);
+  await owner.query("GRANT USAGE ON SCHEMA dreamer_lock TO app");
+  return owner;
+}
+
+const functionsOf = ({ query }: OpenPostgres) =>
+  query(`SELECT pg_get_functiondef(oid), proowner, proacl::text FROM pg_proc
+    WHERE pronamespace = 'dreamer_lock'::regnamespace ORDER BY proname`);
+
+const lockAndRelease = ({ client }: Pick<OpenPostgres, "client">) =>
+  withLock(postgres(client), "free", () => {});
+
+const untilBlocked = (sessions: number) =>
+  until(`${sessions} sessions wait`, async () => {
+    const sql = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock'";
+    return (await root.query(sql)).length === sessions;
+  });
+
+for (const role of ["lock", "postgres"]) {
+  const who = role === "lock" ? "the owner" : "a superuser";
+  test(
+    `the first call of ${who} upgrades the schema, and keeps locks, waiters and results`,
+    async () => {
+      await using owner = await openOld(`by_${role}`);
+      await using app = await pgKind.open(urlOf("app", `by_${role}`));
+      await using upgrading = await pgKind.open(urlOf(role, `by_${role}`));
+      const on = postgres(app.client);
+      await once(on, "result", () => "kept", { keep: 600 });
+      const holder = await acquireLock(on, "k");
+      const waiter = acquireLock(postgres(app.client), "k", { waitMs: 30_000 });
+      await until(
+        "it waits",
+        async () => !!(await inspectLock(on, "k")).waiting,
+      );
+
+      await app.transaction(async (tx) => {
+        await guard(tx, holder);
+        await assertRejects(
+          () => acquireLock(postgres(upgrading.client), "k"),
+          LockNotAcquiredError,
+        );
+      });
+      assertEquals(await functionsOf(owner), current);
+      assert(await holder.release());
+      assert(await (await waiter).release());
+      assertEquals(
+        await once(on, "result", () => "lost", { keep: 600 }),
+        "kept",
+      );
+    },
+    LISTENS_ON,
+  );
+}
+
+test("a role with only USAGE works with the first revision, and tries no upgrade", async () => {
+  await using owner = await openOld("usage");
+  await using app = await pgKind.open(urlOf("app", "usage"));
+  const first = await functionsOf(owner);
+  const sent: string[] = [];
+  const on = postgres(
+    intercepted(app.client, (sql, send) => (sent.push(sql), send())),
+  );
+  const lock = await acquireLock(on, ["a", "b"], { fencing: true });
+  assertEquals(sent.length, 1, "round trips for the first lock");
+  await app.transaction((tx) => guard(tx, lock));
+  await lock.extend();
+  assert(await lock.release());
+  assertEquals(await once(on, "a", () => 7, { keep: 600 }), 7);
+  await acquireLock(on, "b", { permits: 2 });
+  assert(await forceRelease(on, "b"));
+  await releaseAll(on);
+  assertEquals(await functionsOf(owner), first);
+  await owner.query(SETUP);
+  assertEquals(await functionsOf(owner), current);
+});
+
+test("calls that are running during an upgrade finish", async () => {
+  await using owner = await openOld("running");
+  await using app = await pgKind.open(urlOf("app", "running"));
+  const on = postgres(app.client);
+  const held = await acquireLock(on, "held", { ttl: 60 });
+  const stored = await acquireLock(on, "stored", { ttl: 60 });
+  await lockAndRelease(app);
+  const calls = await owner.transaction(async (_, query) => {
+    await query("SELECT FROM dreamer_lock.locks FOR UPDATE");
+    const result = { id: "1", text: "7", keepMs: 600_000, spareMs: 0 };
+    const calls = [
+      held.release(),
+      on.results!.write(stored, { ...result, before: undefined }),
+      withLock(on, "free", () => "acquired", { fencing: true }),
+    ];
+    await untilBlocked(calls.length);
+    await query(SETUP);
+    return calls;
+  });
+  assertEquals(await Promise.all(calls), [true, "done", "acquired"]);
+  assertEquals((await on.results!.read("stored"))?.text, "7");
+  await releaseAll(on);
+});
+
+test("an upgrade that fails costs no lock, and the next process tries again", async () => {
+  await using owner = await openOld("failing");
+  const first = await functionsOf(owner);
+  await owner.transaction(async (_, query) => {
+    // Like a migration that is still running.
+    await query(FIRST_SETUP);
+    await lockAndRelease(owner);
+  });
+  assertEquals(await functionsOf(owner), first);
+  await lockAndRelease(owner);
+  assertEquals(await functionsOf(owner), current);
+});
+
+test("an upgrade prints no notices", async () => {
+  await using owner = await openOld("quiet");
+  const notices: unknown[] = [];
+  const client = connect(urlOf("lock", "quiet"), {
+    onnotice: (notice) => notices.push(notice),
+  });
+  await lockAndRelease({ client }).finally(() => client.end());
+  assertEquals([await functionsOf(owner), notices], [current, []]);
+});
+
+test("the schema is upgraded again after an old release has run its SETUP", async () => {
+  await using owner = await openOld("rolled_back");
+  await lockAndRelease(owner);
+  await owner.query(FIRST_SETUP);
+  await lockAndRelease(owner);
+  assertEquals(await functionsOf(owner), current);
+});
+
+test("neither a call nor SETUP replaces a later revision", async () => {
+  await using owner = await openOld("later");
+  await using other = await pgKind.open(urlOf("lock", "later"));
+  await other.query(SETUP);
+  // Now its session has cached this revision.
+  await other.query(SETUP_ONCE);
+  const [later, waiting] = await owner.transaction(async (_, query) => {
+    await query(LATER_SETUP);
+    const waiting = other.query(SETUP);
+    await untilBlocked(1);
+    return [await functionsOf({ ...owner, query }), waiting] as const;
+  });
+  await waiting;
+  await lockAndRelease(other);
+  assert(JSON.stringify(later).includes(`revision ${REVISION + 1} `));
+  assertEquals(await functionsOf(owner), later);
+});

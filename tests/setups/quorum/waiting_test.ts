@@ -1,0 +1,317 @@
+/**
+ * Waiting over three real servers: many who wait, of as many processes, one of
+ * which is killed; words that are lost, and what an undisturbed lock costs.
+ */
+import { assert, assertEquals } from "@std/assert";
+import process from "node:process";
+
+import {
+  acquireLock,
+  type Backend,
+  type DistributedLock,
+  type IoredisClient,
+  redis,
+  redlock,
+  type RedlockOptions,
+  releaseAll,
+} from "@dreamer/utils/lock";
+import { clients, type OpenClient } from "../../support/clients.ts";
+import { ledgerHere, overlap, randomBy } from "../../support/overlap.ts";
+import { spawnScript } from "../../support/process.ts";
+import { startProxy } from "../../support/proxy.ts";
+import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+const OVERLAPPER = new URL(
+  "../../support/programs/overlapper.ts",
+  import.meta.url,
+);
+
+let servers: RedisServer[];
+before(async () => {
+  servers = await Promise.all([1, 2, 3].map(() => startRedis()));
+  // Each has seen the scripts: a client that is closed right after its release
+  // can't bring one to a server that was not waited for.
+  await Promise.all(servers.map(async ({ url }) => {
+    await using it = await clients[0].open(url);
+    const server = redis(it.client as IoredisClient);
+    const claim = { key: "first", owner: "first", ttlMs: 1_000 };
+    await server.tryAcquire(claim);
+    await server.releaseAsMember!(claim);
+  }));
+});
+after(() => Promise.all(servers.map((server) => server.stop())));
+
+/** As many processes as are wanted, as far as the servers can tell. */
+class Processes implements AsyncDisposable {
+  readonly #opened: OpenClient[] = [];
+  readonly #prefix: string;
+
+  /** @param prefix Of all keys that they lock. */
+  constructor(prefix: string) {
+    this.#prefix = prefix;
+  }
+
+  /** @param options By default the machine may be busier than any server. */
+  async open(
+    kind = clients[0],
+    options: RedlockOptions = { serverTimeoutMs: 10_000 },
+  ): Promise<Backend> {
+    const opened = await Promise.all(servers.map(({ url }) => kind.open(url)));
+    this.#opened.push(...opened);
+    return redlock(opened.map(({ client }) => client), options);
+  }
+
+  async [Symbol.asyncDispose]() {
+    await nothingLeft(this.#prefix);
+    for (const { close } of this.#opened.splice(0)) await close();
+    await timersEnd();
+  }
+}
+
+/**
+ * A release is done at the answer of a majority: the rest follows. A vote that a
+ * busy server gives to a client that is closed by then stays until it expires: so
+ * each test looks at its own keys, and for less time than they would last.
+ */
+function nothingLeft(prefix: string): Promise<void> {
+  return until("no key is left", async () => {
+    for (const { command } of servers) {
+      const keys = await command("KEYS", `*${prefix}*`) as string[];
+      if (keys.some((key) => !key.endsWith(":fence"))) return false;
+    }
+    return true;
+  }, 15_000);
+}
+
+/** So many wait for their turn, which somebody else has. */
+async function queued(key: string, count: number): Promise<void> {
+  await until(
+    `${count} are queued`,
+    async () =>
+      await servers[0].command("ZCARD", `{${key}:turn}:line`) === count,
+  );
+}
+
+const wait = (on: Backend, key: string) =>
+  acquireLock(on, key, { ttl: 30, waitMs: 25_000, throwOnFail: true });
+
+test("twenty who wait over a quorum are served in their order, and one at a time", async () => {
+  await using processes = new Processes("k0");
+  let holder = await wait(await processes.open(), "k0");
+  const served: number[] = [];
+  const waiting: Promise<DistributedLock>[] = [];
+  for (let i = 0; i < 20; i++) {
+    const on = await processes.open(clients[i % 2]);
+    const one = wait(on, "k0");
+    one.then(() => served.push(i), () => {});
+    waiting.push(one);
+    await queued("k0", i + 1);
+  }
+  for (const next of waiting) {
+    assert(await holder.release());
+    holder = await next;
+  }
+  await holder.release();
+  assertEquals(served, served.toSorted((a, b) => a - b));
+  assertEquals(served.length, 20);
+});
+
+test("who waits over a quorum gets it though every word of it is lost", async () => {
+  await using processes = new Processes("k1");
+  const holder = await wait(await processes.open(), "k1");
+  const waiting = wait(await processes.open(), "k1");
+  await queued("k1", 1);
+  let isCut = true;
+  const cutting = (async () => {
+    while (isCut) {
+      for (const { command } of servers) {
+        await command("CLIENT", "KILL", "TYPE", "pubsub");
+      }
+    }
+  })();
+  try {
+    await holder.release();
+    const lock = await waiting;
+    assert(lock.isAcquired());
+    await lock.release();
+  } finally {
+    isCut = false;
+    await cutting;
+  }
+});
+
+test("a turn that a slow server grants late is given back", async () => {
+  await using processes = new Processes("k5");
+  const on = await processes.open(clients[0], {});
+  await (await acquireLock(on, "k5")).release();
+  servers[0].freeze();
+  try {
+    const lock = await wait(on, "k5");
+    servers[0].thaw();
+    assert(await lock.release());
+  } finally {
+    servers[0].thaw();
+  }
+  const { command } = servers[0];
+  await until(
+    "nobody has it",
+    async () => await command("EXISTS", "k5:turn", "k5") === 0,
+    15_000,
+  );
+});
+
+test("who waits for a turn on a server that hangs takes the next server", async () => {
+  await using processes = new Processes("k8");
+  const holder = await wait(await processes.open(clients[0], {}), "k8");
+  const end = new AbortController();
+  const { signal } = end;
+  const options = { ttl: 30, waitMs: Infinity, signal };
+  const waiting = acquireLock(
+    await processes.open(clients[0], {}),
+    "k8",
+    options,
+  );
+  let next: DistributedLock | undefined;
+  waiting.then((lock) => next = lock, () => {});
+  await queued("k8", 1);
+  servers[0].freeze();
+  try {
+    assert(await holder.release());
+    await until("the next has it", () => next, 15_000);
+    assert(await next!.release());
+  } finally {
+    end.abort();
+    servers[0].thaw();
+  }
+});
+
+test("a turn whose release is lost is given back", async () => {
+  await using processes = new Processes("k7");
+  await using wire = await startProxy(servers[0].port);
+  // It does not send again what had no answer.
+  const { open } = clients.find(({ name }) => name === "redis")!;
+  const urls = [wire.url, servers[1].url, servers[2].url];
+  const opened = await Promise.all(urls.map((url) => open(url)));
+  const lock = await wait(redlock(opened.map(({ client }) => client)), "k7");
+  let isLost = false;
+  wire.hangUpOn((words) => !isLost && (isLost = words.includes("k7:turn")));
+  await lock.release();
+  assert(isLost);
+  await (await wait(await processes.open(), "k7")).release();
+  await Promise.all(opened.map(({ close }) => close()));
+});
+
+test("who waits over a quorum gets what another library deletes", async () => {
+  await using processes = new Processes("k2");
+  for (const { command } of servers) {
+    await command("SET", "k2", "theirs", "PX", 10_000);
+  }
+  const waiting = wait(await processes.open(), "k2");
+  const asks = async () => await servers[0].command("EXISTS", "k2:turn") === 1;
+  await until("it has its turn", asks);
+  for (const { command } of servers) await command("DEL", "k2");
+  await (await waiting).release();
+});
+
+test("one who is killed as it waits is not waited for, and leaves no key", async () => {
+  await using processes = new Processes("overlap");
+  const on = await processes.open();
+  const holder = await wait(on, "overlap:0");
+  const rest: DistributedLock[] = [];
+  for (let i = 1; i < 12; i++) rest.push(await wait(on, `overlap:${i}`));
+  const urls = servers.map(({ url }) => url).join();
+  await using other = spawnScript(OVERLAPPER, [
+    ...["quorum", urls, servers[0].url, 7, 30, 60],
+  ]);
+  await queued("overlap:0", 1);
+  const waiting = wait(await processes.open(), "overlap:0");
+  await queued("overlap:0", 2);
+  other.kill("SIGKILL");
+  await other.exited;
+  await holder.release();
+  await (await waiting).release();
+  for (const lock of rest) await lock.release();
+});
+
+test("a lock over a quorum that nobody else wants costs two commands a server, and two for the turn", async () => {
+  await using processes = new Processes("k4");
+  const on = await processes.open();
+  // Scripts are known by then.
+  await (await wait(on, "k4")).release();
+  await nothingLeft("k4");
+  const calls = async (server: RedisServer) => {
+    const stats = String(await server.command("INFO", "commandstats"));
+    return Object.fromEntries(
+      [...stats.matchAll(/cmdstat_(\S+):calls=(\d+)/g)].map((
+        [, name, calls],
+      ) => [name, Number(calls)]),
+    );
+  };
+  for (const { command } of servers) await command("CONFIG", "RESETSTAT");
+  for (let i = 0; i < 10; i++) {
+    const lock = await acquireLock(on, "k4", { waitMs: 1_000 });
+    // A vote that comes behind the release is freed by one more.
+    await until("all have voted", async () => {
+      const votes = servers.map(({ command }) => command("EXISTS", "k4"));
+      return (await Promise.all(votes)).every((vote) => vote === 1);
+    });
+    assert(await lock?.release());
+  }
+  for (const [i, server] of servers.entries()) {
+    const count = i === 0 ? 20 : 10;
+    await until("all are done", async () => {
+      const { set, evalsha } = await calls(server);
+      return set === count && evalsha === count;
+    });
+    const { eval: evals, publish } = await calls(server);
+    assertEquals([evals, publish], [undefined, undefined]);
+  }
+});
+
+test("overlapping sets over a quorum never meet, nor wait for each other", async () => {
+  await using processes = new Processes("sets");
+  const seed = Number(process.env.SOAK_SEED ?? Math.random() * 1e6 | 0);
+  const outcome = await overlap({
+    on: [await processes.open(), await processes.open(clients[1])],
+    clients: 30,
+    seconds: 1,
+    prefix: "sets",
+    waitMs: 25_000,
+    ttl: 30,
+    random: randomBy(seed),
+    ledger: ledgerHere(),
+  });
+  assertEquals(outcome.strange, [], `seed ${seed}`);
+  assert(outcome.served >= 30, `${outcome.served} served`);
+});
+
+test("a client that is closed right after its release over a quorum leaves nothing that others wait for", async () => {
+  await using processes = new Processes("k6");
+  const own = await Promise.all(servers.map(({ url }) => clients[0].open(url)));
+  const on = redlock(own.map(({ client }) => client));
+  const holder = await wait(on, "k6");
+  const waiting = acquireLock(await processes.open(), "k6", {
+    ttl: 30,
+    waitMs: 10_000,
+    throwOnFail: true,
+  });
+  await queued("k6", 1);
+  assert(await holder.release());
+  await Promise.all(own.map(({ close }) => close()));
+  await (await waiting).release();
+});
+
+test("releaseAll() ends the subscription by which turns were waited for", async () => {
+  await using processes = new Processes("ending");
+  const [holder, waiter] = [await processes.open(), await processes.open()];
+  await using _ = await acquireLock(holder, "ending", { waitMs: 30_000 });
+  const waiting = acquireLock(waiter, "ending", { waitMs: 30_000 })
+    .catch((error) => error.name);
+  const isSubscribed = () =>
+    waiter.servers!.some(({ queue }) => queue!.isSubscribed);
+  await until("it has subscribed", isSubscribed);
+  await releaseAll(waiter);
+  assertEquals([isSubscribed(), await waiting], [false, "LockBackendError"]);
+});

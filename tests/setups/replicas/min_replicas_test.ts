@@ -1,0 +1,206 @@
+/**
+ * A server that wants more replicas than there are takes no writes. Redis before
+ * 6.2.7 forgets that in scripts: there is one to be had by `PATH`.
+ */
+import { assertEquals, assertRejects } from "@std/assert";
+
+import { acquireLock, LockBackendError, withLock } from "@dreamer/utils/lock";
+import { RedisBackend } from "../../../src/backends/redis/backend.ts";
+import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
+import { clients } from "../../support/clients.ts";
+import { claimOf, direct } from "../../support/direct.ts";
+import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(() => server.stop());
+
+const want = (replicas: number) =>
+  server.command("CONFIG", "SET", "min-replicas-to-write", replicas);
+
+for (const { name, open } of clients) {
+  test(`${name}: with too few replicas nothing is granted, to nobody`, async () => {
+    const key = `few:${name}`;
+    await want(1);
+    try {
+      await using it = await open(server.url);
+      const ways = [{}, { waitMs: 1_500 }, { fencing: true }];
+      for (const options of name === "minimal" ? ways.slice(0, 2) : ways) {
+        const error = await assertRejects(
+          () => acquireLock(it.client, key, options),
+          LockBackendError,
+        );
+        assertEquals(error.reply, "NOREPLICAS", JSON.stringify(options));
+        assertEquals(await server.command("EXISTS", key), 0);
+      }
+      const waiting = withLock(it.client, key, () => 7, { waitMs: 10_000 });
+      await want(0);
+      assertEquals(await waiting, 7);
+      // Whoever gave up waiting is taken out of the queue by now.
+      await timersEnd();
+    } finally {
+      await want(0);
+    }
+  });
+}
+
+/** Redis 7 without what tells its scripts that it is no older one. */
+function oldServer(sent: string[]): Partial<RedisAdapter> {
+  return {
+    setIfAbsent(key, value, unit, amount) {
+      sent.push(`SET ${key}`);
+      return server.command("SET", key, value, unit, amount, "NX");
+    },
+    eval(lua, keys, args) {
+      sent.push("EVAL");
+      const old = lua.replaceAll("redis.REDIS_VERSION_NUM", "nil");
+      return server.command("EVAL", old, keys.length, ...keys, ...args);
+    },
+  };
+}
+
+test("an old server that wants no replicas gets each command at once, and no other", async () => {
+  const sent: string[] = [];
+  const backend = direct(server, oldServer(sent));
+  const claim = claimOf("at-once");
+  await backend.tryAcquire(claim);
+  const releasing = backend.release(claim);
+  // The client may be closed next, or be asked for the same lock.
+  assertEquals(sent, ["EVAL", "EVAL"]);
+  assertEquals((await backend.tryAcquire(claimOf("at-once"))).granted, true);
+  assertEquals(await releasing, "done");
+  assertEquals(sent, ["EVAL", "EVAL", "SET at-once"]);
+});
+
+test("an old server runs scripts by their hash, also after it forgot them", async () => {
+  const sent: string[] = [];
+  const backend = direct(server, {
+    ...oldServer(sent),
+    evalSha(sha, keys, args) {
+      sent.push("EVALSHA");
+      return server.command("EVALSHA", sha, keys.length, ...keys, ...args);
+    },
+  });
+  const claim = claimOf("by-hash");
+  await backend.tryAcquire(claim);
+  const renew = async () => {
+    sent.length = 0;
+    await backend.extend([claim]);
+    return sent.join();
+  };
+  await until("the hash is known", async () => await renew() === "EVALSHA");
+  await server.command("SCRIPT", "FLUSH");
+  assertEquals([await renew(), await renew()], ["EVALSHA,EVAL", "EVALSHA"]);
+  await want(1);
+  try {
+    assertEquals(await renew(), "EVALSHA,SET {by-hash}:check");
+  } finally {
+    await want(0);
+  }
+});
+
+test("an old server that wants replicas is asked by a plain write first", async () => {
+  const sent: string[] = [];
+  const port = oldServer(sent);
+  const backend = direct(server, port);
+  // Its plain attempts are scripts, too.
+  const unproven = direct(server, { ...port, unverified: { client: {} } });
+  const { now } = performance;
+  let passedMs = 0;
+  performance.now = () => now.call(performance) + passedMs;
+  try {
+    const first = { ...claimOf("k"), fencing: false };
+    assertEquals((await backend.tryAcquire(first)).granted, true);
+    assertEquals(sent.splice(0), ["EVAL"], "one round trip");
+    await unproven.release(claimOf("k"));
+    assertEquals((await unproven.tryAcquire(claimOf("k"))).granted, false);
+    sent.length = 0;
+    const doings = [
+      () => backend.extend([first]).then(([answer]) => answer),
+      () => unproven.tryAcquire(claimOf("k")).catch((error) => error),
+      () =>
+        backend.queue.enqueue([{ ...claimOf("k"), fencing: false }])
+          .then(([answer]) => answer),
+      () => backend.tryAcquireFenced(claimOf("k")).catch((error) => error),
+    ];
+    // Set after the first lock of this client.
+    await want(1);
+    for (const does of doings.slice(0, 2)) {
+      assertEquals((await does()).reply, "NOREPLICAS");
+      assertEquals(sent.splice(0), ["EVAL", "SET {k}:check"]);
+    }
+    for (const replicas of [0, 1]) {
+      await want(replicas);
+      for (const does of doings) {
+        passedMs += 1_000;
+        const answer = await does();
+        const isRefused = answer instanceof LockBackendError;
+        assertEquals(isRefused && answer.reply, replicas > 0 && "NOREPLICAS");
+        const script = replicas > 0 ? [] : ["EVAL"];
+        assertEquals(sent.splice(0), ["SET {k}:check", ...script]);
+      }
+    }
+    // The server counts its replicas once a second: so often it is asked.
+    await want(0);
+    await doings[0]();
+    await doings[0]();
+    assertEquals(sent, ["SET {k}:check", "EVAL", "EVAL"]);
+  } finally {
+    performance.now = now;
+    await want(0);
+  }
+});
+
+for (const first of ["rename", "shorten"] as const) {
+  test(`an old server is asked so also by a client that begins with ${first}()`, async () => {
+    const [given, next] = [claimOf(first), claimOf(first)];
+    await direct(server).tryAcquire(given);
+    const sent: string[] = [];
+    const backend = direct(server, oldServer(sent));
+    if (first === "rename") await backend.rename(given, next.owner);
+    else await backend.shorten(given);
+    await want(1);
+    try {
+      await backend.extend([first === "rename" ? next : given], true);
+      assertEquals(sent.at(-1), `SET {${first}}:check`);
+    } finally {
+      await want(0);
+    }
+  });
+}
+
+test("an old server is not sent one more guard for each backend of a client", async () => {
+  const port = oldServer([]) as RedisAdapter;
+  for (let i = 0; i < 200; i++) {
+    const backend = new RedisBackend(port);
+    const claim = claimOf("many backends");
+    assertEquals((await backend.tryAcquire(claim)).granted, true);
+    await backend.release(claim);
+  }
+});
+
+for (const word of ["OOM", "NOPERM"]) {
+  test(`an old server without replicas gets no renewal if the write meets ${word}`, async () => {
+    const old = oldServer([]);
+    let renewals = 0;
+    const backend = direct(server, {
+      setIfAbsent: () => Promise.reject(new Error(`${word} refused`)),
+      async eval(lua, keys, args) {
+        if (args.length > 0 && !lua.includes("mayWantReplicas")) renewals++;
+        return await old.eval!(lua, keys, args);
+      },
+    });
+    const claim = claimOf(word);
+    await backend.tryAcquire(claim);
+    await want(1);
+    try {
+      const [error] = await backend.extend([claim]);
+      assertEquals([Object(error).reply, renewals], ["NOREPLICAS", 0]);
+    } finally {
+      await want(0);
+    }
+    assertEquals(await backend.extend([claim]), ["done"]);
+  });
+}

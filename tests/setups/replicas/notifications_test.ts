@@ -1,0 +1,81 @@
+/**
+ * After a managed failover with open connections, processes are subscribed at a server
+ * that is a replica now. What its primary publishes reaches them, but isn't counted there.
+ */
+import { assertEquals } from "@std/assert";
+import { Redis } from "ioredis";
+
+import { CHANNEL } from "../../../src/backends/shared/subscription.ts";
+import { claimOf, direct } from "../../support/direct.ts";
+import { startRedis } from "../../support/redis_server.ts";
+import { test } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+/** How version 0.2.0 of the first day notifies a waiter: it returns how many heard it. */
+const FORMER_NOTIFY = `local inbox, message = ARGV[1], ARGV[2]
+local channel = "lock:inbox:" .. inbox
+if string.sub(inbox, -1) == "*" and
+  redis.pcall("PUBSUB", "NUMSUB", channel)[2] == 0 then return 0 end
+return redis.pcall("PUBLISH", channel, message)`;
+
+test("a waiter that the server does not see is not told that it has the lock", async () => {
+  await using primary = await startRedis({
+    args: ["--repl-diskless-sync-delay", "0"],
+  });
+  await using replica = await startRedis({
+    args: ["--replicaof", "127.0.0.1", `${primary.port}`],
+  });
+  const subscriber = new Redis(replica.url);
+  try {
+    const inbox = "f39c4d5db88d1635";
+    const heard: string[] = [];
+    subscriber.on("message", (_, message) => heard.push(message));
+    await subscriber.subscribe(CHANNEL + inbox);
+    const backend = direct(primary);
+    const kinds = { plain: [0, false], fenced: [0, true], shared: [2, false] };
+    for (const [key, [permits, fencing]] of Object.entries(kinds)) {
+      const holder = claimOf(key);
+      await backend.tryAcquire(holder);
+      const waiters = [1, 2].map(() => ({
+        ...claimOf(key, Number(permits), inbox),
+        fencing: Boolean(fencing),
+      }));
+      await backend.queue.enqueue(waiters);
+      assertEquals(await backend.release(holder), "done");
+      assertEquals(await primary.command("EXISTS", key), 0, key);
+    }
+    // It comes behind all that was published before.
+    await until("it hears the primary", async () => {
+      await primary.command("PUBLISH", CHANNEL + inbox, "last");
+      return heard.includes("last");
+    });
+    assertEquals(heard.filter((message) => message !== "last"), []);
+  } finally {
+    subscriber.disconnect();
+  }
+});
+
+test("nor does an earlier version tell it so", async () => {
+  await using primary = await startRedis();
+  await using replica = await startRedis({
+    args: ["--replicaof", "127.0.0.1", `${primary.port}`],
+  });
+  const subscriber = new Redis(replica.url);
+  try {
+    const inbox = direct(primary, { listen: () => () => {} }).queue.inbox!;
+    const heard: string[] = [];
+    subscriber.on("message", (_, message) => heard.push(message));
+    await subscriber.subscribe(CHANNEL + inbox);
+    await until("it hears the primary", async () => {
+      await primary.command("PUBLISH", CHANNEL + inbox, "first");
+      return heard.length > 0;
+    });
+    const notify = ["EVAL", FORMER_NOTIFY, 0, inbox, "turn"] as const;
+    assertEquals(await primary.command(...notify), 0);
+    await primary.command("PUBLISH", CHANNEL + inbox, "last");
+    await until("it hears the last", () => heard.includes("last"));
+    assertEquals(heard.filter((message) => message === "turn"), []);
+  } finally {
+    subscriber.disconnect();
+  }
+});

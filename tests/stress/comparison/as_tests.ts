@@ -1,0 +1,59 @@
+/** Runs scenarios of the fault comparison as tests. */
+import { assert, assertEquals } from "@std/assert";
+
+import { type Result, runScenario } from "./run_scenario.ts";
+import type { Scenario } from "./scenario.ts";
+import { failureOf } from "./verdict.ts";
+import {
+  redisMissing,
+  type RedisServer,
+  startRedis,
+} from "../../support/redis_server.ts";
+import { test } from "../../support/test.ts";
+
+/** Each has three processes or so, which mostly sleep. */
+const AT_ONCE = 8;
+
+export type NamedTest = [name: string, fn: () => Promise<void>];
+
+let register: Promise<RedisServer> | undefined;
+
+/** Runs a scenario with a library, by its name. */
+export async function run(
+  scenario: Scenario,
+  library: string,
+): Promise<Result> {
+  register ??= startRedis();
+  const result = await runScenario(scenario, library, (await register).url);
+  assert(result !== undefined, "the scenario does not apply");
+  return result;
+}
+
+/** The test that our lock has no failure in it. */
+export function survives(scenario: Scenario): NamedTest {
+  return testOf(scenario, "ours");
+}
+
+/** The same on PostgreSQL, for those that can happen there. */
+export function surviveOnPostgres(all: readonly Scenario[]): NamedTest[] {
+  return all.filter(({ redisOnly }) => redisOnly === undefined)
+    .map((scenario) => testOf(scenario, "ours on PostgreSQL"));
+}
+
+function testOf(scenario: Scenario, library: string): NamedTest {
+  return [`${library}: ${scenario.title}`, async () => {
+    const result = await run(scenario, library);
+    const failure = failureOf(scenario, result);
+    assertEquals(failure, undefined, JSON.stringify(result));
+  }];
+}
+
+/** Runs the tests of a file, some at a time. */
+export function runAll(name: string, tests: readonly NamedTest[]): void {
+  const missing = redisMissing();
+  if (missing === undefined) {
+    test.sideBySide(tests, async () => (await register)?.stop(), {
+      atOnce: AT_ONCE,
+    });
+  } else test.unavailable(name, missing);
+}

@@ -1,0 +1,25 @@
+/** What `npm run faults -- --write` puts into the pages. */
+import { assertEquals, assertStringIncludes, assertThrows } from "@std/assert";
+
+import type { Results } from "./compare.ts";
+import { withSection } from "./document.ts";
+import { scenarios } from "./scenarios/all.ts";
+import { summary } from "./table.ts";
+import { test } from "../../support/test.ts";
+
+const BEGIN = "<!-- begin: npm run faults -- --write -->";
+
+test("a new section replaces the one between the markers, and nothing else", () => {
+  const page = `# Guarantees\n\n${BEGIN}\n\nfirst\n\n<!-- end -->\n\n## More\n`;
+  assertEquals(withSection(page, "second"), page.replace("first", "second"));
+  assertThrows(() => withSection("# Guarantees\n", "text"), Error, BEGIN);
+});
+
+test("the summary counts what each library took part in", () => {
+  const results: Results = new Map(
+    scenarios.map((
+      scenario,
+    ) => [scenario, { ours: undefined, redlock: undefined }]),
+  );
+  assertStringIncludes(summary(results), "| 0 of 0 | 0 of 0 |");
+});

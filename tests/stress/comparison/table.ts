@@ -1,0 +1,98 @@
+/** Writes the results as a section of the documentation. */
+import { readFileSync } from "node:fs";
+import process from "node:process";
+
+import type { Results } from "./compare.ts";
+import { compared } from "./libraries/all.ts";
+import { describe, failureOf } from "./verdict.ts";
+
+const LEGEND =
+  `Each library is called as its documentation shows, on a client with default
+settings, except that ioredis has \`failoverDetector\` for Sentinel. While a library
+reports its lock as held, the client writes to a register on another server every
+10 ms. The register reveals overlapping holders, whatever the library reports.
+
+- **✓**: there were never two holders, and the next client got the lock.
+- **✗**: the library failed. After **two holders** comes the number of writes from a
+  client whose successor already had the lock.
+- **told**: how long after the fault the holder learned that it had lost the lock.
+- **kept**: the holder kept the lock until it released it.
+- **next**: how long the next client took to get the lock, counted from the release
+  if there was one, and otherwise from the fault.
+- **\\***: no lock on a single server can prevent a second holder here, but a
+  resource can reject the first holder's writes by checking
+  [fencing tokens](fencing.md). Only writes that the register accepted are counted.
+- **–**: the library can't cancel a wait, or PostgreSQL has no such fault.
+
+These results come from a single run. Where only one or two writes were stale,
+another run may show none.`;
+
+/**
+ * The section, without a heading.
+ *
+ * @param servers Their names and versions.
+ */
+export function section(results: Results, servers: string): string {
+  const names = Object.keys([...results.values()][0] ?? {});
+  const rows = [...results].map(([scenario, byLibrary]) => [
+    scenario.needsFencing ? `${scenario.title} \\*` : scenario.title,
+    ...names.map((name) => {
+      const result = byLibrary[name];
+      if (result !== undefined) return describe(scenario, result);
+      const isPostgres = compared[name].server === "postgres";
+      return isPostgres ? `– ${scenario.redisOnly}` : "–";
+    }),
+  ]);
+  const totals = names.map((name) => `**${passedBy(name, results)}**`);
+  const setup = names.map((name) => {
+    const { packages, usage } = compared[name];
+    return `- **${name}** (${packages.map(withVersion).join(", ")}): ${usage}`;
+  });
+  return [
+    LEGEND,
+    table(["Fault", ...names], [...rows, ["**✓**", ...totals]]),
+    `Leases last 2 s, or 10 s where the holder has to keep its lock. Measured with \`npm run faults\` on Node ${process.versions.node}, ${servers}.`,
+    setup.join("\n"),
+  ].join("\n\n");
+}
+
+/** The summary for the README. */
+export function summary(results: Results): string {
+  const fenced = [...results.keys()].filter((it) => it.needsFencing).length;
+  const names = Object.keys([...results.values()][0] ?? {});
+  return `We put each library through the same faults, such as a paused process, a server
+restart and a failover. A library passes if there is never a second holder and the next client gets the lock. For
+${fenced} of the faults, this requires [fencing tokens](docs/fencing.md).
+
+${
+    table(names.map((name) => name.replace("ours", "this library")), [
+      names.map((name) => passedBy(name, results)),
+    ])
+  }
+
+See the [results for each fault](docs/guarantees.md#seen-under-faults).`;
+}
+
+/** For example, `13 of 22`. Faults that don't apply to the library are left out. */
+function passedBy(name: string, results: Results): string {
+  const all = [...results].flatMap(([scenario, { [name]: result }]) =>
+    result === undefined ? [] : [failureOf(scenario, result)]
+  );
+  const passed = all.filter((failure) => failure === undefined).length;
+  return `${passed} of ${all.length}`;
+}
+
+function table(head: readonly string[], rows: readonly string[][]): string {
+  return [head, head.map(() => "---"), ...rows]
+    .map((cells) => `| ${cells.join(" | ")} |`).join("\n");
+}
+
+/** `redlock 5.0.0-beta.2` */
+function withVersion(name: string): string {
+  const manifest = new URL(
+    `../../../tools/bench/node_modules/${name}/package.json`,
+    import.meta.url,
+  );
+  const { version } = JSON.parse(readFileSync(manifest, "utf8"));
+  return `${name} ${version.replace(/^v/, "")}`;
+}

@@ -1,0 +1,161 @@
+/**
+ * The scripts of the wait queue handle the usual cases first, in few calls. From random
+ * states, these have to lead to the same keys, replies and messages as the general case.
+ */
+import { assert, assertEquals } from "@std/assert";
+
+import {
+  ENQUEUE,
+  ENQUEUE_SOON,
+  RELEASE_SOON,
+  RELEASE_TO_NEXT,
+  SEVERAL,
+} from "../../../src/backends/redis/scripts/queue.ts";
+import { randomOf } from "../../support/queue_world.ts";
+import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { after, before, test } from "../../support/test.ts";
+
+const SCHEDULES = 3_000;
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(() => server.stop());
+
+const functions = (enqueue: string, release: string) =>
+  `{enqueue = function(KEYS, ARGV) ${enqueue} end,
+  release = function(KEYS, ARGV) ${release} end}`;
+
+/**
+ * Runs a schedule with the whole scripts on the first four keys, and with the general case
+ * alone on the others. Both see the same clock. Nobody listens to an inbox with `dead`.
+ *
+ * Returns in how many steps the whole scripts needed fewer calls, and the first step with
+ * another outcome, if there is one.
+ */
+const COMPARE = `local server, schedule = redis, cjson.decode(ARGV[1])
+local seconds, micros = unpack(redis.call("TIME"))
+local step, calls, messages
+local function call(command, key, ...)
+  calls = calls + 1
+  if command == "TIME" then
+    return {tostring(seconds + step[1]), tostring(micros - micros % 1000)}
+  elseif command == "PTTL" then
+    -- Rounded up, as time passes on some servers while a script runs.
+    local left = server.call("PTTL", key)
+    return left < 0 and left or math.ceil(left / 1000) * 1000
+  end
+  local channel = command == "PUBSUB" and ... or key
+  if not string.find(channel, "^lock:inbox:") then
+    return server.call(command, key, ...)
+  end
+  local heard = string.find(channel, "dead") and 0 or 1
+  if command == "PUBSUB" then return {channel, heard} end
+  if command == "PUBLISH" and not schedule.mayPublish then
+    return {err = "NOPERM"}
+  end
+  messages[#messages + 1] = {command, key, ...}
+  return heard
+end
+local redis = {call = call, pcall = call}
+local whole = ${functions(ENQUEUE.lua, RELEASE_TO_NEXT.lua)}
+local general = ${
+  functions(
+    ENQUEUE.lua.replace(ENQUEUE_SOON, ""),
+    RELEASE_TO_NEXT.lua.replace(RELEASE_SOON, ""),
+  )
+}
+local function run(scripts, lock, queue, fence, holders)
+  calls, messages = 0, {}
+  local args = {unpack(step, 3)}
+  if args[1] == "holder" then args[1] = server.call("GET", lock) or "" end
+  local reply = scripts[step[2]]({lock, queue, fence, holders}, args)
+  if type(reply) ~= "table" then reply = {reply, ""} end
+  local needed = calls
+  return cjson.encode({
+    reply, messages, server.call("GET", lock), call("PTTL", lock),
+    server.call("ZRANGE", queue, 0, -1, "WITHSCORES"), call("PTTL", queue),
+    server.call("GET", fence), call("PTTL", fence),
+    server.call("ZRANGE", holders, 0, -1, "WITHSCORES"), call("PTTL", holders)
+  }), needed
+end
+for _, command in ipairs(schedule.setup) do
+  for first = 0, 4, 4 do
+    server.call(command[1], KEYS[first + command[2]], unpack(command, 3))
+  end
+end
+local saved = 0
+for i, each in ipairs(schedule.steps) do
+  step = each
+  local outcome, few = run(whole, unpack(KEYS, 1, 4))
+  local expected, many = run(general, unpack(KEYS, 5, 8))
+  if outcome ~= expected then return {saved, i, outcome, expected} end
+  if few < many then saved = saved + 1 end
+end
+server.call("DEL", unpack(KEYS))
+return {saved}`;
+
+const KEYS = ["a", "b"].flatMap((key) =>
+  ["", ":line", ":fence", ":holders"].map((end) => key + end)
+);
+const INBOXES = ["aa", "aa", "bb", "dead", "", "cc*", "dead*"];
+const LABELS = ["", "", ":", ":a&b", ":#*", ':"\n', ":1 0 a@b", ":ü%d"];
+const OTHERS = ["1", "a session", "f".repeat(32), "f&".repeat(40)];
+
+/** A random state, and what is asked of the scripts from there on. */
+function scheduleOf(seed: number) {
+  const random = randomOf(seed);
+  const pick = <T>(from: readonly T[]) =>
+    from[Math.floor(random() * from.length)];
+  const hex = () =>
+    Math.floor(random() * 2 ** 32).toString(16).padStart(8, "0");
+  const isPlain = random() < 0.4;
+  const members = Array.from({ length: 6 }, () => {
+    const isFenced = !isPlain && random() < 0.2;
+    const sharing = isPlain ? "" : pick(["", "", "&", "&2"]);
+    const owner = `${hex()}${hex()}${hex()}${hex()}@${pick(INBOXES)}` +
+      `${isFenced ? "#" : ""}${sharing}${pick(LABELS)}`;
+    return `${pick([10_000, 30_000])} ${isFenced ? 1 : 0} ${owner}`;
+  });
+  const owners = members.map((member) => member.replace(/^\d+ \d /, ""));
+  const now = Date.now();
+  const setup: (string | number)[][] = [];
+  const holder = pick([undefined, owners[0], owners[0], pick(OTHERS), SEVERAL]);
+  if (holder !== undefined) {
+    setup.push(["SET", 1, holder, ...random() < 0.2 ? [] : ["PX", 20_000]]);
+  }
+  if (holder === SEVERAL) {
+    setup.push(["ZADD", 4, now + 20_000, owners[0], now - 20_000, owners[1]]);
+    setup.push(["PEXPIRE", 4, 20_000]);
+  }
+  for (const member of members.slice(2, 2 + pick([0, 0, 1, 2, 3]))) {
+    // Some came before the clock was set back.
+    const at = now + pick([-9_000, -9_000, -8_000, 60_000]);
+    setup.push(["ZADD", 2, `${at}000`, member], ["PEXPIRE", 2, 9_000]);
+  }
+  const steps = Array.from({ length: 5 }, (_, i) =>
+    random() < 0.5
+      ? [
+        ...[i, "enqueue", pick(members)],
+        pick(["", "", "", "-", `${now - 8_500}000`]),
+        random() < 0.9 ? "" : pick(members),
+      ]
+      : [
+        ...[i, "release", random() < 0.8 ? "holder" : pick(owners)],
+        pick(["", "aa"]),
+        random() < 0.8 ? "" : pick(members),
+        random() < 0.9 ? "" : pick(members),
+      ]);
+  return { setup, steps, mayPublish: random() < 0.9 };
+}
+
+test("the usual cases of the wait queue's scripts do what the general case does", async () => {
+  let saved = 0;
+  for (let seed = 1; seed <= SCHEDULES; seed++) {
+    const schedule = JSON.stringify(scheduleOf(seed));
+    const reply = await server.command("EVAL", COMPARE, 8, ...KEYS, schedule);
+    const [count, step, outcome, expected] = reply as [number, ...unknown[]];
+    assertEquals(outcome, expected, `seed ${seed}, step ${step}: ${schedule}`);
+    saved += count;
+  }
+  assert(saved > SCHEDULES / 2, `${saved} usual cases`);
+});

@@ -1,0 +1,31 @@
+/**
+ * A process that calls `once()` many times at the same moment. Says when it runs the
+ * function, which ends when it is told to, and what its callers got.
+ */
+import { once } from "@dreamer/utils/lock";
+import { Redis } from "ioredis";
+import process from "node:process";
+
+import { args, lines, say } from "../child.ts";
+
+const [url, key, callers, ttl] = args;
+const redis = new Redis(url);
+await redis.ping();
+say({ type: "ready" });
+
+const told = lines();
+await told.next();
+let runs = 0;
+const run = async () => {
+  say({ type: "running" });
+  await told.next();
+  return { by: process.pid, runs: ++runs };
+};
+const calls = Array.from(
+  { length: Number(callers) },
+  () => once(redis, key, run, { ttl: Number(ttl) }),
+);
+const results = await Promise.all(calls);
+const different = [...new Set(results.map((result) => JSON.stringify(result)))];
+say({ type: "served", count: results.length, different });
+redis.disconnect();

@@ -1,0 +1,41 @@
+/** The second process of `event_memory_test.ts`: its observer always throws. */
+import { subscribe } from "node:diagnostics_channel";
+import process from "node:process";
+
+import { acquireLock, type LockEvent, withLock } from "@dreamer/utils/lock";
+import { diagnostics, lockChannels } from "@dreamer/utils/lock/diagnostics";
+import { memory } from "@dreamer/utils/lock/memory";
+import { args, say } from "../child.ts";
+import { until } from "../until.ts";
+
+const [by, how] = args;
+const types: string[] = [];
+const uncaught: string[] = [];
+
+function observe({ type }: LockEvent): void {
+  types.push(type);
+  throw new Error(`bad: ${type}`);
+}
+
+if (how === "catch") {
+  process.on("uncaughtException", (error) => void uncaught.push(error.message));
+}
+if (by === "subscriber") {
+  for (const name of Object.values(lockChannels)) {
+    subscribe(name, (message) => observe(message as LockEvent));
+  }
+}
+const here = memory({ onEvent: by === "onEvent" ? observe : diagnostics() });
+
+const result = await withLock(here, "report", async (lock) => {
+  await lock.extend();
+  return "fn's value";
+});
+const lock = await acquireLock(here, "report", { ttl: 0.05 });
+await acquireLock(here, "report", { throwOnFail: false });
+await until("the lock is lost", () => lock.signal.aborted);
+if (lock.isAcquired()) throw new Error("not lost");
+if (how === "catch") {
+  await until("the last is caught", () => uncaught.length === types.length);
+}
+say({ type: "done", types, uncaught, result });

@@ -1,0 +1,35 @@
+/** A process that uses locks in the way that its argument names, and prints its warnings. */
+import process from "node:process";
+
+import { acquireLock, DistributedLock, withLock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
+import { Redlock } from "@dreamer/utils/lock/redlock";
+import { Lock } from "@dreamer/utils/lock/upstash";
+import { say } from "../child.ts";
+
+const on = memory();
+const LONG_MS = 30_000_000;
+
+const ways: Record<string, () => Promise<unknown>> = {
+  async option() {
+    await acquireLock(on, "a", { ttl: 30_000 });
+    await acquireLock(on, "b", { ttl: 60_000 });
+  },
+  extend: () => withLock(on, "a", (lock) => lock.extend(1_000)),
+  async explicit() {
+    await acquireLock(on, "a", { ttl: 3_600 });
+    const lock = await acquireLock(on, "b", { ttlMs: LONG_MS });
+    await lock.extend({ ttlMs: LONG_MS });
+    await DistributedLock.resume(on, JSON.stringify(lock));
+    await new Lock({ id: "c", redis: on, lease: LONG_MS }).acquire();
+    await (await new Redlock([on]).acquire("d", LONG_MS))!.extend(LONG_MS);
+    const mutex = new RedisMutex({ client: on, lockTimeout: LONG_MS });
+    await mutex.withLock("e", () => {});
+  },
+};
+
+const warnings: string[] = [];
+process.emitWarning = (text) => void warnings.push(String(text));
+await ways[process.argv[2]]();
+say({ type: "warnings", warnings });

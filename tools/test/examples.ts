@@ -1,0 +1,72 @@
+/**
+ * Runs the examples of the documentation, with servers at hand for those that
+ * want one: Redis, one that speaks HTTP, and PostgreSQL:
+ *
+ *     deno test -A tools/test/examples.ts -- README.md docs src
+ *
+ * They share a process. `deno test --doc` loads the library and its clients anew
+ * for each, which takes ten times as long as all examples do.
+ */
+import { existsSync, readdirSync, readFileSync, statSync } from "node:fs";
+import { dirname, join } from "node:path";
+import process from "node:process";
+
+import { startPostgres } from "../../tests/support/postgres_server.ts";
+import { startRedis } from "../../tests/support/redis_server.ts";
+import { after, test } from "../../tests/support/test.ts";
+import { startUpstash } from "../../tests/support/upstash_server.ts";
+
+/** A block of code in Markdown or in a doc comment, unless it is ignored. */
+const BLOCK = /^( *\* |)```[jt]s\n([^]*?)^\1```$/gm;
+
+const server = await startRedis();
+const postgres = await startPostgres();
+const rest = await startUpstash(server.url);
+after(async () => {
+  await rest.stop();
+  await Promise.all([server.stop(), postgres.stop()]);
+});
+Object.assign(process.env, {
+  DATABASE_URL: postgres.url,
+  REDIS_URL: server.url,
+  UPSTASH_REDIS_REST_URL: rest.url,
+  UPSTASH_REDIS_REST_TOKEN: rest.token,
+  // Of an example that serves requests: a free one.
+  PORT: "0",
+});
+
+for (const path of Deno.args.flatMap(filesIn)) {
+  const text = readFileSync(path, "utf8");
+  for (const { index, 1: margin, 2: block } of text.matchAll(BLOCK)) {
+    const line = text.slice(0, index).split("\n").length;
+    const code = block.split("\n").map((line) => line.slice(margin.length))
+      .join("\n");
+    const url = moduleOf(code, importsOf(path));
+    test(`${path}:${line}`, () => import(url), {
+      allowTimers: "an example may end while it holds a lock",
+    });
+  }
+}
+
+/** The URL of a module with that code, whose imports are those of a package. */
+function moduleOf(code: string, imports: Record<string, string>): string {
+  const resolved = code.replace(
+    /(?<= from ")[^"]+(?=";$)/gm,
+    (name) => imports[name] ?? name,
+  );
+  return `data:application/typescript,${encodeURIComponent(resolved)}`;
+}
+
+/** What the nearest `deno.json` says that names stand for. */
+function importsOf(path: string): Record<string, string> {
+  const folder = dirname(path);
+  const manifest = join(folder, "deno.json");
+  return existsSync(manifest)
+    ? JSON.parse(readFileSync(manifest, "utf8")).imports ?? {}
+    : importsOf(folder);
+}
+
+function filesIn(path: string): string[] {
+  if (statSync(path).isFile()) return /\.(ts|md)$/.test(path) ? [path] : [];
+  return readdirSync(path).sort().flatMap((name) => filesIn(join(path, name)));
+}

@@ -1,0 +1,141 @@
+/**
+ * Installs what is missing, runs one tier of checks and tests, and prints the sum.
+ *
+ *     npm test
+ *     npm test -- lint tests/unit/core       # these checks and paths, of any tier
+ *     npm test -- tests/faults --runtime bun
+ */
+import { join } from "node:path";
+import process from "node:process";
+import { parseArgs } from "node:util";
+
+import * as bring from "../bring.mjs";
+import { filesIn, isIn } from "./files.mjs";
+import { runCommand, runTests } from "./runtimes.mjs";
+import { CHECKS, FOLDERS, RUNTIMES } from "./tiers.mjs";
+
+const { values: flags, positionals: names } = parseArgs({
+  allowPositionals: true,
+  options: {
+    tier: { type: "string", default: "quick" },
+    runtime: { type: "string" },
+  },
+});
+const isFull = flags.tier === "full";
+if (isFull) process.env.TEST_FULL = "1";
+
+/** Many tests of the full tier compute a lot, and would starve each other. */
+const CONCURRENT_JOBS = isFull ? 1 : 3;
+
+/** What only some folders need. */
+const EXTRAS = {
+  browser: bring.bringBrowser,
+  workerd: bring.bringWorkerd,
+  cliBinary: buildCliBinary,
+};
+
+const testFiles = filesIn(".").filter((file) => file.endsWith("_test.ts"));
+checkArguments();
+const jobs = [...testJobs(), ...checkJobs()];
+
+await Promise.all([
+  bring.bringPackages(),
+  bring.bringBun(),
+  bring.bringDenoPackages(),
+  bring.bringRedis(),
+  bring.bringPostgres(),
+]);
+for (const name of new Set(jobs.flatMap(({ needs = [] }) => needs))) {
+  await EXTRAS[name]();
+}
+
+const sum = { passed: 0, failed: 0 };
+await Promise.all(Array.from({ length: CONCURRENT_JOBS }, async () => {
+  while (jobs.length > 0) await runJob(jobs.shift());
+}));
+console.log(`${sum.passed} passed, ${sum.failed} failed`);
+process.exitCode = sum.failed > 0 ? 1 : 0;
+
+/** Refuses a misspelled argument, which would otherwise run nothing and pass. */
+function checkArguments() {
+  if (!["quick", "slow", "full"].includes(flags.tier)) {
+    throw new Error("--tier must be quick, slow or full");
+  }
+  if (flags.runtime !== undefined && !RUNTIMES.includes(flags.runtime)) {
+    throw new Error(`--runtime must be one of ${RUNTIMES.join(", ")}`);
+  }
+  for (const name of names) {
+    const isCheck = CHECKS.some((check) => check.name === name);
+    if (isCheck || testFiles.some((file) => isIn(file, name))) continue;
+    throw new Error(`"${name}" is neither a check nor a path with tests`);
+  }
+}
+
+function isSelected(checkOrFile, tier) {
+  if (names.length > 0) return names.some((name) => isIn(checkOrFile, name));
+  return isFull || tier === flags.tier;
+}
+
+function checkJobs() {
+  return CHECKS.filter(({ name, tier }) => isSelected(name, tier))
+    .map((check) => ({
+      name: check.name,
+      run: () => runCommand(check.runtime, check),
+    }));
+}
+
+/** Returns one job for each folder and runtime. */
+function testJobs() {
+  return Object.entries(FOLDERS).flatMap(([folder, settings]) => {
+    const files = testFiles.filter((file) =>
+      folderOf(file) === folder && isSelected(file, settings.tier)
+    );
+    if (files.length === 0) return [];
+    return runtimesOf(settings).map((runtime) => ({
+      name: `${folder} (${runtime})`,
+      needs: settings.needs,
+      run: () => runTests(runtime, files),
+    }));
+  });
+}
+
+function folderOf(file) {
+  const deepest = Object.keys(FOLDERS).filter((path) => isIn(file, path)).sort()
+    .at(-1);
+  if (deepest !== undefined) return deepest;
+  throw new Error(`${file} is in no folder of tools/test/tiers.mjs`);
+}
+
+function runtimesOf({ runtimes, isPinned }) {
+  if (isPinned) return runtimes;
+  if (flags.runtime !== undefined) return [flags.runtime];
+  return isFull ? RUNTIMES : runtimes;
+}
+
+async function runJob({ name, run }) {
+  const startedAt = performance.now();
+  const { passed, failed, output } = await run()
+    .catch((error) => ({ passed: 0, failed: 1, output: error.message }));
+  sum.passed += passed;
+  sum.failed += failed;
+  // Leave out the lines of passing tests, but never hide a test that could not run.
+  if (failed > 0) {
+    console.log(output.replace(/^(✔ |.* \.\.\. ok \().*\n/gm, "").trimEnd());
+  } else {for (const [line] of output.matchAll(/^SKIPPED .*/gm)) {
+      console.log(line);
+    }}
+  const seconds = ((performance.now() - startedAt) / 1000).toFixed(1);
+  const status = failed > 0 ? "FAIL" : "ok  ";
+  console.log(
+    `${status} ${name.padEnd(30)}${seconds.padStart(6)} s  ${passed} passed`,
+  );
+}
+
+/** Builds lock-cli once for all its tests, because the binary starts faster than the sources. */
+async function buildCliBinary() {
+  const binary = join(await bring.bringPackages(), ".cache", "lock-cli");
+  const args = ["tools/build_cli.mjs", "--binary", binary];
+  const { failed, output } = await runCommand("node", { args });
+  if (failed) throw new Error(output);
+  process.env.CLI_BINARY = binary;
+}

@@ -1,0 +1,87 @@
+/** Runs test files with a runtime's own test command, and counts the results. */
+import process from "node:process";
+
+import { bringBun, bringDeno, capture } from "../bring.mjs";
+import { compile } from "../compile.mjs";
+import { filesIn } from "./files.mjs";
+
+/** How many files a command runs concurrently. Most tests wait more than they compute. */
+const CONCURRENT_FILES = 3;
+/** Ends a command that hangs. Each test also has its own limit: see tests/support/test.ts. */
+const LIMIT_MS = 1_200_000;
+
+const PROGRAMS = {
+  deno: bringDeno,
+  bun: bringBun,
+  node: () => process.execPath,
+};
+
+/** For each runtime, the command that runs `files`. */
+const COMMANDS = {
+  deno: (files) => ({
+    args: [
+      "test",
+      "-A",
+      "--no-check",
+      "--parallel",
+      ...files,
+    ],
+    env: { DENO_JOBS: String(CONCURRENT_FILES) },
+  }),
+  bun: (files) => ({
+    args: [
+      "test",
+      `--parallel=${CONCURRENT_FILES}`,
+      // Bun would otherwise end a hook after 5 seconds.
+      "--timeout=130000",
+      "--only-failures",
+      // Without the dot, Bun reads a path as a pattern.
+      ...files.map((file) => `./${file}`),
+    ],
+  }),
+  async node(files) {
+    const compiled = await compile([
+      ...files,
+      ...filesIn("tests/support/programs"),
+    ]);
+    return {
+      args: [
+        "--enable-source-maps",
+        "--test",
+        "--test-force-exit",
+        `--test-concurrency=${CONCURRENT_FILES}`,
+        "--test-reporter=spec",
+        ...files.map((file) => compiled[file]),
+      ],
+      env: { COMPILED: JSON.stringify(compiled) },
+    };
+  },
+};
+
+/** Runs a runtime with these arguments. The result counts as one test. */
+export async function runCommand(runtime, { args, env }) {
+  const { code, output } = await capture(await PROGRAMS[runtime](), args, {
+    // Node warns if both color variables are set.
+    env: { ...process.env, NO_COLOR: "1", FORCE_COLOR: undefined, ...env },
+    limitMs: LIMIT_MS,
+  });
+  return { passed: Number(code === 0), failed: Number(code !== 0), output };
+}
+
+/** Where each runtime's summary has the number of tests that passed, and that failed. */
+const SUMMARIES = {
+  deno: [/\| (\d+) passed/g, /\| (\d+) failed/g],
+  bun: [/^ (\d+) pass$/gm, /^ (\d+) fail$/gm],
+  node: [/^\S pass (\d+)$/gm, /^\S fail (\d+)$/gm],
+};
+
+/** Runs test files under a runtime. */
+export async function runTests(runtime, files) {
+  const exit = await runCommand(runtime, await COMMANDS[runtime](files));
+  const [passed, failed] = SUMMARIES[runtime].map((pattern) =>
+    Number([...exit.output.matchAll(pattern)].at(-1)?.[1] ?? 0)
+  );
+  // The command can also fail outside a test, or find no test at all.
+  const hasFailed = exit.failed > 0 || passed === 0;
+  return { passed, failed: failed || Number(hasFailed), output: exit.output };
+}

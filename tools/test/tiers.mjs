@@ -1,0 +1,87 @@
+/** Says which checks and which folders of tests belong to each tier. */
+import { existsSync } from "node:fs";
+import { join, posix } from "node:path";
+
+import { ROOT } from "../bring.mjs";
+import { doorsOf, membersOf } from "../members.mjs";
+
+export const RUNTIMES = ["deno", "bun", "node"];
+
+/**
+ * The folders of tests, roughly from the slowest to the fastest. A test belongs to the deepest
+ * folder that contains it. The full tier runs a folder under every runtime, unless it `isPinned`.
+ */
+export const FOLDERS = {
+  "tests/promises": { tier: "quick", runtimes: RUNTIMES },
+  "tests/features": { tier: "quick", runtimes: RUNTIMES },
+  "tests/unit": { tier: "quick", runtimes: ["bun"] },
+  "tests/project": { tier: "quick", runtimes: ["bun"] },
+  "tests/types": { tier: "quick", runtimes: ["bun"] },
+
+  "tests/faults": { tier: "slow", runtimes: ["deno"] },
+  "tests/setups": { tier: "slow", runtimes: ["bun"] },
+  "cli/tests": { tier: "slow", runtimes: ["bun"], needs: ["cliBinary"] },
+  "tests/timing": { tier: "slow", runtimes: ["bun"] },
+  "tests/stress": { tier: "slow", runtimes: ["bun"] },
+  "tests/compat": { tier: "slow", runtimes: ["deno"] },
+  "tests/clients": { tier: "slow", runtimes: ["deno"] },
+  "tests/runtimes": { tier: "slow", runtimes: RUNTIMES },
+  "nest/tests": { tier: "slow", runtimes: ["node"] },
+  "tests/examples": { tier: "slow", runtimes: ["bun"] },
+  "tests/clients/bun": { tier: "slow", runtimes: ["bun"], isPinned: true },
+  "tests/stress/simulation": {
+    tier: "slow",
+    runtimes: ["bun"],
+    isPinned: true,
+  },
+
+  "tests/release": {
+    tier: "full",
+    runtimes: ["bun"],
+    needs: ["browser", "workerd"],
+  },
+};
+
+const packages = [".", ...membersOf(ROOT)];
+const inPackages = (...paths) =>
+  packages.flatMap((member) => paths.map((path) => posix.join(member, path)))
+    .filter((path) => existsSync(join(ROOT, path)));
+const sources = inPackages("mod.ts", "src");
+const entryPoints = packages
+  .flatMap((member) => doorsOf(ROOT, member).map(({ path }) => path));
+
+/** Commands that pass if they exit with 0. */
+export const CHECKS = [
+  check("quick", "types", "deno check --doc", ...sources, "tests/types"),
+  check("quick", "format", "deno fmt --check"),
+  check("quick", "lint", "deno lint"),
+  check("quick", "doc-lint", "deno doc --lint", ...new Set(entryPoints)),
+  check("quick", "surface", "node tools/surface.mjs"),
+  check("quick", "page", "node tools/page.mjs --check"),
+
+  check(
+    "slow",
+    "test-types",
+    "deno check examples tools tests/stress",
+  ),
+  check("slow", "install", "deno run -A tools/release/try_install.ts"),
+  check(
+    "slow",
+    "doc-examples",
+    "deno test -A --no-check tools/test/examples.ts -- docs",
+    ...inPackages("mod.ts", "src", "README.md"),
+  ),
+  ...inPackages("deno.json").map((manifest) =>
+    check(
+      "slow",
+      "publish",
+      "deno publish --dry-run --allow-dirty --no-check --config",
+      manifest,
+    )
+  ),
+];
+
+function check(tier, name, command, ...paths) {
+  const [runtime, ...args] = command.split(" ");
+  return { tier, name, runtime, args: [...args, ...paths] };
+}
