@@ -300,7 +300,7 @@ for (
   );
 
   const untilWhen = givesUp ? "" : ", until it is back";
-  test(`${name}: a server that is away is an error${untilWhen}`, async () => {
+  test(`${name}: an unreachable server is an error${untilWhen}`, async () => {
     await using own = await startRedis();
     await using it = await open(own.url, { offline: "fail" });
     const lock = await acquireLock(it.client, "held");
@@ -323,7 +323,7 @@ for (
 
   if (isCalled) {
     test(
-      `${name}: a connection to listen by that was cut is had again`,
+      `${name}: a subscription is restored after its connection breaks`,
       async () => {
         await using own = await startRedis();
         await using here = await open(own.url);
@@ -367,7 +367,7 @@ for (
 
   // Of such an object nobody can tell that what it wraps was closed.
   if (hidesEnd) continue;
-  test(`${name}: a closed client is an error, also for who waits`, async () => {
+  test(`${name}: a closed client is an error, also for a waiter`, async () => {
     await using other = await allClients[0].open(server.url);
     const it = await open(server.url);
     const key = `closed: ${name}`;

@@ -1,7 +1,4 @@
-/**
- * Users who may not do all that a lock takes: through every client, as each
- * tells in words of its own that something is forbidden.
- */
+/** Redis users that lack a permission. Each client reports that in its own words. */
 import { assertEquals, assertRejects } from "@std/assert";
 
 import {
@@ -72,7 +69,7 @@ for (const { name, open } of clients) {
     });
   }
 
-  test(`${name}: a lock is not lost because a right is`, async () => {
+  test(`${name}: a revoked permission does not cost a held lock`, async () => {
     await using it = await open(server.url);
     const lock = await acquireLock(it.client, `held:${name}`, { ttl: 60 });
     await without(["-get"], async () => {
@@ -118,7 +115,7 @@ for (const { name, open } of clients) {
     });
   });
 
-  test(`${name}: who has a right to the key alone can release it`, async () => {
+  test(`${name}: a user with access to only the lock's key can release it`, async () => {
     await using it = await open(server.url);
     const key = `alone:${name.replace(" ", "-")}`;
     await without(["resetkeys", `~${key}`], async () => {
@@ -132,7 +129,7 @@ for (const { name, open } of clients) {
 }
 
 for (const { name, open } of clients) {
-  test(`${name}: the error names the keys that a user has no right to`, async () => {
+  test(`${name}: the error names the keys that a user may not access`, async () => {
     await using it = await open(server.url);
     await withLock(it.client, "known", () => {});
     const key = `keys:${name.replace(" ", "-")}`;
@@ -189,7 +186,7 @@ for (const { name, open } of clients) {
   });
 }
 
-test("the check of rights changes no key, also where the lock is held", async () => {
+test("the check of permissions changes no key, also where the lock is held", async () => {
   await using it = await clients[0].open(server.url);
   await server.command("SET", "seats", "somebody", "PX", 60_000);
   await server.command("SET", "seats:free", 42);

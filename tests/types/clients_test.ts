@@ -1,7 +1,4 @@
-/**
- * What may be handed in without a cast, and what comes out: the compiler is the
- * test here, and `deno check` its runner. None of the clients ever connects.
- */
+/** Every client is accepted without a cast, which the type check verifies. None of them connects. */
 import { assertInstanceOf, assertThrows } from "@std/assert";
 import { Redis as Upstash } from "@upstash/redis";
 import { GlideClient, GlideClusterClient } from "@valkey/valkey-glide";

@@ -1,4 +1,4 @@
-/** The type of a result of `once()`: the compiler is the test, and `deno test` its runner. */
+/** The result type of `once()`. The type check of `npm test` makes these tests fail. */
 import { once, withLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../support/test.ts";

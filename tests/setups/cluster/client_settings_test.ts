@@ -1,4 +1,4 @@
-/** What clients need in a Cluster: to be made for it, and the rights to ask for its nodes. */
+/** A Cluster needs a Cluster client, with the permission to list the nodes. */
 import { assertEquals, assertMatch, assertRejects } from "@std/assert";
 import { GlideClusterClient } from "@valkey/valkey-glide";
 import { Cluster } from "ioredis";
@@ -24,7 +24,7 @@ before(async () => void (cluster = await startCluster()));
 after(() => cluster.stop());
 
 for (const { name, open } of clients) {
-  test(`${name}: a key of another node is an error at once, for who waits as well`, async () => {
+  test(`${name}: a key of another node fails immediately, also for a waiter`, async () => {
     // The slot of "foo" is the third's.
     await using it = await open(cluster.urls[0]);
     const ways = [{}, { waitMs: Infinity }, { fencing: true }];

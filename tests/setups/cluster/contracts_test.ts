@@ -92,7 +92,7 @@ for (const { name, isCalled, open } of clusterClients) {
   }, PATIENT);
 
   test(
-    `${name}: who comes for one key in the same moment asks together`,
+    `${name}: concurrent calls for one key share their request`,
     async () => {
       await using it = await open(cluster.urls);
       const key = `together:${name}`;
@@ -140,7 +140,7 @@ for (const { name, isCalled, open } of clusterClients) {
   }, PATIENT);
 
   test(
-    `${name}: keys of several slots are taken together, or none`,
+    `${name}: keys of several slots are acquired together, or not at all`,
     async () => {
       await using it = await open(cluster.urls);
       const keys = ["slot:a", "slot:b", "slot:c"];
@@ -156,7 +156,7 @@ for (const { name, isCalled, open } of clusterClients) {
     PATIENT,
   );
 
-  test(`${name}: keys of one slot are taken in one script`, async () => {
+  test(`${name}: keys of one slot are acquired in one script`, async () => {
     await using it = await open(cluster.urls);
     const [first, second] = [1, 2].map((nth) => `{slot:${name}}:${nth}`);
     const keys = [first, second];

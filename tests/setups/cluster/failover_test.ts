@@ -1,10 +1,20 @@
-/** Clients of a Cluster that would stay with a master after its replica has taken over. */
+/** Clients of a Cluster follow a failover to the new master. */
 import { assert, assertEquals } from "@std/assert";
 
-import { acquireLock, listLocks, type LockTarget } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  listLocks,
+  type LockTarget,
+  withLock,
+} from "@dreamer/utils/lock";
 import { allClusterClients } from "../../support/cluster_clients.ts";
-import { meet, startCluster, startNode } from "../../support/redis_cluster.ts";
-import { test } from "../../support/test.ts";
+import {
+  meet,
+  slotRange,
+  startCluster,
+  startNode,
+} from "../../support/redis_cluster.ts";
+import { isFull, test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
 async function openNodeRedis(name: string, urls: readonly string[]) {
@@ -75,4 +85,26 @@ for (const fault of ["crashes", "hangs"]) {
     },
     { allowTimers: "commands without an answer are waited for" },
   );
+}
+
+for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
+  test(`${name}: a lock whose slot the client has lost is acquired`, async () => {
+    await using cluster = await startCluster();
+    const [away, asked] = cluster.masters;
+    const { createCluster } = await import(name);
+    const client = createCluster({ rootNodes: [{ url: asked.url }] });
+    client.on("error", () => {});
+    // For a moment in each failover, the others don't know who has its slots.
+    away.freeze();
+    await asked.command("CLUSTER", "DELSLOTS", ...slotRange(0, 5_462));
+    await client.connect();
+    away.thaw();
+    try {
+      // `b` has slot 3300.
+      const options = { waitMs: 10_000 };
+      assertEquals(await withLock(client, "b", () => "held", options), "held");
+    } finally {
+      await client.disconnect();
+    }
+  });
 }

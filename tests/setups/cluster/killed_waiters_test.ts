@@ -1,7 +1,4 @@
-/**
- * The waiting line in a Cluster, where a message is heard at every master and
- * counted at one only: who died in line must not cost the others a lease each.
- */
+/** A Cluster skips killed waiters, although each master counts only its own subscribers. */
 import { assert, assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 import process from "node:process";
@@ -31,46 +28,49 @@ after(() => cluster.stop());
 const called = clusterClients.filter(({ isCalled }) => isCalled);
 
 const stories = called.map(({ name, open }) =>
-  [`${name}: those before one are killed in line`, async () => {
-    await using it = await open(cluster.urls);
-    const key = `dead:${name}`;
-    const inLine = (count: number) =>
-      until(
-        `${count} in line`,
-        async () =>
-          areInLine(
-            await cluster.commandFor(key, "ZRANGE", `{${key}}:line`, 0, -1),
-            count,
-          ),
-      );
-    const dying = await Promise.all([1, 2].map(async () => {
-      const script = spawnScript(WAITER, [name, ...cluster.urls]);
-      await script.next("ready");
-      return script;
-    }));
-    const holder = await acquireLock(it.client, key);
-    for (const [i, script] of dying.entries()) {
-      script.send({ do: "acquire", id: "it", key, options: PATIENT });
-      await inLine(i + 1);
-    }
-    const next = acquireLock(it.client, key, PATIENT);
-    await inLine(3);
-    for (const script of dying) {
-      script.kill();
-      await script.exited;
-    }
-    const releasedAt = performance.now();
-    assertEquals(await holder.release(), true);
-    const lock = await next;
-    const tookMs = performance.now() - releasedAt;
-    if (process.env.LINE_DELAYS) {
-      const told = `two killed in line (${name}): ${Math.round(tookMs)} ms`;
-      process.stderr.write(`DELAY ${told}\n`);
-    }
-    assert(tookMs < LIMIT_MS, `${tookMs} ms after two dead ones`);
-    assertEquals(await lock.release(), true);
-    await inLine(0);
-  }] as const
+  [
+    `${name}: a waiter gets the lock after those ahead of it are killed`,
+    async () => {
+      await using it = await open(cluster.urls);
+      const key = `dead:${name}`;
+      const inLine = (count: number) =>
+        until(
+          `${count} in line`,
+          async () =>
+            areInLine(
+              await cluster.commandFor(key, "ZRANGE", `{${key}}:line`, 0, -1),
+              count,
+            ),
+        );
+      const dying = await Promise.all([1, 2].map(async () => {
+        const script = spawnScript(WAITER, [name, ...cluster.urls]);
+        await script.next("ready");
+        return script;
+      }));
+      const holder = await acquireLock(it.client, key);
+      for (const [i, script] of dying.entries()) {
+        script.send({ do: "acquire", id: "it", key, options: PATIENT });
+        await inLine(i + 1);
+      }
+      const next = acquireLock(it.client, key, PATIENT);
+      await inLine(3);
+      for (const script of dying) {
+        script.kill();
+        await script.exited;
+      }
+      const releasedAt = performance.now();
+      assertEquals(await holder.release(), true);
+      const lock = await next;
+      const tookMs = performance.now() - releasedAt;
+      if (process.env.LINE_DELAYS) {
+        const told = `two killed in line (${name}): ${Math.round(tookMs)} ms`;
+        process.stderr.write(`DELAY ${told}\n`);
+      }
+      assert(tookMs < LIMIT_MS, `${tookMs} ms after two dead ones`);
+      assertEquals(await lock.release(), true);
+      await inLine(0);
+    },
+  ] as const
 );
 
 test.sideBySide(
@@ -78,7 +78,7 @@ test.sideBySide(
   () => timersEnd(),
 );
 
-test("who is passed over at one master is not called by way of another", async () => {
+test("a waiter that one master skips is not notified through another", async () => {
   const [{ open }] = clusterClients;
   await using it = await open(cluster.urls);
   const on = redis(it.client as IoredisClient);

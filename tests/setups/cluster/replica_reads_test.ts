@@ -142,7 +142,9 @@ test("redis: an idle client finds the successor of a former master that was stop
     () => next.command("CLUSTER", "REPLICATE", id).catch(() => false),
   );
   const { client, close } = await openNodeRedis("redis", former.url);
-  const { slots: [{ master: known }] } = client as never;
+  const { slots: [{ master: known }] } = client as unknown as {
+    slots: { master: { client: { isReady: boolean } } }[];
+  };
   try {
     await (await acquireLock(client, "lock:{b}:earlier")).release();
     await until(

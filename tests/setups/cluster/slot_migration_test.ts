@@ -124,7 +124,7 @@ function wait(on: LockTarget, key: string, options: LockOptions = {}) {
   return waiting;
 }
 
-story("a lock moves with all who wait for it", async (scene) => {
+story("a lock moves together with its waiters", async (scene) => {
   const { key, line, fence, on } = scene;
   const holder = await acquireLock(on[0], key, { fencing: true });
   const order: number[] = [];
@@ -157,7 +157,7 @@ story("a lock moves with all who wait for it", async (scene) => {
   assertEquals(order, [0, 1, 2, 3]);
 });
 
-story("one who comes to an open slot is served in the end", async (scene) => {
+story("a waiter that arrives during a migration is served", async (scene) => {
   const { key, line, on } = scene;
   const holder = await acquireLock(on[0], key, { ttl: 30 });
   const move = await cluster.move(key);
@@ -182,29 +182,32 @@ async function releaseAfter(
   await move.finish();
 }
 
-story("a lock is taken and freed in a slot that stays open", async (scene) => {
-  const { name, key, on } = scene;
-  const options = { ttl: 30, throwOnFail: true } as const;
-  const holder = await acquireLock(on[0], key, options);
-  const move = await cluster.move(key);
-  if (name === "glide cluster") return await releaseAfter(move, holder);
-  assertEquals(await holder.release(), true);
-  const second = await acquireLock(on[1], key, options);
-  const refused = { throwOnFail: false, ttl: 30 } as const;
-  assertEquals(await acquireLock(on[0], key, refused), null);
-  // Nobody can stand in line there: that is no word on who has the lock.
-  const end = await acquireLock(on[0], key, { ...refused, waitMs: 1_500 })
-    .catch((error) => error);
-  assert(end === null || end instanceof LockBackendError, String(end));
-  await second.extend();
-  // Who waits is to know of so short a lease: that is another command.
-  await second.extend(1);
-  await second.extend();
-  assertEquals(await second.release(), true);
-  await move.finish();
-});
+story(
+  "a lock is acquired and released in a slot that stays open",
+  async (scene) => {
+    const { name, key, on } = scene;
+    const options = { ttl: 30, throwOnFail: true } as const;
+    const holder = await acquireLock(on[0], key, options);
+    const move = await cluster.move(key);
+    if (name === "glide cluster") return await releaseAfter(move, holder);
+    assertEquals(await holder.release(), true);
+    const second = await acquireLock(on[1], key, options);
+    const refused = { throwOnFail: false, ttl: 30 } as const;
+    assertEquals(await acquireLock(on[0], key, refused), null);
+    // Nobody can stand in line there: that is no word on who has the lock.
+    const end = await acquireLock(on[0], key, { ...refused, waitMs: 1_500 })
+      .catch((error) => error);
+    assert(end === null || end instanceof LockBackendError, String(end));
+    await second.extend();
+    // Who waits is to know of so short a lease: that is another command.
+    await second.extend(1);
+    await second.extend();
+    assertEquals(await second.release(), true);
+    await move.finish();
+  },
+);
 
-story("a lock that is renewed is kept on the way", async (scene) => {
+story("a renewed lock stays held during a migration", async (scene) => {
   const { key, on } = scene;
   let losses = 0;
   const renewals: LockEvent[] = [];
@@ -235,18 +238,21 @@ story("a lock is resumed in an open slot", async ({ key, on }) => {
   assertEquals(await lock.release(), true);
 });
 
-story("the last who shares a lock keeps it in an open slot", async (scene) => {
-  const { key, on } = scene;
-  const options = { ttl: 30, shared: true } as const;
-  const first = await acquireLock(on[0], key, options);
-  const last = await acquireLock(on[1], key, options);
-  await first.release();
-  const move = await cluster.move(key);
-  await last.extend();
-  await last.extend(20);
-  await move.finish();
-  assertEquals(await last.release(), true);
-});
+story(
+  "the last shared holder keeps its lock in an open slot",
+  async (scene) => {
+    const { key, on } = scene;
+    const options = { ttl: 30, shared: true } as const;
+    const first = await acquireLock(on[0], key, options);
+    const last = await acquireLock(on[1], key, options);
+    await first.release();
+    const move = await cluster.move(key);
+    await last.extend();
+    await last.extend(20);
+    await move.finish();
+    assertEquals(await last.release(), true);
+  },
+);
 
 story(
   "the only holder of a permit renews and releases it in an open slot",
@@ -288,7 +294,7 @@ story("a result is replaced in an open slot", async ({ key, on }) => {
 });
 
 story(
-  "a lock is looked at and freed after a short move",
+  "a lock is inspected and released after a short move",
   async ({ key, on }) => {
     await acquireLock(on[0], key, { ttl: 600 });
     const move = await cluster.move(key);
@@ -318,52 +324,55 @@ story(
   },
 );
 
-story("never two inside while the slot goes round and round", async (scene) => {
-  const { name, key, line, on } = scene;
-  let inside = 0;
-  let done = 0;
-  let isMoving = true;
-  const work = async (nth: number) => {
-    while (isMoving) {
-      await withLock(on[nth % 2], key, async (lock) => {
-        assertEquals(++inside, 1, "two inside");
-        await pass(nth % 3);
-        lock.assertHeld();
-        inside--;
-        done++;
-      }, { ...PATIENT, fencing: true, localTurns: nth < 3 ? 16 : 0 }).catch(
-        (error) => {
-          // GLIDE gives up by itself after a quarter of a second.
-          const isItsOwn = error instanceof LockBackendError &&
-            error.reply === undefined;
-          if (name.startsWith("glide") && isItsOwn) return;
-          // A release that is refused on its way is sent again, and may find the
-          // next one there; that nobody was beside it is seen above.
-          if (!(error instanceof LockLostError)) throw error;
-        },
-      );
+story(
+  "a lock has one holder while its slot moves repeatedly",
+  async (scene) => {
+    const { name, key, line, on } = scene;
+    let inside = 0;
+    let done = 0;
+    let isMoving = true;
+    const work = async (nth: number) => {
+      while (isMoving) {
+        await withLock(on[nth % 2], key, async (lock) => {
+          assertEquals(++inside, 1, "two inside");
+          await pass(nth % 3);
+          lock.assertHeld();
+          inside--;
+          done++;
+        }, { ...PATIENT, fencing: true, localTurns: nth < 3 ? 16 : 0 }).catch(
+          (error) => {
+            // GLIDE gives up by itself after a quarter of a second.
+            const isItsOwn = error instanceof LockBackendError &&
+              error.reply === undefined;
+            if (name.startsWith("glide") && isItsOwn) return;
+            // A release that is refused on its way is sent again, and may find the
+            // next one there; that nobody was beside it is seen above.
+            if (!(error instanceof LockLostError)) throw error;
+          },
+        );
+      }
+    };
+    const all = Promise.all([0, 1, 2, 3, 4, 5].map(work));
+    all.catch(() => {});
+    try {
+      for (let times = 0; times < 6; times++) {
+        const before = done;
+        await until("it goes on", () => done > before);
+        const move = await cluster.move(key);
+        await pass(times * 10);
+        if (times % 2 === 0) await move.keys(line);
+        else await move.keys(key);
+        await pass(30);
+        await move.finish();
+      }
+    } finally {
+      // Whatever went wrong: a client that is closed then refuses at once, and
+      // who tries it again and again lets nobody else run.
+      isMoving = false;
     }
-  };
-  const all = Promise.all([0, 1, 2, 3, 4, 5].map(work));
-  all.catch(() => {});
-  try {
-    for (let times = 0; times < 6; times++) {
-      const before = done;
-      await until("it goes on", () => done > before);
-      const move = await cluster.move(key);
-      await pass(times * 10);
-      if (times % 2 === 0) await move.keys(line);
-      else await move.keys(key);
-      await pass(30);
-      await move.finish();
-    }
-  } finally {
-    // Whatever went wrong: a client that is closed then refuses at once, and
-    // who tries it again and again lets nobody else run.
-    isMoving = false;
-  }
-  await all;
-});
+    await all;
+  },
+);
 
 story("a slot that nobody serves for a while loses nothing", async (scene) => {
   const { key, line, on } = scene;

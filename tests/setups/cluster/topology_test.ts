@@ -1,4 +1,4 @@
-/** Clients of a Cluster whose idea of it is out of date, or wrong. */
+/** Locks work through a client whose map of the Cluster is outdated or wrong. */
 import { assertEquals, assertRejects } from "@std/assert";
 import { Cluster, Redis } from "ioredis";
 

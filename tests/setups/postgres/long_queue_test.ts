@@ -72,7 +72,7 @@ async function enqueue(key: string, permits: number[]) {
   return requests.map((it, i) => ({ ...it, ticket: answers[i].ticket }));
 }
 
-test("waiters that ask together don't each count from the head of the queue", async () => {
+test("waiters that poll together don't each count from the head of the queue", async () => {
   await enqueue("queue", [2, 2]);
   let waiting: object[] = [];
   const entering = await count("idx_tup_fetch", "queue", async () => {
@@ -89,7 +89,7 @@ test("waiters that ask together don't each count from the head of the queue", as
   assert(repeating > 0 && repeating < 5 * MANY, `${repeating} rows`);
 });
 
-test("waiters that ask together are told what each would be told alone", async () => {
+test("waiters that poll together are told what each would be told alone", async () => {
   const [sooner, later] = [requestOf("mixed", 2), requestOf("mixed", 2)];
   await call("enqueue", [sooner, { ...later, ttlMs: 600_000 }]);
   const all = await enqueue("mixed", [2, 2, 0, 2, 0, 0, 2, 2, 2]);
@@ -125,7 +125,7 @@ test("holders that are renewed together have their row written once", async () =
   const claims = [...strangers, holders[0], alone, ...holders.slice(1)]
     .map((claim) => ({ ...claim, ttlMs: 600_000 }));
   const written = await count("n_tup_upd", "locks", async () => {
-    assertEquals(
+    assertEquals<unknown>(
       await call("extend", { atLeast: true, claims }),
       claims.map((_, i) => i < strangers.length ? "absent" : "done"),
     );

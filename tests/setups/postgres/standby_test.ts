@@ -175,7 +175,7 @@ test("postgres.js is refused before 3.4.8, which answers before the commit", () 
 
 /** Version 3 takes a standby for "read-write". */
 const TARGETS = [
-  [3, connect3, "primary"],
+  [3, connect3 as unknown as typeof connect, "primary"],
   [4, connect, "primary"],
   [4, connect, "read-write"],
 ] as const;

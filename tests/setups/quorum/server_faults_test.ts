@@ -1,7 +1,4 @@
-/**
- * A quorum of five real servers, by clients of as many kinds: one is killed,
- * two, three; one is stopped; one comes back empty; an answer is lost.
- */
+/** A quorum of five servers, some of which are killed, paused or restarted without their data. */
 import {
   assert,
   assertEquals,
@@ -99,7 +96,7 @@ async function live(on: Backend, key: string): Promise<void> {
 }
 
 for (const killed of [1, 2]) {
-  test(`${killed} of five servers killed: all goes on, and it is claimed again`, async () => {
+  test(`${killed} of five servers killed: locks keep working, and the votes are reclaimed`, async () => {
     await using world = await World.open();
     const { servers, on } = world;
     const [away, here] = [servers.slice(0, killed), servers.slice(killed)];
@@ -146,7 +143,7 @@ test("three of five servers killed: an error with a cause per server", async () 
   await timersEnd();
 });
 
-test("a stopped server costs nothing: all is answered while it is stopped", async () => {
+test("calls finish while one server is paused", async () => {
   await using world = await World.open();
   const { servers, on } = world;
   for (const index of [0, 1, 4]) {
@@ -186,7 +183,7 @@ test("a server that comes back empty takes no lock away", async () => {
   await world.comes("k", 0);
 });
 
-test("an answer that is lost leaves no key behind", async () => {
+test("a lost reply leaves no key behind", async () => {
   await using world = await World.open();
   const { servers } = world;
   for (const kind of clients.filter(({ name }) => name !== "minimal")) {
@@ -244,7 +241,7 @@ test("a fence is raised by the owner only, in full digits, for a day", async () 
 });
 
 test(
-  "of many who want it, one at a time has it, whatever befalls a server",
+  "a contended lock has one holder, whatever happens to a server",
   async () => {
     // One that came back empty would take a vote of the holder along.
     const keeping = ["--appendonly", "yes", "--appendfsync", "always"];

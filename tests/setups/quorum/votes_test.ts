@@ -50,13 +50,13 @@ async function keepsVote(
   await until("it is given back", async () => !await hasVoted());
 }
 
-test("Redis keeps a vote whose answer was lost, until the lock is released", async () => {
+test("Redis keeps a vote whose reply was lost, until the lock is released", async () => {
   await using server = await startRedis();
   const hasVoted = async () => await server.command("EXISTS", "k") === 1;
   await keepsVote(losingFirst(server), hasVoted);
 });
 
-test("PostgreSQL keeps a vote whose answer was lost, until the lock is released", async () => {
+test("PostgreSQL keeps a vote whose reply was lost, until the lock is released", async () => {
   await using server = await startPostgres();
   await using app = await pgKind.open(server.url);
   const port = adapterOf(app.client);
@@ -72,7 +72,7 @@ test("PostgreSQL keeps a vote whose answer was lost, until the lock is released"
   await third.discarded();
 });
 
-test("a vote without an answer is given back if there is no majority", async () => {
+test("a vote without a reply is given back if there is no majority", async () => {
   await using server = await startRedis();
   const others = [memory(), memory()];
   for (const other of others) await acquireLock(other, "k");
@@ -194,7 +194,7 @@ test("a late vote stays if a renewal follows a longer extension", async () => {
   assertEquals((await slow.inquire({ key, owner })).verdict, "done");
 });
 
-test("a uuid that is used again keeps its votes while a server is silent", async () => {
+test("a uuid that is used again keeps its votes while a server is unresponsive", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   servers[2].rename = () => new Promise(() => {});

@@ -1,7 +1,4 @@
-/**
- * Waiting over three real servers: many who wait, of as many processes, one of
- * which is killed; words that are lost, and what an undisturbed lock costs.
- */
+/** Waiting on a quorum of three servers: order, cost, lost notifications and killed waiters. */
 import { assert, assertEquals } from "@std/assert";
 import process from "node:process";
 
@@ -97,7 +94,7 @@ async function queued(key: string, count: number): Promise<void> {
 const wait = (on: Backend, key: string) =>
   acquireLock(on, key, { ttl: 30, waitMs: 25_000, throwOnFail: true });
 
-test("twenty who wait over a quorum are served in their order, and one at a time", async () => {
+test("twenty waiters on a quorum are served in order, and one at a time", async () => {
   await using processes = new Processes("k0");
   let holder = await wait(await processes.open(), "k0");
   const served: number[] = [];
@@ -118,7 +115,7 @@ test("twenty who wait over a quorum are served in their order, and one at a time
   assertEquals(served.length, 20);
 });
 
-test("who waits over a quorum gets it though every word of it is lost", async () => {
+test("a waiter on a quorum gets the lock even if every notification is lost", async () => {
   await using processes = new Processes("k1");
   const holder = await wait(await processes.open(), "k1");
   const waiting = wait(await processes.open(), "k1");
@@ -162,7 +159,7 @@ test("a turn that a slow server grants late is given back", async () => {
   );
 });
 
-test("who waits for a turn on a server that hangs takes the next server", async () => {
+test("a waiter moves to the next server if the one with its queue hangs", async () => {
   await using processes = new Processes("k8");
   const holder = await wait(await processes.open(clients[0], {}), "k8");
   const end = new AbortController();
@@ -203,7 +200,7 @@ test("a turn whose release is lost is given back", async () => {
   await Promise.all(opened.map(({ close }) => close()));
 });
 
-test("who waits over a quorum gets what another library deletes", async () => {
+test("a waiter on a quorum gets a lock that another library deletes", async () => {
   await using processes = new Processes("k2");
   for (const { command } of servers) {
     await command("SET", "k2", "theirs", "PX", 10_000);
@@ -215,7 +212,7 @@ test("who waits over a quorum gets what another library deletes", async () => {
   await (await waiting).release();
 });
 
-test("one who is killed as it waits is not waited for, and leaves no key", async () => {
+test("a killed waiter is skipped, and leaves no key", async () => {
   await using processes = new Processes("overlap");
   const on = await processes.open();
   const holder = await wait(on, "overlap:0");

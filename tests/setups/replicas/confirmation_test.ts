@@ -69,49 +69,52 @@ async function notReplicated(
 }
 
 for (const { name, open } of ways) {
-  stories.push([`${name}: a lock that a replica has`, async () => {
-    const there = await group();
-    const { primary, replica } = there;
-    await using it = await open(there);
-    const on = it.client;
-    const key = `replicas:${name}`;
-    const options = { ttl: 15, replicas: 1, waitMs: 25_000 };
-    const lock = await acquireLock(on, key, options);
-    assertEquals(await replica.command("GET", key), lock.owner);
-    // A turn in line, and two keys.
-    const next = withLock(on, key, async (lock) => {
+  stories.push([
+    `${name}: a lock is granted once a replica has it`,
+    async () => {
+      const there = await group();
+      const { primary, replica } = there;
+      await using it = await open(there);
+      const on = it.client;
+      const key = `replicas:${name}`;
+      const options = { ttl: 15, replicas: 1, waitMs: 25_000 };
+      const lock = await acquireLock(on, key, options);
       assertEquals(await replica.command("GET", key), lock.owner);
-      lock.assertHeld();
-      return "done";
-    }, options);
-    await until(
-      "it stands in line",
-      async () => await primary.command("ZCARD", `{${key}}:line`) === 1,
-    );
-    assertEquals(await lock.release(), true);
-    assertEquals(await next, "done");
-    const keys = [`${key}:1`, `${key}:2`];
-    const both = await acquireLock(on, keys, options);
-    assertEquals(await replica.command("EXISTS", ...keys), 2);
-    assertEquals(await both.release(), true);
+      // A turn in line, and two keys.
+      const next = withLock(on, key, async (lock) => {
+        assertEquals(await replica.command("GET", key), lock.owner);
+        lock.assertHeld();
+        return "done";
+      }, options);
+      await until(
+        "it stands in line",
+        async () => await primary.command("ZCARD", `{${key}}:line`) === 1,
+      );
+      assertEquals(await lock.release(), true);
+      assertEquals(await next, "done");
+      const keys = [`${key}:1`, `${key}:2`];
+      const both = await acquireLock(on, keys, options);
+      assertEquals(await replica.command("EXISTS", ...keys), 2);
+      assertEquals(await both.release(), true);
 
-    // One more than there are; and an abort on the way.
-    const ending = new AbortController();
-    const { signal } = ending;
-    const ended = acquireLock(on, keys[0], { ttl: 15, replicas: 2, signal })
-      .catch((error) => error);
-    const refused = notReplicated(on, key, 2);
-    await until(
-      "they are there",
-      async () => await primary.command("EXISTS", key, keys[0]) === 2,
-    );
-    ending.abort("enough");
-    assertStrictEquals(await ended, "enough");
-    // Its process may end right after that.
-    assertEquals(await primary.command("EXISTS", keys[0]), 0);
-    assertEquals((await refused).confirmed, 1);
-    assertEquals(await primary.command("EXISTS", key, keys[0]), 0);
-  }]);
+      // One more than there are; and an abort on the way.
+      const ending = new AbortController();
+      const { signal } = ending;
+      const ended = acquireLock(on, keys[0], { ttl: 15, replicas: 2, signal })
+        .catch((error) => error);
+      const refused = notReplicated(on, key, 2);
+      await until(
+        "they are there",
+        async () => await primary.command("EXISTS", key, keys[0]) === 2,
+      );
+      ending.abort("enough");
+      assertStrictEquals(await ended, "enough");
+      // Its process may end right after that.
+      assertEquals(await primary.command("EXISTS", keys[0]), 0);
+      assertEquals((await refused).confirmed, 1);
+      assertEquals(await primary.command("EXISTS", key, keys[0]), 0);
+    },
+  ]);
 }
 
 stories.push(["a replica that is stopped has confirmed nothing", async () => {
@@ -179,7 +182,7 @@ stories.push([
   },
 ]);
 
-stories.push(["one that is a primary no more grants nothing", async () => {
+stories.push(["a former primary grants nothing", async () => {
   await using own = await startGroup();
   const { primary, replica, sentinel } = own;
   const { open } = clients.find(({ name }) => name === "ioredis")!;
@@ -214,68 +217,75 @@ stories.push(["a Cluster's keys are confirmed where they are", async () => {
   assertEquals(await cluster.command("DBSIZE"), [0, 0, 0]);
 }]);
 
-stories.push(["it is asked again after the primary was a replica", async () => {
-  await Promise.all(
-    clients.filter(canAsk).map(async ({ open }) => {
-      await using primary = await startRedis();
-      await using other = await startRedis();
-      await using silent = await startProxy(other.port);
-      silent.hold(true);
-      await using it = await open(primary.url);
-      const options = { ttl: 90, waitMs: 30_000, replicas: 1 };
-      const acquiring = acquireLock(it.client, "k", options);
-      // Or it would be an unhandled rejection meanwhile.
-      acquiring.catch(() => {});
-      await until("it is waited for a replica", async () => {
-        const info = String(await primary.command("INFO", "clients"));
-        return info.includes("blocked_clients:1");
-      });
-      await primary.command("REPLICAOF", "127.0.0.1", silent.port);
-      await primary.command("REPLICAOF", "NO", "ONE");
-      await other.command("REPLICAOF", primary.host, primary.port);
-      const lock = await acquiring;
-      assertEquals(await other.command("GET", "k"), lock.owner);
-      await lock.release();
-    }),
-  );
-}]);
-
-stories.push(["who can ask no replicas says so before anything", async () => {
-  const { primary } = await group();
-  const others = await Promise.all(
-    clients.filter((kind) => !canAsk(kind)).map(({ open }) =>
-      open(primary.url)
-    ),
-  );
-  assert(others.length > 0);
-  const quorum = redlock([memory(), memory(), memory()]);
-  const text = 'Cannot acquire "k": replicas must be 0 here, as only clients ' +
-    "of ioredis and node-redis (4 or later, without callbacks) can ask them, got 1";
-  try {
-    for (const on of [memory(), quorum, ...others.map((it) => it.client)]) {
-      const error = await assertRejects(
-        () => acquireLock(on, "k", { replicas: 1 }),
-        RangeError,
-      );
-      assertEquals(error.message, text);
-      await withLock(on, "k", () => {}, { replicas: 0 });
-    }
-  } finally {
-    for (const { close } of others) await close();
-  }
-  for (const replicas of [-1, 0.5, NaN, Infinity]) {
-    await assertRejects(
-      () => acquireLock(memory(), "k", { replicas }),
-      RangeError,
-      "replicas must be a whole number of at least 0",
+stories.push([
+  "confirmation is requested again after the primary was a replica",
+  async () => {
+    await Promise.all(
+      clients.filter(canAsk).map(async ({ open }) => {
+        await using primary = await startRedis();
+        await using other = await startRedis();
+        await using silent = await startProxy(other.port);
+        silent.hold(true);
+        await using it = await open(primary.url);
+        const options = { ttl: 90, waitMs: 30_000, replicas: 1 };
+        const acquiring = acquireLock(it.client, "k", options);
+        // Or it would be an unhandled rejection meanwhile.
+        acquiring.catch(() => {});
+        await until("it is waited for a replica", async () => {
+          const info = String(await primary.command("INFO", "clients"));
+          return info.includes("blocked_clients:1");
+        });
+        await primary.command("REPLICAOF", "127.0.0.1", silent.port);
+        await primary.command("REPLICAOF", "NO", "ONE");
+        await other.command("REPLICAOF", primary.host, primary.port);
+        const lock = await acquiring;
+        assertEquals(await other.command("GET", "k"), lock.owner);
+        await lock.release();
+      }),
     );
-  }
-  await assertRejects(
-    () => acquireLock(memory(), "k", { replicas: "1" as never }),
-    TypeError,
-    "replicas must be a number",
-  );
-}]);
+  },
+]);
+
+stories.push([
+  "a client that can't confirm with replicas is refused before anything is sent",
+  async () => {
+    const { primary } = await group();
+    const others = await Promise.all(
+      clients.filter((kind) => !canAsk(kind)).map(({ open }) =>
+        open(primary.url)
+      ),
+    );
+    assert(others.length > 0);
+    const quorum = redlock([memory(), memory(), memory()]);
+    const text =
+      'Cannot acquire "k": replicas must be 0 here, as only clients ' +
+      "of ioredis and node-redis (4 or later, without callbacks) can ask them, got 1";
+    try {
+      for (const on of [memory(), quorum, ...others.map((it) => it.client)]) {
+        const error = await assertRejects(
+          () => acquireLock(on, "k", { replicas: 1 }),
+          RangeError,
+        );
+        assertEquals(error.message, text);
+        await withLock(on, "k", () => {}, { replicas: 0 });
+      }
+    } finally {
+      for (const { close } of others) await close();
+    }
+    for (const replicas of [-1, 0.5, NaN, Infinity]) {
+      await assertRejects(
+        () => acquireLock(memory(), "k", { replicas }),
+        RangeError,
+        "replicas must be a whole number of at least 0",
+      );
+    }
+    await assertRejects(
+      () => acquireLock(memory(), "k", { replicas: "1" as never }),
+      TypeError,
+      "replicas must be a number",
+    );
+  },
+]);
 
 test.sideBySide(stories, async () => {
   await (await group())[Symbol.asyncDispose]();

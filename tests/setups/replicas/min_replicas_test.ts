@@ -21,7 +21,7 @@ const want = (replicas: number) =>
   server.command("CONFIG", "SET", "min-replicas-to-write", replicas);
 
 for (const { name, open } of clients) {
-  test(`${name}: with too few replicas nothing is granted, to nobody`, async () => {
+  test(`${name}: with too few replicas nothing is granted`, async () => {
     const key = `few:${name}`;
     await want(1);
     try {

@@ -55,7 +55,7 @@ test("a waiter that the server does not see is not told that it has the lock", a
   }
 });
 
-test("nor does an earlier version tell it so", async () => {
+test("an earlier version does not notify that waiter either", async () => {
   await using primary = await startRedis();
   await using replica = await startRedis({
     args: ["--replicaof", "127.0.0.1", `${primary.port}`],
