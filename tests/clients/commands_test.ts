@@ -1,6 +1,6 @@
 /**
- * What goes over the wire, through every client: each command is a round trip
- * for somebody who waits, and load on a server that many share.
+ * Counts the commands that each client sends, because every command costs the
+ * caller a round trip and adds load to a shared server.
  */
 import { assert, assertEquals, assertFalse, assertMatch } from "@std/assert";
 
@@ -28,7 +28,7 @@ interface Watched {
 
 let serial = 0;
 
-/** One test with a client on a wire of its own; scripts are not known there. */
+/** Tests a client behind its own proxy, on a server that has cached no scripts. */
 function sends(
   { name, open }: ClientKind,
   sentence: string,
@@ -99,7 +99,7 @@ for (const kind of clients) {
 
   sends(
     kind,
-    "a server that forgot its scripts is told again, once",
+    "a server that forgot its scripts gets their text again, once",
     async ({ on, key, sent, names }) => {
       await (await acquireLock(on, key)).release();
       for (const expected of [FIRST_TIME, KNOWN]) {
@@ -120,11 +120,11 @@ for (const kind of clients) {
       sent();
       await lock.extend(20);
       await lock.release();
-      // Not the greeting of a pool's connection, or the question whether it is a server.
+      // Not the greeting of a pool's connection, or the request whether it is a server.
       const scripts = sent().filter((words) => words.includes(lock.owner));
       assert(scripts.length >= 2, `${scripts}`);
       for (const [name, script, ...rest] of scripts) {
-        // A double is told of the line where it does not look.
+        // A test double gets the queue's key as an argument, which it ignores.
         const keys = rest[0] === "2" ? [key, rest[2]] : [key];
         const others = [`{${key}}:line`, `{${key}}:since`];
         assert(keys.length === 1 || others.includes(keys[1]), keys[1]);
@@ -193,7 +193,7 @@ for (const kind of clients) {
 
   sends(
     kind,
-    "to look at a lock costs nothing",
+    "checking a handle sends no command",
     async ({ on, key, sent }) => {
       const lock = await acquireLock(on, key);
       sent();
@@ -225,7 +225,7 @@ for (const kind of clients) {
 
   sends(
     kind,
-    "many locks at once are as many commands, and the client is as it was",
+    "concurrent locks cost two commands each, and add no property to the client",
     async ({ on, key, sent, names }) => {
       await (await acquireLock(on, key)).release();
       const members = Reflect.ownKeys(on);
@@ -245,7 +245,7 @@ for (const kind of clients) {
 
   sends(
     kind,
-    "several keys are released by a script each, as it stands",
+    "several keys are released with one script each, whatever their state",
     async ({ on, key, sent, names }) => {
       const keys = ["gone", "taken", "wanted", "well"]
         .map((name) => `${key}:${name}`);
@@ -255,7 +255,7 @@ for (const kind of clients) {
       const lock = await acquireLock(on, keys);
       await server.command("DEL", gone);
       await server.command("SET", taken, "another");
-      // One who asks for its turn, as it has no inbox to be called by.
+      // A waiter that polls, because it has no subscription.
       const wish = "5000 0 somebody";
       await server.command("ZADD", `{${wanted}}:line`, 1, wish);
       sent();

@@ -1,4 +1,4 @@
-/** What is particular to `@db/redis`, by its stand-in. */
+/** What is particular to `@db/redis`, tested through a stand-in for that package. */
 import {
   assertEquals,
   assertInstanceOf,
@@ -31,7 +31,7 @@ const to = ({ port }: RedisServer): ConnectOptions => ({
   ...{ hostname: "127.0.0.1", port, backoff: () => 10 },
 });
 
-test("the first questions of a lazy client may come together", async () => {
+test("a lazy client's first requests can be concurrent", async () => {
   const client = createLazyClient(to(server));
   const keys = ["a", "b", "c"];
   const all = await Promise.all(keys.map((key) => inspectLock(client, key)));
@@ -66,7 +66,7 @@ test("a server that comes back without its scripts does not keep the client busy
   await timersEnd();
 });
 
-test("its pipelines and transactions are nothing that a lock can live on", async () => {
+test("pipelines and transactions are refused as targets", async () => {
   const client = await connect(to(server));
   for (const on of [client.pipeline(), client.tx()]) {
     assertThrows(() => new DistributedLock(on, "k", "owner", 10), TypeError);
@@ -100,7 +100,7 @@ test("nothing is sent while a client logs in again", async () => {
   await timersEnd();
 });
 
-test("a call that begins while a lazy client logs in locks in its database", async () => {
+test("a call that starts while a lazy client logs in locks in its database", async () => {
   await using own = await withLogin();
   const client = createLazyClient(own.options);
   const first = inspectLock(client, "k");
@@ -125,13 +125,13 @@ test("a call that waits for a login is rejected if that fails", async () => {
   );
   await assertRejects(() => client.connect());
   const error = await assertRejects(() => waiting, LockBackendError);
-  // Not the limit for an answer, which has no cause.
+  // Not the limit for a reply, which has no cause.
   assertInstanceOf(error.cause, Error);
   client.close();
   await timersEnd();
 });
 
-test("a client that was connected anew is not called closed while it reconnects", async () => {
+test("a client that was connected again does not count as closed while it reconnects", async () => {
   const client = await connect(to(server));
   const port = denoRedis(client);
   client.close();

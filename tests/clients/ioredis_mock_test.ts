@@ -1,4 +1,4 @@
-/** The contract on ioredis-mock, by which people replace ioredis in their tests. */
+/** Locks work on ioredis-mock, which replaces ioredis in users' tests. */
 import { assertEquals } from "@std/assert";
 import type { Redis } from "ioredis";
 import IoredisMock from "ioredis-mock";
@@ -50,7 +50,7 @@ test("ioredis-mock: waiters of two clients get the lock one at a time", async ()
   assertEquals(await on[0].keys("*"), []);
 });
 
-test("ioredis-mock: as many hold a lock as have permits", async () => {
+test("ioredis-mock: a lock has as many holders as permits", async () => {
   const on = [open("permits"), open("permits")];
   let inside = 0;
   let most = 0;
@@ -89,7 +89,7 @@ test("ioredis-mock: a result of once() is shared, and forgotten", async () => {
   assertEquals(await get(), 2);
 });
 
-test("ioredis-mock: a prefix is the client's affair", async () => {
+test("ioredis-mock: a client with a keyPrefix locks under that prefix", async () => {
   const on = open("prefix", { keyPrefix: "app:" });
   const lock = await acquireLock(on, "k");
   assertEquals(await open("prefix").keys("*"), ["app:k"]);

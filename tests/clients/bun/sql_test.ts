@@ -11,9 +11,9 @@ import { until } from "../../support/until.ts";
 type Sql = PostgresClient & { close(): Promise<void> };
 const { Bun } = globalThis as { Bun?: { SQL: new (url: string) => Sql } };
 
-/** Runs `story` with a call through `Bun.sql` that waits for a lock of another client. */
+/** Runs `fn` with a call through `Bun.sql` that waits for a lock of another client. */
 async function whileWaiting(
-  story: (it: {
+  fn: (it: {
     sql: Sql;
     waiting: Promise<unknown>;
     release(): Promise<unknown>;
@@ -31,7 +31,7 @@ async function whileWaiting(
     const count = async (from: string) =>
       (await db.query(`SELECT FROM ${from}`)).length;
     await until("it waits", () => count("dreamer_lock.queue"));
-    await story({
+    await fn({
       ...{ sql, waiting, restart: server.restart },
       release: () => lock.release(),
       listeners: () => count("pg_stat_activity WHERE query ILIKE 'listen%'"),
@@ -53,7 +53,7 @@ for (const name of Bun ? ["Bun.sql"] : []) {
       );
     }));
 
-  test(`${name}: a waiter is told that its client is closed`, () =>
+  test(`${name}: a waiter fails when its client is closed`, () =>
     whileWaiting(async ({ sql, waiting }) => {
       await sql.close();
       await assertRejects(() => waiting, LockBackendError, "client is closed");

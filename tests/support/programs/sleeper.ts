@@ -1,4 +1,4 @@
-/** The second process of `stall_test.ts`: holds a lock, and looks at it. */
+/** A process that holds locks and keeps checking whether it still does. */
 import { Buffer } from "node:buffer";
 import { readSync } from "node:fs";
 

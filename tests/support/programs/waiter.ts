@@ -1,7 +1,6 @@
 /**
- * The second process of `line_test.ts`, here and in `integration/`: waits for
- * locks, holds and releases them as it is told, and keeps looking at what it
- * holds.
+ * A process that waits for locks, holds and releases them as its parent says,
+ * and reports when it loses one.
  */
 import process from "node:process";
 

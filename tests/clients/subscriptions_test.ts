@@ -1,0 +1,130 @@
+/**
+ * Waiters are notified whatever protocol, settings and permissions their client
+ * uses.
+ */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, type LockEvent, redis } from "@dreamer/utils/lock";
+import { clients } from "../support/clients.ts";
+import { openIoredis, openNodeRedis } from "../support/configured_clients.ts";
+import { documentedUser } from "../support/documented_user.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+const SUBSCRIBED = {
+  allowTimers: "the subscription outlives its last waiter by a second",
+};
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(() => server.stop());
+
+/** How many processes are subscribed. */
+async function subscribers(): Promise<number> {
+  const channels = await server.command("PUBSUB", "CHANNELS", "lock:inbox:*");
+  return (channels as unknown[]).length;
+}
+
+const SETTINGS = [
+  ["ioredis", { replyMapping: "resp3" }],
+  ["redis", { RESP: 3, emitInvalidate: true }],
+  ["redis", { RESP: 3, clientSideCache: { ttl: 0 } }],
+  ["redis5", { RESP: 3, emitInvalidate: true }],
+  ["redis5", { RESP: 3, clientSideCache: { ttl: 0 } }],
+] as const;
+
+for (const [name, settings] of SETTINGS) {
+  test(
+    `${name} with ${Object.keys(settings).at(-1)}: a waiter is notified`,
+    async () => {
+      const open = name.startsWith("io") ? openIoredis : openNodeRedis;
+      const it = await open(name as never, server.url, settings);
+      await until("nobody else listens", async () => await subscribers() === 0);
+      const events: LockEvent[] = [];
+      const on = redis(it.client as never, {
+        onEvent: (event) => events.push(event),
+      });
+      const holder = await acquireLock(on, "settings");
+      const waiting = acquireLock(on, "settings", { waitMs: 20_000 });
+      await until(
+        "it is subscribed, or has failed to",
+        async () =>
+          await subscribers() === 1 ||
+          events.some(({ type }) => type === "push-failed"),
+      );
+      await holder.release();
+      await (await waiting).release();
+      assertEquals(events.filter(({ type }) => type === "push-failed"), []);
+      it.close();
+    },
+    SUBSCRIBED,
+  );
+}
+
+for (const name of ["ioredis", "ioredis5", "redis"] as const) {
+  test(
+    `${name}: with the documented permissions, waiters are notified, and nothing is printed`,
+    async () => {
+      await server.command(...documentedUser()[0]);
+      // Without permission to SELECT, ioredis would lock in database 0.
+      const url = `${server.url.replace("//", "//locks:password@")}/2`;
+      const open = name.startsWith("io") ? openIoredis : openNodeRedis;
+      const printed: unknown[] = [];
+      const { warn, error } = console;
+      console.warn = console.error = (...what) => printed.push(what);
+      const it = await open(name as never, url);
+      try {
+        await until(
+          "nobody else listens",
+          async () => await subscribers() === 0,
+        );
+        const holder = await acquireLock(it.client, "lock:rights");
+        assertEquals(await server.command("EXISTS", "lock:rights"), 0);
+        const waiting = acquireLock(it.client, "lock:rights", {
+          waitMs: 20_000,
+          fencing: true,
+        });
+        await until("it is subscribed", async () => await subscribers() === 1);
+        await holder.release();
+        await (await waiting).release();
+      } finally {
+        console.warn = warn;
+        console.error = error;
+      }
+      assertEquals(printed, []);
+      it.close();
+    },
+    SUBSCRIBED,
+  );
+}
+
+test("waiters are notified by a server without HELLO, as before Redis 6", async () => {
+  const args = ["--rename-command", "HELLO", ""];
+  await using old = await startRedis({ args });
+  const connections = async () => {
+    const stats = String(await old.command("INFO", "stats"));
+    return Number(/total_connections_received:(\d+)/.exec(stats)![1]);
+  };
+  for (const { name, open } of clients) {
+    // The others ask for the new protocol, or can't be notified.
+    if (!/^(ioredis5?|redis[45])$/.test(name)) continue;
+    await using it = await open(old.url);
+    const lock = await acquireLock(it.client, name);
+    const before = await connections();
+    const next = acquireLock(it.client, name, { waitMs: 10_000 });
+    await until("it listens", async () => {
+      const channels = await old.command("PUBSUB", "CHANNELS", "lock:inbox:*");
+      return (channels as unknown[]).length > 0;
+    });
+    await lock.release();
+    await (await next).release();
+    assert(await connections() - before <= 2, name);
+    await it.close();
+    await until("nobody listens", async () => {
+      const channels = await old.command("PUBSUB", "CHANNELS", "lock:inbox:*");
+      return (channels as unknown[]).length === 0;
+    });
+  }
+  await timersEnd();
+});

@@ -1,0 +1,70 @@
+/**
+ * The connection for notifications breaks or stalls. Waiters keep their
+ * positions and are served.
+ */
+import { assertEquals } from "@std/assert";
+import { Redis } from "ioredis";
+
+import { acquireLock, type LockTarget } from "@dreamer/utils/lock";
+import { subscriptionFaults } from "../../contracts/subscription_faults.ts";
+import { clients } from "../../support/clients.ts";
+import { startProxy } from "../../support/proxy.ts";
+import { startRedis } from "../../support/redis_server.ts";
+import { test } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+subscriptionFaults(clients.filter(({ isCalled }) => isCalled));
+
+/** Longer than a subscription may be away before its process asks instead. */
+const AWAY_MS = 500;
+
+test(
+  "a waiter keeps its position if its subscription reconnects before its commands",
+  async () => {
+    await using server = await startRedis();
+    await using commands = await startProxy(server.port);
+    await using subscriptions = await startProxy(server.port);
+    const opened = [server, commands, server].map(({ url }) => new Redis(url));
+    const [holder, first, second] = opened;
+    const duplicate = first.duplicate.bind(first);
+    first.duplicate = (options) =>
+      duplicate({ ...options, port: subscriptions.port });
+    try {
+      const order: string[] = [];
+      const options = { ttl: 60, waitMs: 30_000, localTurns: 0 } as const;
+      const lock = await acquireLock(holder, "k", options);
+      const wait = async (name: string, on: LockTarget, place: number) => {
+        const waiting = acquireLock(on, "k", options).then(async (lock) => {
+          order.push(name);
+          await lock.release();
+        });
+        waiting.catch(() => {});
+        const count = () => server.command("ZCARD", "{k}:line");
+        await until("it is in the queue", async () => await count() === place);
+        return { waiting };
+      };
+      const all = [
+        await wait("first", first, 1),
+        await wait("second", second, 2),
+      ];
+      commands.hold(true);
+      subscriptions.refuse(true);
+      subscriptions.cut();
+      await new Promise((go) => setTimeout(go, AWAY_MS));
+      subscriptions.refuse(false);
+      await until("both can be notified", async () => {
+        const channels = await server.command("PUBSUB", "CHANNELS", "lock:*");
+        return (channels as unknown[]).length === 2;
+      });
+      // Its process has seen that, too.
+      await new Promise((go) => setTimeout(go, AWAY_MS));
+      await lock.release();
+      commands.hold(false);
+      await Promise.all(all.map(({ waiting }) => waiting));
+      assertEquals(order, ["first", "second"]);
+    } finally {
+      for (const client of opened) client.disconnect();
+    }
+  },
+  { allowTimers: "the subscription outlives its last waiter by a second" },
+);

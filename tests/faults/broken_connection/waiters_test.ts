@@ -1,0 +1,403 @@
+/** A call that is allowed to wait continues after its connection breaks. */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+import { type Command, Redis } from "ioredis";
+import { createClient } from "redis";
+
+import {
+  acquireLock,
+  lead,
+  LockBackendError,
+  type LockTarget,
+  once,
+  withLock,
+} from "@dreamer/utils/lock";
+import { Lock } from "@dreamer/utils/lock/upstash";
+import { pause, systemClock } from "../../../src/core/util/clock.ts";
+import { allClients } from "../../support/clients.ts";
+import { concurrently } from "../../support/concurrently.ts";
+import { areInLine } from "../../support/line.ts";
+import { startProxy } from "../../support/proxy.ts";
+import { subscribingClients } from "../../support/queue_scene.ts";
+import { startRedis } from "../../support/redis_server.ts";
+import { until } from "../../support/until.ts";
+
+/** Requests that only come once the server has answered another one of the call. */
+const LOST: readonly [what: string, key: string][] = [
+  ["its first attempt", "once-waits-on"],
+  ["its queue request", "{once-waits-on}:line"],
+  ["its request for the result", "{once-waits-on}:result"],
+];
+
+const PATIENT = { waitMs: 60_000 };
+const CALLS: Record<string, (on: LockTarget) => Promise<string>> = {
+  "one key": (on) => withLock(on, "cut", () => "done", PATIENT),
+  "several keys": (on) => withLock(on, ["cut", "cut2"], () => "done", PATIENT),
+  "once()": (on) => once(on, "cut", () => "done", PATIENT),
+};
+
+concurrently(({ test }) => {
+  test("a call continues if its client is slow to report the broken connection", async () => {
+    await using server = await startRedis();
+    let isLeaving = false;
+    let lost = 0;
+    let away: Promise<void> | undefined;
+    const send = async (args: string[]) => {
+      if (isLeaving) {
+        isLeaving = false;
+        // A reply counts for 2 seconds. node-redis 6 takes 5 to report that it has none.
+        away = new Promise((back) => setTimeout(back, 2_100));
+        void away.then(() => away = undefined);
+      }
+      if (away === undefined) return await server.command(...args);
+      lost++;
+      await away;
+      throw new Error("Timeout");
+    };
+    const options = { ttl: 20, waitMs: 20_000 };
+    for (const keys of ["late-on", ["late-on:1", "late-on:2"]]) {
+      await withLock(send, "warm", () => {}, options);
+      isLeaving = true;
+      assertEquals(await withLock(send, keys, () => "done", options), "done");
+    }
+    assert(lost >= 2);
+  });
+
+  test("lead() rejects at the start if node-redis can never connect", async () => {
+    await using server = await startRedis();
+    await using proxy = await startProxy(server.port);
+    const client = createClient({ url: proxy.url }).on("error", () => {});
+    proxy.refuse(true);
+    client.connect().catch(() => {});
+    try {
+      await assertRejects(() => lead(client, "k", () => {}), LockBackendError);
+    } finally {
+      client.destroy();
+    }
+  });
+
+  test(
+    "a call continues although its next request times out too",
+    async () => {
+      await using server = await startRedis();
+      const client = new Redis(server.url, {
+        commandTimeout: 500,
+        retryStrategy: () => 100,
+      });
+      client.on("error", () => {});
+      try {
+        await until("it is connected", () => client.status === "ready");
+        await withLock(client, "first", () => {});
+        // So that only the broken connection is a reason to continue.
+        await pause(systemClock, 2_500);
+        const send = client.sendCommand.bind(client);
+        let hasRequestFailed = false;
+        client.sendCommand = (command, stream) => {
+          // The first attempt and its clean-up do not name this key.
+          const isRequest = command.args.includes("{k}:fence");
+          command.promise.catch(() => hasRequestFailed ||= isRequest);
+          return send(command, stream);
+        };
+        server.freeze();
+        const call = withLock(client, "k", () => "done", { waitMs: 60_000 })
+          .catch((error) => error.message);
+        await server.kill();
+        await until("the next request has failed", () => hasRequestFailed);
+        await server.restart();
+        assertEquals(await call, "done");
+      } finally {
+        client.disconnect();
+      }
+    },
+  );
+
+  for (const { name, open } of allClients) {
+    if (!["redis3", "redis pool", "glide"].includes(name)) continue;
+    test(
+      `${name}: a call continues if only its error shows that the connection broke`,
+      async () => {
+        await using server = await startRedis();
+        for (const [what, call] of Object.entries(CALLS)) {
+          await using proxy = await startProxy(server.port);
+          await using here = await open(proxy.url);
+          let isLost = false;
+          proxy.hangUpOn((words) =>
+            !isLost && (isLost = words.some((word) => word.includes("cut")))
+          );
+          const result = await call(here.client).catch((error) =>
+            error.message
+          );
+          assertEquals([what, result, isLost], [what, "done", true]);
+        }
+      },
+    );
+  }
+
+  test(
+    "a call continues while ioredis has a new socket that is not ready",
+    async () => {
+      await using server = await startRedis();
+      for (const [what, call] of Object.entries(CALLS)) {
+        await using proxy = await startProxy(server.port);
+        const client = new Redis(proxy.url, { retryStrategy: () => 1 });
+        client.on("error", () => {});
+        try {
+          await until("it is connected", () => client.status === "ready");
+          // As `commandTimeout` would, but at a known moment.
+          const send = client.sendCommand.bind(client);
+          const sent: Command[] = [];
+          client.sendCommand = (command, stream) => {
+            sent.push(command);
+            return send(command, stream);
+          };
+          proxy.hold(true);
+          const calling = call(client).catch((error) => error.message);
+          await until("it has asked", () => sent.length > 0);
+          const unanswered = [...sent];
+          proxy.cut();
+          await until("it has a socket", () => client.status === "connect");
+          for (const command of unanswered) {
+            command.reject(
+              new Error("timed out"),
+            );
+          }
+          await pause(systemClock, 0);
+          proxy.hold(false);
+          proxy.cut();
+          assertEquals([what, await calling], [what, "done"]);
+        } finally {
+          client.disconnect();
+        }
+      }
+    },
+  );
+
+  test(
+    "a call continues if ioredis drops its command at the reconnect",
+    async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      const client = new Redis(proxy.url, {
+        autoResendUnfulfilledCommands: false,
+      });
+      client.on("error", () => {});
+      try {
+        await until("it is connected", () => client.status === "ready");
+        let isLost = false;
+        proxy.hangUpOn((words) => !isLost && (isLost = words.includes("cut")));
+        const result = await CALLS["one key"](client).catch(String);
+        assertEquals([result, isLost], ["done", true]);
+      } finally {
+        client.disconnect();
+      }
+    },
+  );
+
+  for (const { name, open } of subscribingClients) {
+    test(
+      `${name}: waiters continue if the request for the next of them is lost`,
+      async () => {
+        await using server = await startRedis();
+        await using proxy = await startProxy(server.port);
+        await using here = await open(proxy.url);
+        await using there = await open(server.url);
+        const key = "waits-on";
+        const patient = { ttl: 20, waitMs: 20_000 };
+        let isLost = false;
+        let waiting: Promise<unknown>[] = [];
+        await withLock(there.client, key, async () => {
+          const first = withLock(here.client, key, async () => {
+            proxy.hangUpOn((words) =>
+              !isLost && (isLost = words.includes(`{${key}}:line`))
+            );
+            await until("the request is lost", () => isLost);
+          }, patient);
+          await until("it waits", async () => {
+            const line = await server.command("ZRANGE", `{${key}}:line`, 0, -1);
+            return areInLine(line, 1);
+          });
+          waiting = [first, withLock(here.client, key, () => {}, patient)];
+        });
+        await Promise.all(waiting);
+      },
+    );
+
+    test(`${name}: a call that got READONLY continues if the connection breaks`, async () => {
+      await using primary = await startRedis();
+      await using former = await startRedis({
+        args: ["--replicaof", "127.0.0.1", "1"],
+      });
+      await using proxy = await startProxy(former.port);
+      await using here = await open(proxy.url);
+      const key = "moves-on";
+      const asks = () =>
+        proxy.requests.filter((words) => words.includes(`{${key}}:line`))
+          .length;
+      const calling = withLock(here.client, key, () => "done", {
+        ttl: 20,
+        waitMs: 20_000,
+      });
+      calling.catch(() => {});
+      await until("it was told twice", () => asks() > 2);
+      proxy.moveTo(primary.port);
+      let isLost = false;
+      proxy.hangUpOn((words) =>
+        !isLost && (isLost = words.includes(`{${key}}:line`))
+      );
+      assertEquals(await calling, "done");
+      assertEquals(isLost, true);
+    });
+
+    test(`${name}: a call for several keys continues if the request for its second key is lost`, async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      await using here = await open(proxy.url);
+      await using there = await open(server.url);
+      const keys = ["several-on:1", "several-on:2"];
+      let isLost = false;
+      let waiting: Promise<unknown> = Promise.resolve();
+      await withLock(there.client, keys[0], async () => {
+        waiting = withLock(here.client, keys, () => "done", {
+          ttl: 20,
+          waitMs: 20_000,
+        });
+        waiting.catch(() => {});
+        await until("it waits", async () => {
+          return await server.command("ZCARD", `{${keys[0]}}:line`) === 1;
+        });
+        proxy.hangUpOn((words) =>
+          !isLost && (isLost = words.includes(keys[1]))
+        );
+      }, { ttl: 20 });
+      assertEquals(await waiting, "done");
+      assertEquals(isLost, true);
+    });
+
+    test(`${name}: a call for several keys succeeds if its last reply is lost`, async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      await using here = await open(proxy.url);
+      await using there = await open(server.url);
+      const keys = ["whole-on:1", "whole-on:2"];
+      const holder = await acquireLock(there.client, keys[1], { ttl: 60 });
+      const options = { ttl: 20, waitMs: 20_000 };
+      const waiting = acquireLock(here.client, keys, options);
+      waiting.catch(() => {});
+      await until("it waits", async () => {
+        return await server.command("ZCARD", `{${keys[1]}}:line`) === 1;
+      });
+      // They are extended together, as half of the first lease may be over.
+      const isLost = proxy.dropRepliesAfter((words) => words.includes(keys[0]));
+      await holder.release();
+      assertEquals(await (await waiting).release(), true);
+      await isLost;
+    });
+
+    test(`${name}: a client's first call continues if its reply is lost`, async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      for (const keys of ["first-on", ["first-on:1", "first-on:2"]]) {
+        await using here = await open(proxy.url);
+        const isLost = proxy.dropRepliesAfter([keys].flat()[0]);
+        const options = { ttl: 20, waitMs: 20_000 };
+        assertEquals(
+          await withLock(here.client, keys, () => "done", options),
+          "done",
+        );
+        await isLost;
+      }
+      await using here = await open(proxy.url);
+      const isLost = proxy.dropRepliesAfter("first-once");
+      assertEquals(await once(here.client, "first-once", () => "done"), "done");
+      await isLost;
+    });
+
+    test(`${name}: an Upstash Lock with retries continues if its first reply is lost`, async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      await using here = await open(proxy.url);
+      const retry = { attempts: 100, delay: 200 };
+      const id = "retries-on";
+      const lock = new Lock({ id, redis: here.client, lease: 60_000, retry });
+      const isLost = proxy.dropRepliesAfter(id);
+      assertEquals(await lock.acquire(), true);
+      await isLost;
+      assertEquals(await lock.release(), true);
+    });
+
+    test(`${name}: a call for several keys starts again if it loses one of them`, async () => {
+      await using server = await startRedis();
+      await using here = await open(server.url);
+      const keys = ["anew-on:1", "anew-on:2"];
+      const holder = await acquireLock(here.client, keys[1], { ttl: 60 });
+      const options = { ttl: 20, waitMs: 20_000 };
+      const waiting = acquireLock(here.client, keys, options);
+      waiting.catch(() => {});
+      await until("it waits", async () => {
+        return await server.command("ZCARD", `{${keys[1]}}:line`) === 1;
+      });
+      // As after a failover to a replica that lacks it.
+      await server.command("DEL", keys[0]);
+      await holder.release();
+      const lock = await waiting;
+      assertEquals(await server.command("EXISTS", ...keys), 2);
+      assertEquals(await lock.release(), true);
+    });
+
+    test(`${name}: a call for several keys continues if its first reply is lost`, async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      await using here = await open(proxy.url);
+      const options = { ttl: 20, waitMs: 20_000 };
+      // The server has answered a moment before.
+      await withLock(here.client, "warm", () => {}, options);
+      const keys = ["all-on:1", "all-on:2"];
+      const isLost = proxy.dropRepliesAfter(keys[1]);
+      assertEquals(
+        await withLock(here.client, keys, () => "done", options),
+        "done",
+      );
+      await isLost;
+    });
+
+    test(`${name}: once() continues if its first reply is lost`, async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      await using here = await open(proxy.url);
+      await once(here.client, "first", () => 1, { keep: 60 });
+      // The result is there: so the server has answered a moment before the next call.
+      assertEquals(await once(here.client, "first", () => 2), 1);
+      const isLost = proxy.dropRepliesAfter("second");
+      assertEquals(await once(here.client, "second", () => 2), 2);
+      await isLost;
+    });
+
+    for (const [what, lost] of LOST) {
+      test(`${name}: a waiter of once() gets the result although ${what} is lost`, async () => {
+        await using server = await startRedis();
+        await using proxy = await startProxy(server.port);
+        await using here = await open(proxy.url);
+        await using there = await open(server.url);
+        const key = "once-waits-on";
+        let isWaiting = false;
+        let isLost = false;
+        let waiting: Promise<unknown> = Promise.resolve();
+        await once(there.client, key, async () => {
+          proxy.hangUpOn((words) =>
+            !isLost && (isWaiting || !lost.endsWith("result")) &&
+            (isLost = words.includes(lost))
+          );
+          waiting = once(here.client, key, () => "again", { ttl: 20 });
+          waiting.catch(() => {});
+          await until("it waits", async () => {
+            const line = await server.command("ZCARD", `{${key}}:line`);
+            return Number(line) > 0 || isLost;
+          });
+          isWaiting = true;
+          return "first";
+        }, { ttl: 20 });
+        assertEquals(await waiting, "first");
+        assertEquals(isLost, true);
+      });
+    }
+  }
+});

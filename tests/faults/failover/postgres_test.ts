@@ -1,0 +1,47 @@
+/** A client reaches a PostgreSQL standby, whose stale data must not be trusted. */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+
+import { acquireLock, once } from "@dreamer/utils/lock";
+import { postgres } from "@dreamer/utils/lock/postgres";
+import { PostgresBackend } from "../../../src/backends/postgres/backend.ts";
+import { adapterOf } from "../../../src/backends/postgres/clients/detect.ts";
+import { type OpenPostgres, pgKind } from "../../support/postgres_clients.ts";
+import {
+  type PostgresServer,
+  startPostgres,
+} from "../../support/postgres_server.ts";
+import { after, before, test, timersEnd } from "../../support/test.ts";
+
+let server: PostgresServer;
+let app: OpenPostgres;
+before(async () => {
+  server = await startPostgres();
+  app = await pgKind.open(server.url);
+  await acquireLock(postgres(app.client), "installs the schema");
+});
+after(async () => {
+  await app.close();
+  await server.stop();
+});
+
+test("a standby is not trusted to say that a key is free or has no result", async () => {
+  const options = encodeURIComponent("-c default_transaction_read_only=on");
+  await using standby = await pgKind.open(`${server.url}?options=${options}`);
+  const backend = new PostgresBackend(adapterOf(standby.client));
+  const replies = await Promise.all(
+    [backend.forceRelease("none"), backend.results.read("none")]
+      .map((answer) => answer.catch(({ reply }) => reply)),
+  );
+  assertEquals(replies, ["25006", "25006"]);
+});
+
+test("a standby returns a kept result, except to a caller that would run because of it", async () => {
+  await once(postgres(app.client), "kept", () => 1, { keep: 600 });
+  // The functions tell a replica by this setting.
+  const options = encodeURIComponent("-c default_transaction_read_only=on");
+  await using replica = await pgKind.open(`${server.url}?options=${options}`);
+  const { results } = new PostgresBackend(adapterOf(replica.client));
+  assert(await results.read("kept"));
+  await assertRejects(() => results.read("kept", true), Error, "is a replica");
+  await timersEnd();
+});

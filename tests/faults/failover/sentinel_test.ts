@@ -1,0 +1,184 @@
+/**
+ * Sentinel promotes a replica. The locks and waiters that the replica has are
+ * kept, and the holders of other locks learn of their loss.
+ */
+import { assert, assertEquals, assertInstanceOf } from "@std/assert";
+
+import {
+  acquireLock,
+  type DistributedLock,
+  LockBackendError,
+  LockLostError,
+  type LockOptions,
+} from "@dreamer/utils/lock";
+import { Closing } from "../../support/closing.ts";
+import { concurrently } from "../../support/concurrently.ts";
+import {
+  acquireSome,
+  releaseEach,
+  untilFree,
+} from "../../support/lock_samples.ts";
+import { startWaiting, untilGone } from "../../support/queue_scene.ts";
+import { GROUP, startGroup } from "../../support/redis_sentinel.ts";
+import type { RedisServer } from "../../support/redis_server.ts";
+import { sentinelClients } from "../../support/sentinel_clients.ts";
+import { until } from "../../support/until.ts";
+
+/** Long enough that Sentinel doesn't mistake a busy primary for a dead one. */
+const DOWN_AFTER_MS = 3_000;
+const FENCED: LockOptions = { ttl: 60, waitMs: 40_000, fencing: true };
+
+function untilQueueHas(server: RedisServer, key: string, count: number) {
+  return until(
+    `${count} are queued`,
+    async () => await server.command("ZCARD", `{${key}}:line`) === count,
+  );
+}
+
+/** The regular renewal is due long after the test. */
+const LONG_LEASE = { ttl: 600, autoExtend: true };
+
+concurrently(({ test }) => {
+  for (const { name, open } of sentinelClients) {
+    test(`${name}: replicated locks and waiters survive a killed primary, and the others are reported lost`, async () => {
+      await using group = await startGroup(DOWN_AFTER_MS);
+      await using closing = new Closing();
+      const on = await Promise.all(
+        [1, 2, 3].map(async () => closing.use(await open(group)).client),
+      );
+      const key = "failover";
+      const { primary, replica } = group;
+      const holder = await acquireLock(on[0], key, {
+        ttl: 60,
+        autoExtend: true,
+        fencing: true,
+      });
+      const { signal } = holder;
+      const order: number[] = [];
+      let token = holder.fencingToken!;
+      let inside = 0;
+      const all: Promise<DistributedLock>[] = [];
+      for (const nth of [0, 1, 2]) {
+        const waiting = startWaiting(on[(nth + 1) % 3], key, FENCED);
+        waiting.then(() => order.push(nth), () => {});
+        all.push(waiting);
+        await untilQueueHas(primary, key, nth + 1);
+      }
+      const other = `${key}:other`;
+      const before = await acquireLock(on[1], other, { fencing: true });
+      await before.release();
+      await group.replicated();
+
+      // The replica misses the next lock and its waiter.
+      await group.part();
+      const lost = await acquireLock(on[0], other, {
+        ttl: 60,
+        autoExtend: true,
+        fencing: true,
+      });
+      const lossOf = lost.signal;
+      const next = startWaiting(on[1], other, FENCED);
+      await untilQueueHas(primary, other, 1);
+
+      await primary.kill();
+      // A call that starts during the outage is served too.
+      const late = startWaiting(on[0], key, FENCED);
+      late.then(() => order.push(3), () => {});
+      await group.promoted();
+
+      // The holder learns of the loss once its client has found the new primary.
+      const extend = () =>
+        lost.extend().then(() => undefined, (error) => error);
+      let error = await extend();
+      while (error instanceof LockBackendError) error = await extend();
+      assertInstanceOf(error, LockLostError);
+      assert(/^(deleted|taken)$/.test(error.reason), error.reason);
+      assert(lossOf.aborted);
+      const served = await next;
+      assert(served.fencingToken! > lost.fencingToken!, "the tokens fell");
+      assertEquals(await lost.release(), false);
+      served.assertHeld();
+      // Sent again by a client that has just moved, it may find its own work done.
+      await served.release();
+
+      await holder.extend();
+      assert(!signal.aborted);
+      await untilQueueHas(replica, key, 4);
+      // One who doesn't listen yet would be passed over, and come back; a client may
+      // open a connection for it, and another one in its place.
+      let times = 0;
+      await until("all of them listen", async () => {
+        const channels = await replica.command("PUBSUB", "CHANNELS", "lock:*");
+        times = (channels as unknown[]).length === on.length ? times + 1 : 0;
+        return times > 50;
+      });
+      assertEquals(order, []);
+      const ended = Promise.all([...all, late].map(async (waiting) => {
+        const lock = await waiting;
+        assert(lock.fencingToken! > token, "the tokens fell");
+        token = lock.fencingToken!;
+        assertEquals(++inside, 1, "two holders");
+        await new Promise((go) => setTimeout(go, 5));
+        lock.assertHeld();
+        inside--;
+        assertEquals(await lock.release(), true);
+      }));
+      assertEquals(await holder.release(), true);
+      await ended;
+      assertEquals(order, [0, 1, 2, 3]);
+      await untilGone(replica, key);
+      await untilGone(replica, other);
+    });
+  }
+
+  for (const { name, open } of sentinelClients) {
+    test(`${name}: a holder learns of its loss at a failover, and at a later reconnect`, async () => {
+      await using group = await startGroup();
+      await using it = await open(group);
+      const later = await acquireLock(it.client, "later", LONG_LEASE);
+      await group.replicated();
+      await group.part();
+      const first = await acquireLock(it.client, "first", LONG_LEASE);
+      await group.sentinel.command("SENTINEL", "FAILOVER", GROUP);
+      await group.promoted();
+      await group.primary.kill();
+      await until("the first is lost", () => first.signal.aborted);
+      // Sentinel's further news may cause another renewal, a second later. Each leaves 594 s.
+      await until(
+        "it was not renewed for 3 s",
+        () => later.remainingMs < 591_000,
+      );
+      assert(later.isAcquired());
+      await group.replica.command("DEL", "later");
+      await group.replica.command("CLIENT", "KILL", "TYPE", "normal");
+      await until("the other is lost", () => later.signal.aborted);
+      for (const lock of [first, later]) {
+        assertEquals(await lock.release(), false);
+      }
+    });
+  }
+
+  test("locks whose release the new primary missed are released again", async () => {
+    await using group = await startGroup();
+    const all = await Promise.all(
+      sentinelClients.map(({ open }) => open(group)),
+    );
+    try {
+      const locks = await acquireSome(all);
+      await group.replicated();
+      await group.part();
+      await releaseEach(locks);
+      await group.sentinel.command("SENTINEL", "FAILOVER", GROUP);
+      await until("clients are sent there", async () => {
+        const asked = ["GET-MASTER-ADDR-BY-NAME", GROUP];
+        const address = await group.sentinel.command("SENTINEL", ...asked);
+        return String(address).endsWith(`,${group.replica.port}`);
+      });
+      // Sentinel does it some seconds later.
+      await group.primary.command("CLIENT", "KILL", "TYPE", "normal");
+      await untilFree(group.replica, locks);
+    } finally {
+      await Promise.all(all.map((it) => it.close()));
+    }
+  });
+});

@@ -1,0 +1,74 @@
+/**
+ * A holder or a waiter is killed. The next waiter gets the lock, and nothing is
+ * left on the server.
+ */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock } from "@dreamer/utils/lock";
+import { concurrently } from "../support/concurrently.ts";
+import {
+  served,
+  startWaiting,
+  untilGone,
+  untilOwnerChanges,
+  untilQueued,
+  waitInProcess,
+} from "../support/queue_scene.ts";
+
+concurrently(({ queueTest }) => {
+  queueTest(
+    "the next waiter is served when the lease of a killed holder expires",
+    async (scene) => {
+      const { server, key } = scene;
+      const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
+      waitInProcess(script, key, { ttl: 3, autoExtend: true });
+      await script.next("held");
+      const next = startWaiting(on, key);
+      await untilQueued(server, key, 1);
+      script.kill();
+      await script.exited;
+      const lock = await served(next);
+      assert(await lock.release());
+      await untilGone(server, key);
+    },
+  );
+
+  queueTest(
+    "the request of a killed waiter does not block a free lock",
+    async (scene) => {
+      const { server, key } = scene;
+      const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
+      // Never released, as of a holder that has crashed.
+      await acquireLock(on, key, { ttl: 3 });
+      waitInProcess(script, key);
+      await untilQueued(server, key, 1);
+      script.kill();
+      await script.exited;
+      await untilOwnerChanges(server, key, await server.command("GET", key));
+      // Its request is still queued, but must not block anybody.
+      assertEquals(await server.command("EXISTS", key, `{${key}}:line`), 1);
+      const keys = [key, `${key}:2`];
+      const lock = await acquireLock(on, keys, { throwOnFail: false });
+      assert(lock !== null, "nobody has it");
+      assert(await lock.release());
+      await untilGone(server, key);
+    },
+  );
+
+  queueTest("a release skips a waiter that was killed", async (scene) => {
+    const { server, key } = scene;
+    const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
+    const holder = await acquireLock(on, key, { fencing: true });
+    waitInProcess(script, key, { fencing: true });
+    await untilQueued(server, key, 1);
+    const next = startWaiting(on, key, { fencing: true });
+    await untilQueued(server, key, 2);
+    script.kill();
+    await script.exited;
+    await holder.release();
+    const lock = await served(next);
+    assert(lock.fencingToken! > holder.fencingToken!);
+    assert(await lock.release());
+    await untilGone(server, key);
+  });
+});

@@ -1,0 +1,271 @@
+/**
+ * An extension or a shortening reaches Redis late. It must not undo an
+ * extension that was requested after it.
+ */
+import { assert, assertEquals, assertRejects, assertThrows } from "@std/assert";
+
+import {
+  acquireLock,
+  DistributedLock,
+  LockError,
+  redis,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { Lock } from "@dreamer/utils/lock/upstash";
+import { clients } from "../../support/clients.ts";
+import { concurrently } from "../../support/concurrently.ts";
+import { claimOf, direct } from "../../support/direct.ts";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { startProxy } from "../../support/proxy.ts";
+import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { after, before, test } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(() => server.stop());
+
+/** A lock for a minute, and its scripts since. That with the number `lateNth` is kept back. */
+async function start(key: string, lateNth = 0, more = {}) {
+  const copies: (() => Promise<unknown>)[] = [];
+  let isHeld = false;
+  let deliver = () => {};
+  const late = new Promise<void>((go) => deliver = go);
+  const backend = direct(server, {
+    ...more,
+    eval(lua, keys, args) {
+      const send = () =>
+        server.command("EVAL", lua, keys.length, ...keys, ...args);
+      if (!isHeld) return send();
+      return copies.push(send) === lateNth ? late.then(send) : send();
+    },
+  });
+  const claim = claimOf(key);
+  isHeld = (await backend.tryAcquire(claim)).granted;
+  const assertLong = async () => {
+    const leftMs = Number(await server.command("PTTL", key));
+    assert(leftMs > 20_000, `${leftMs} ms are left`);
+  };
+  return { backend, claim, copies, deliver, assertLong };
+}
+
+// A quorum continues while one of its servers has not answered.
+for (const nth of [1, 2]) {
+  for (const ttlMs of [50_000, 90_000]) {
+    test(`step ${nth} of a shortening does not undo an extension to ${ttlMs} ms that overtook it`, async () => {
+      const { backend, claim, copies, deliver, assertLong } = await start(
+        `step:${nth}:${ttlMs}`,
+        nth,
+      );
+      const shortening = backend.shorten({ ...claim, ttlMs: 10_000 });
+      await until("it is sent", () => copies.length === nth);
+      assertEquals(await backend.extend([{ ...claim, ttlMs }], true), ["done"]);
+      deliver();
+      await shortening;
+      await assertLong();
+    });
+  }
+}
+
+test("a late copy does not shorten a lease that was extended back to its former expiry", async () => {
+  const { backend, claim, copies, assertLong } = await start("back");
+  await backend.prolong(claim, -45_000);
+  const shortening = copies.splice(0);
+  await backend.prolong(claim, 45_000);
+  for (const copy of shortening) await copy();
+  await assertLong();
+});
+
+test("extensions of @upstash/lock add up, also if the first is slow", async () => {
+  let stalled = Promise.resolve();
+  const redis = async (words: string[]) => {
+    await stalled;
+    return await server.command(...words);
+  };
+  const lock = new Lock({ id: "sum", redis, lease: 3_000 });
+  await lock.acquire();
+  await lock.extend(20_000);
+  // After a third of its `lease`, the next extension would not wait for it.
+  stalled = new Promise((go) => setTimeout(go, 1_100));
+  await Promise.all([lock.extend(100_000), lock.extend(100_000)]);
+  assert(Number(await server.command("PTTL", "sum")) > 200_000);
+  await lock.release();
+});
+
+test("an extension of @upstash/lock does not wait long for one that hangs", async () => {
+  const clock = new FakeClock();
+  const redis = memory({ clock });
+  const lock = new Lock({ id: "k", redis, lease: 3_000 });
+  await lock.acquire();
+  const { prolong } = redis;
+  redis.prolong = () => (redis.prolong = prolong, new Promise(() => {}));
+  void lock.extend(1_000);
+  const extending = lock.extend(10_000);
+  await clock.advance(4_000);
+  assertEquals(await extending, true);
+});
+
+test("a shortening does not reach the next hold of the same owner", async () => {
+  const { backend, claim, deliver, assertLong } = await start("again", 1);
+  const shortening = backend.shorten({ ...claim, ttlMs: 10_000 });
+  await settle();
+  await backend.release(claim);
+  await backend.tryAcquire(claim);
+  deliver();
+  await shortening;
+  await assertLong();
+});
+
+test("a shortening does not undo an extension that overtakes it while the client is probed", async () => {
+  const get = (key: string) => server.command("GET", key);
+  const { backend, claim, assertLong } = await start("four", 0, { get });
+  await Promise.all([
+    backend.shorten({ ...claim, ttlMs: 10_000 }),
+    backend.extend([claim], true),
+  ]);
+  await assertLong();
+});
+
+test("a shortening does not undo an extension that overtakes it while TIME is refused", async () => {
+  const { backend, claim, assertLong } = await start("no time");
+  await server.command("ACL", "SETUSER", "default", "-time");
+  try {
+    await Promise.all([
+      backend.shorten({ ...claim, ttlMs: 10_000 }),
+      backend.extend([claim], true),
+    ]);
+  } finally {
+    await server.command("ACL", "SETUSER", "default", "+time");
+  }
+  await assertLong();
+});
+
+// MIGRATE carries what is left of a lease, so its end is later by the time that the move took.
+for (const when of ["before", "between two copies of"]) {
+  test(`a lease grows by as much as was asked if its key moves ${when} the write`, async () => {
+    let hasMoved = false;
+    const backend = direct(server, {
+      async eval(lua, keys, args) {
+        const send = () =>
+          server.command("EVAL", lua, keys.length, ...keys, ...args);
+        if (hasMoved || !/^\d{13}$/.test(args[1])) return await send();
+        hasMoved = true;
+        if (when !== "before") await send();
+        await server.command("PEXPIRE", when, await leftMs() + 50);
+        return await send();
+      },
+    });
+    const leftMs = async () => Number(await server.command("PTTL", when));
+    const claim = claimOf(when);
+    await backend.tryAcquire(claim);
+    await backend.prolong(claim, 1_000_000);
+    assertEquals([hasMoved, Math.round(await leftMs() / 1_000_000)], [true, 1]);
+  });
+}
+
+test("a negative Lock.extend() that timed out does not shorten a later lease", async () => {
+  await using it = await clients[0].open(server.url);
+  const { client } = it;
+  const command = client as unknown as {
+    call(...words: string[]): Promise<unknown>;
+  };
+  const isMoment = (word: string) => /^\d{13}$/.test(word);
+  let late: string[] | undefined;
+  let isLate = false;
+  // As over HTTP: the second of its requests is given up, and arrives.
+  const on = redis((words) => {
+    if (/^EVAL/.test(words[0]) && isLate && words.some(isMoment)) {
+      isLate = false;
+      late = [...words];
+      return Promise.reject(new Error("The operation timed out"));
+    }
+    return command.call(...words);
+  });
+  const lock = new Lock({ id: "added to", redis: on, lease: 30_000 });
+  assert(await lock.acquire());
+  assert(await lock.extend(-500), "the script is known");
+  isLate = true;
+  await assertRejects(() => lock.extend(-28_000));
+  assert(await lock.extend(20_000));
+  const leftMs = await leftMsOf(server, "added to");
+  assert(leftMs > 40_000, `${leftMs} ms`);
+  await command.call(...late!);
+  assert(await leftMsOf(server, "added to") > 40_000, "cut short");
+  await lock.release();
+});
+
+const sleep = (ms: number) => new Promise((done) => setTimeout(done, ms));
+const leftMsOf = async (server: RedisServer, key: string) =>
+  Number(await server.command("PTTL", key));
+
+concurrently(({ test }) => {
+  for (const { name, open } of clients) {
+    if (name !== "ioredis" && name !== "redis") continue;
+
+    test(`${name}: a renewal from before toJSON() does not shorten the resumed lock`, async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      await using here = await open(proxy.url);
+      await using there = await open(server.url);
+      // The server has to know the script, or it would refuse the late renewal.
+      await direct(server).extend([claimOf("warm")], true);
+      const key = `handed over by ${name}`;
+      const options = { ttl: 10, autoExtend: true };
+      const lock = await acquireLock(here.client, key, options);
+      const first = await leftMsOf(server, key);
+      proxy.hold(true);
+      // By then its renewal is under way.
+      await until(
+        "it is overdue",
+        async () => await leftMsOf(server, key) < first - 4_000,
+      );
+      const json = JSON.stringify(lock);
+      const resumed = await DistributedLock.resume(there.client, json);
+      await resumed.extend(60);
+      proxy.hold(false);
+      // It comes before this one, by the same connection.
+      await acquireLock(here.client, `${key}, then`);
+      assert(
+        await leftMsOf(server, key) > 50_000,
+        `${await leftMsOf(server, key)} ms`,
+      );
+      assert(await resumed.release());
+    });
+
+    test(`${name}: toJSON() throws while an extension is in flight, however late`, async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      await using here = await open(proxy.url);
+      const lock = await acquireLock(here.client, `busy at ${name}`, {
+        ttl: 6,
+      });
+      proxy.hold(true);
+      const first = lock.extend();
+      const second = lock.extend(5);
+      await sleep(1_000);
+      proxy.hold(false);
+      await first;
+      // The second has waited for the first, and is under way by now.
+      proxy.hold(true);
+      await sleep(1_500);
+      assertThrows(() => lock.toJSON(), LockError, "is being extended");
+      proxy.hold(false);
+      await second;
+      assert(await lock.release());
+    });
+
+    test(`${name}: an owner that finds its own earlier grant gets a full lease`, async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      await using it = await open(proxy.url, { offline: "fail" });
+      const key = `tried again by ${name}`;
+      const lock = new DistributedLock(it.client, key, crypto.randomUUID(), 20);
+      // As if its first attempt had been heard by the server alone, long ago.
+      await server.command("SET", key, lock.owner, "PX", 5_000);
+      assert(await lock.acquire());
+      const leftMs = await leftMsOf(server, key);
+      assert(leftMs > 15_000 && lock.remainingMs <= leftMs, `${leftMs} ms`);
+      await lock.release();
+    });
+  }
+});

@@ -1,0 +1,118 @@
+/**
+ * A forced release or a notification arrives after the lock has passed on. The
+ * next holder must remain the only holder.
+ */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+
+import {
+  acquireLock,
+  type CommandFunction,
+  type DistributedLock,
+  forceRelease,
+  LockBackendError,
+  redlock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { clients } from "../../support/clients.ts";
+import { concurrently } from "../../support/concurrently.ts";
+import { settle } from "../../support/fake_clock.ts";
+import { startProxy } from "../../support/proxy.ts";
+import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { until } from "../../support/until.ts";
+
+/** A client that keeps its commands until `deliver()`, as while its server is down. */
+function queueing(server: RedisServer) {
+  let connect = () => {};
+  const connected = new Promise<void>((resolve) => connect = resolve);
+  const sent: Promise<unknown>[] = [];
+  const send: CommandFunction = (words) => {
+    sent.push(connected.then(() => server.command(...words)));
+    return sent.at(-1)!;
+  };
+  /** Resolves when they are answered, and all that follow from the answers. */
+  const deliver = async () => {
+    connect();
+    while (sent.length > 0) {
+      await Promise.allSettled(sent.splice(0));
+      // A script may have to be hashed first.
+      await crypto.subtle.digest("SHA-1", new Uint8Array());
+      await settle();
+    }
+  };
+  return { send, deliver };
+}
+
+const clientOf = (server: RedisServer): CommandFunction => (words) =>
+  server.command(...words);
+
+concurrently(({ test }) => {
+  test("a forceRelease() that timed out leaves the next holder alone", async () => {
+    await using server = await startRedis();
+    const { send, deliver } = queueing(server);
+    await assertRejects(() => forceRelease(send, "k"), LockBackendError);
+    const next = await acquireLock(clientOf(server), "k");
+    await deliver();
+    assert(await next.release());
+  });
+
+  for (const who of ["the same", "the next"]) {
+    const outcome = who === "the same" ? "frees" : "keeps";
+    test(`a late member of a quorum ${outcome} the vote for ${who} holder`, async () => {
+      await using server = await startRedis();
+      const others = [memory(), memory()];
+      const { send, deliver } = queueing(server);
+      const dead = await acquireLock(
+        redlock([...others, clientOf(server)]),
+        "k",
+      );
+      assert(await forceRelease(redlock([...others, send]), "k"));
+      const owner = who === "the same" ? dead.owner : "next";
+      await server.command("SET", "k", owner);
+      await deliver();
+      const left = await server.command("GET", "k");
+      assertEquals(left, who === "the same" ? null : owner);
+    });
+  }
+
+  test(
+    "a notification that arrives after its lease expired grants no lock",
+    async () => {
+      await using server = await startRedis();
+      await using proxy = await startProxy(server.port);
+      await using here = await clients[0].open(proxy.url);
+      await using there = await clients[0].open(server.url);
+      const key = "notified late";
+      const first = await acquireLock(there.client, key);
+      const options = { ttl: 30, waitMs: 25_000, localTurns: 0 };
+      const waiting = acquireLock(here.client, key, options);
+      const queued = async () =>
+        await server.command("EXISTS", `{${key}}:line`);
+      await until("it is queued", async () => await queued() === 1);
+      const deliver = proxy.keepBack("turn ");
+      await first.release();
+
+      // The lease that it is not told of runs out, before it asks, and somebody else
+      // has the lock.
+      await server.command("PEXPIRE", key, 1);
+      let second: DistributedLock | null = null;
+      await until("the lease is over", async () => {
+        second = await acquireLock(there.client, key, { throwOnFail: false });
+        return second;
+      });
+      let heldByBoth = false;
+      const served = waiting.then((lock) => {
+        heldByBoth = second!.isAcquired() && lock.isAcquired();
+        return lock.release();
+      });
+      await until("it has asked again", async () => await queued() === 1);
+      // It has been told that it waits: the reply to this comes after, by the same
+      // connection.
+      await acquireLock(here.client, `${key}, then`);
+      deliver();
+      await new Promise((done) => setTimeout(done, 100));
+      await second!.release();
+      await served;
+      assertEquals(heldByBoth, false);
+    },
+  );
+});

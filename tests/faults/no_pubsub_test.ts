@@ -1,0 +1,197 @@
+/**
+ * The server, a proxy or the client offers no pub/sub. Waiters poll instead and
+ * keep their order, and a push-failed event reports it.
+ */
+import { assert, assertEquals } from "@std/assert";
+import type { Redis as Ioredis } from "ioredis";
+
+import {
+  acquireLock,
+  type CommandFunction,
+  type IoredisClient,
+  type LockEvent,
+  redis,
+} from "@dreamer/utils/lock";
+import { clients } from "../support/clients.ts";
+import { concurrently } from "../support/concurrently.ts";
+import { openIoredis, openNodeRedis } from "../support/configured_clients.ts";
+import { startProxy } from "../support/proxy.ts";
+import {
+  served,
+  startWaiting,
+  untilGone,
+  untilQueued,
+} from "../support/queue_scene.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test, timersLeft } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(() => server.stop());
+
+for (const { name, open, isCalled } of clients) {
+  if (isCalled) continue;
+  test(`${name}: push-failed reports that the client cannot subscribe`, async () => {
+    await using it = await open(server.url);
+    const events: LockEvent[] = [];
+    const on = redis(it.client as Ioredis, {
+      onEvent: (event) => events.push(event),
+    });
+    const holder = await acquireLock(it.client, "told");
+    const next = acquireLock(on, "told", { waitMs: 25_000, label: "patient" });
+    await until(
+      "it is told",
+      () =>
+        events.some(({ type, key, label }) =>
+          type === "push-failed" && key === "told" && label === "patient"
+        ),
+    );
+    await holder.release();
+    await (await next).release();
+    await until(
+      "nothing is left",
+      async () => await server.command("DBSIZE") === 0 && timersLeft() === 0,
+    );
+  });
+}
+
+concurrently(({ test, queueTest }) => {
+  queueTest(
+    "a waiter polls while its permission to subscribe is revoked",
+    async (scene) => {
+      const { server, key } = scene;
+      const permissions = ["on", ">word", "~*", "+@all", "allchannels"];
+      await server.command("ACL", "SETUSER", "deaf", ...permissions);
+      const url = server.url.replace("//", "//deaf:word@");
+      const [client, there] = await Promise.all([
+        scene.open(url),
+        scene.open(),
+      ]);
+      const events: LockEvent[] = [];
+      const on = redis(client as IoredisClient, {
+        onEvent: (event) => events.push(event),
+      });
+      const holder = await acquireLock(there, key);
+      const next = startWaiting(on, key);
+      await untilQueued(server, key, 1);
+      await server.command("ACL", "SETUSER", "deaf", "resetchannels");
+      // Newer servers than Redis 6.2.5 have done that by themselves.
+      await server.command("CLIENT", "KILL", "TYPE", "pubsub");
+      await until(
+        "it is told",
+        () => events.some(({ type }) => type === "push-failed"),
+      );
+      await holder.release();
+      const lock = await served(next);
+      const last = startWaiting(on, key);
+      await server.command("ACL", "SETUSER", "deaf", "allchannels");
+      await untilQueued(server, key, 1);
+      await lock.release();
+      await (await last).release();
+      await untilGone(server, key);
+    },
+  );
+
+  queueTest(
+    "waiters are served in order if SUBSCRIBE is forbidden",
+    async (scene) => {
+      const { server, key } = scene;
+      const permissions = ["on", ">word", "~*", "+@all", "resetchannels"];
+      await server.command("ACL", "SETUSER", "deaf", ...permissions);
+      const url = server.url.replace("//", "//deaf:word@");
+      const client = await scene.open(url);
+      const events: LockEvent[] = [];
+      const on = redis(client as IoredisClient, {
+        onEvent: (event) => events.push(event),
+      });
+      const holder = await acquireLock(client, key);
+      const order: number[] = [];
+      const all: Promise<unknown>[] = [];
+      for (let i = 0; i < 3; i++) {
+        all.push(
+          startWaiting(on, key).then(async (lock) => {
+            order.push(i);
+            assert(await lock.release());
+          }),
+        );
+        await until(
+          `${i + 1} polling waiters are queued`,
+          async () => await server.command("ZCARD", `{${key}}:line`) === i + 1,
+        );
+      }
+      const failed = events.filter(({ type }) => type === "push-failed");
+      assert(failed.length > 0, "nobody was told");
+      assertEquals(failed[0].key, key);
+      assert(failed[0].type === "push-failed");
+      assert(failed[0].error instanceof Error);
+      await holder.release();
+      await Promise.all(all);
+      assertEquals(order, [0, 1, 2]);
+      await untilGone(server, key);
+    },
+  );
+
+  queueTest(
+    "a subscribed waiter is served if the holder may not PUBLISH",
+    async (scene) => {
+      const { server, key } = scene;
+      const permissions = ["on", ">word", "~*", "+@all", "resetchannels"];
+      await server.command("ACL", "SETUSER", "deaf", ...permissions);
+      const url = server.url.replace("//", "//deaf:word@");
+      const [deaf, on] = await Promise.all([scene.open(url), scene.open()]);
+      const holder = await acquireLock(deaf, key);
+      const next = startWaiting(on, key);
+      await untilQueued(server, key, 1);
+      const freed = await holder.release().catch((error) => error);
+      const lock = await served(next);
+      assert(await lock.release());
+      await untilGone(server, key);
+      assertEquals(freed, true);
+    },
+  );
+
+  test("the first waiter polls less often the longer it waits", async () => {
+    await using own = await startRedis();
+    let asked = 0;
+    const send: CommandFunction = (args) => {
+      asked++;
+      return own.command(...args);
+    };
+    const holder = await acquireLock(send, "held");
+    const next = acquireLock(send, "held", { waitMs: 25_000 });
+    await until("it stands there", () => asked > 12);
+    const before = asked;
+    const begunAt = performance.now();
+    await until("it goes on", () => asked - before >= 10);
+    // Of 120 ms each, give or take a half; it was asked every 25 ms at first.
+    const tookMs = performance.now() - begunAt;
+    assert(tookMs > 10 * 50, `10 times in ${tookMs} ms`);
+    assertEquals(await holder.release(), true);
+    assertEquals(await (await next).release(), true);
+  });
+
+  for (const name of ["ioredis", "redis", "redis5", "redis4"] as const) {
+    test(
+      `${name}: behind a proxy that hangs up on SUBSCRIBE, waiters poll`,
+      async () => {
+        await using server = await startRedis();
+        await using proxy = await startProxy(server.port);
+        proxy.hangUpOn(([name]) => /^SUBSCRIBE$/i.test(name));
+        const open = name === "ioredis" ? openIoredis : openNodeRedis;
+        const it = await open(name as never, proxy.url);
+        const holder = await acquireLock(it.client, "proxy");
+        const waiting = acquireLock(it.client, "proxy", { waitMs: 50_000 });
+        const polls = () =>
+          proxy.requests.filter(([name]) => /^EVAL/i.test(name)).length;
+        await until("it polls", () => polls() > 10);
+        const connections = () =>
+          proxy.requests.filter(([name]) => /^SUBSCRIBE$/i.test(name)).length;
+        assert(connections() <= 10, `it tried ${connections()} times`);
+        await holder.release();
+        await (await waiting).release();
+        it.close();
+      },
+    );
+  }
+});

@@ -1,0 +1,159 @@
+/**
+ * A process is paused, or its event loop is blocked, for longer than its lease.
+ * Others get the lock, and the process never claims to hold it afterwards.
+ */
+import { assert, assertEquals } from "@std/assert";
+
+import {
+  acquireLock,
+  type DistributedLock,
+  type LockTarget,
+} from "@dreamer/utils/lock";
+import { clients } from "../support/clients.ts";
+import { concurrently } from "../support/concurrently.ts";
+import type { Script } from "../support/process.ts";
+import {
+  served,
+  startWaiting,
+  untilGone,
+  untilQueued,
+  waitInProcess,
+} from "../support/queue_scene.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { spawnSleeper } from "../support/sleeper_process.ts";
+
+/** Every way to look at a lock; after a stall any of them may be the first. */
+const LOOKS = [
+  ...["isAcquired", "remainingMs", "assertHeld"],
+  ...["aborted", "reason", "throwIfAborted"],
+];
+
+/** Tries until the lock is free; the test's own limit ends what never is. */
+async function acquireSoon(on: LockTarget, key: string) {
+  let lock: DistributedLock | null = null;
+  while (lock === null) {
+    await new Promise((done) => setTimeout(done, 5));
+    lock = await acquireLock(on, key, { throwOnFail: false });
+  }
+  return lock;
+}
+
+/** The holder ends with an error, and the next one notices nothing of it. */
+async function endsAlone(
+  server: RedisServer,
+  sleeper: Script,
+  look: string,
+  next: DistributedLock,
+) {
+  const { name, reason } = await sleeper.next(`ended, ${look}`);
+  assertEquals([name, reason], ["LockLostError", "expired"]);
+  assertEquals(await sleeper.exited, { code: 0, signal: null });
+  assertEquals(sleeper.stderr, "", "nothing is printed");
+  assertEquals(await server.command("GET", next.key), next.owner);
+  next.assertHeld();
+  assertEquals(await next.release(), true);
+}
+
+concurrently(({ test, queueTest }) => {
+  for (const kind of clients) {
+    if (kind.name !== "ioredis" && kind.name !== "redis") continue;
+
+    test(
+      `${kind.name}: a paused holder finds its lock lost, however it checks`,
+      async () => {
+        await using server = await startRedis();
+        await using opened = await kind.open(server.url);
+        const key = `stall:${kind.name}:stopped`;
+        await using sleeper = spawnSleeper(
+          ...["watch", kind, server, key, 12, ...LOOKS] as const,
+        );
+        for (const look of LOOKS) await sleeper.next(`held, ${look}`);
+        sleeper.kill("SIGSTOP");
+        const all = await Promise.all(LOOKS.map(async (look) => {
+          const next = await acquireSoon(opened.client, `${key}:${look}`);
+          return { look, next, acquiredAt: Date.now() };
+        }));
+        sleeper.kill("SIGCONT");
+        for (const { look, next, acquiredAt } of all) {
+          const { lastHeld, stillHeld, reason } = await sleeper.next(
+            `lost, ${look}`,
+          );
+          assert(Number(lastHeld) <= acquiredAt, `two holders, by ${look}`);
+          assertEquals([stillHeld, reason], [[], "expired"]);
+          await endsAlone(server, sleeper, look, next);
+        }
+      },
+    );
+
+    test(`${kind.name}: a holder whose event loop was blocked finds its lock lost`, async () => {
+      await using server = await startRedis();
+      await using opened = await kind.open(server.url);
+      await Promise.all(["isAcquired", "aborted"].map(async (look) => {
+        const key = `stall:${kind.name}:blocked`;
+        await using sleeper = spawnSleeper("block", kind, server, key, 3, look);
+        const { isAcquired } = await sleeper.next("blocked");
+        assertEquals(isAcquired, true, "it was not renewed");
+        const next = await acquireSoon(opened.client, `${key}:${look}`);
+        sleeper.send("go on");
+        const { stillHeld, reason } = await sleeper.next(`lost, ${look}`);
+        assertEquals([stillHeld, reason], [[], "expired"]);
+        await endsAlone(server, sleeper, look, next);
+      }));
+    });
+  }
+
+  queueTest(
+    "a waiter that was paused ignores its expired grant and queues again",
+    async (scene) => {
+      const { server, key } = scene;
+      const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
+      const holder = await acquireLock(on, key);
+      waitInProcess(script, key, { ttl: 3 });
+      await untilQueued(server, key, 1);
+      const next = startWaiting(on, key);
+      await untilQueued(server, key, 2);
+      script.kill("SIGSTOP");
+      await holder.release();
+      // The paused waiter is granted the lock, and blocks it for one lease.
+      const lock = await served(next);
+      script.kill("SIGCONT");
+      // The resumed waiter queues again, and ignores the expired grant.
+      await untilQueued(server, key, 1);
+      lock.assertHeld();
+      const releasedAt = Date.now();
+      assert(await lock.release());
+      const { at } = await script.next("held");
+      assert(Number(at) >= releasedAt, "two holders");
+      script.send({ do: "release", id: "it" });
+      assertEquals((await script.next("released")).freed, true);
+      await untilGone(server, key);
+    },
+  );
+
+  queueTest(
+    "a paused holder and the next waiter never hold the lock together",
+    async (scene) => {
+      const { server, key } = scene;
+      const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
+      const first = await acquireLock(on, key);
+      waitInProcess(script, key, { ttl: 3, autoExtend: true });
+      await untilQueued(server, key, 1);
+      await first.release();
+      // The process gets the lock through the queue.
+      await script.next("held");
+      const owner = await server.command("GET", key);
+      const next = startWaiting(on, key);
+      await untilQueued(server, key, 1);
+      script.kill("SIGSTOP");
+      const lock = await served(next);
+      const acquiredAt = Date.now();
+      script.kill("SIGCONT");
+      const { lastHeld } = await script.next("lost");
+      assert(Number(lastHeld) <= acquiredAt, "two holders");
+      lock.assertHeld();
+      assert(await server.command("GET", key) !== owner);
+      assert(await lock.release());
+      await untilGone(server, key);
+    },
+  );
+});

@@ -1,0 +1,199 @@
+/**
+ * PostgreSQL crashes before a commit is on its disk. Grants must survive the
+ * crash, and released locks must stay free.
+ */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, DistributedLock, withLock } from "@dreamer/utils/lock";
+import { postgres } from "@dreamer/utils/lock/postgres";
+import { adapterOf } from "../../../src/backends/postgres/clients/detect.ts";
+import { Database } from "../../../src/backends/postgres/database.ts";
+import type { FunctionName } from "../../../src/backends/postgres/schema.ts";
+import { concurrently } from "../../support/concurrently.ts";
+import { claimOf } from "../../support/direct.ts";
+import {
+  intercepted,
+  type OpenPostgres,
+  pgKind,
+  pglite,
+  postgresJs,
+  postgresJs4,
+} from "../../support/postgres_clients.ts";
+import {
+  type PostgresOptions,
+  type PostgresServer,
+  startPostgres,
+} from "../../support/postgres_server.ts";
+import { after, before, test, timersEnd } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+let server: PostgresServer;
+let app: OpenPostgres;
+before(async () => {
+  server = await startPostgres();
+  app = await pgKind.open(server.url);
+  await acquireLock(postgres(app.client), "installs the schema");
+});
+after(async () => {
+  await app.close();
+  await server.stop();
+});
+
+/** How a transaction commits that has this `setting`, and calls the function `name`. */
+function commitOf(name: FunctionName, argument: unknown, setting: string) {
+  return app.transaction(async (_, query) => {
+    await query(`SET LOCAL synchronous_commit = ${setting}`);
+    await query(`SELECT dreamer_lock.${name}('${JSON.stringify(argument)}')`);
+    return (await query("SHOW synchronous_commit"))[0].synchronous_commit;
+  });
+}
+
+const requestFor = (key: string) => ({
+  ...claimOf(key),
+  fencing: false,
+  seq: 1,
+});
+
+test("a grant and its withdrawal wait for disk and standby, whatever the session says", async () => {
+  const request = requestFor("disk");
+  assertEquals(
+    [
+      await commitOf("acquire", request, "off"),
+      await commitOf("acquire", request, "local"),
+      await commitOf("withdraw", request, "on"),
+      await commitOf("withdraw", request, "on"),
+    ],
+    ["on", "on", "on", "off"],
+  );
+});
+
+type Call = (request: ReturnType<typeof requestFor>) => unknown;
+
+/** Calls that find a lock expired, and so pass it to a waiter. */
+const PASSING: [FunctionName, Call][] = [
+  ["acquire", (request) => request],
+  ["acquire_all", (request) => [request]],
+  ["enqueue", (request) => [request]],
+  ["withdraw", (request) => request],
+  ["force_release", (request) => request],
+];
+
+for (const [name, argumentOf] of PASSING) {
+  test(`a lock that ${name}() passes to somebody else waits for disk and standby`, async () => {
+    const key = `passed on by ${name}`;
+    const [holder, waiter, caller] = [key, key, key].map(requestFor);
+    await commitOf("acquire", holder, "on");
+    await commitOf("enqueue", [waiter], "on");
+    await commitOf("extend", { claims: [{ ...holder, ttlMs: 0 }] }, "on");
+    assertEquals(await commitOf(name, argumentOf(caller), "off"), "on");
+    const [{ holders }] = await app.transaction((_, query) =>
+      query(`SELECT holders FROM dreamer_lock.locks WHERE key = '${key}'`)
+    );
+    assertEquals(Object.keys(holders as object), [waiter.owner]);
+  });
+}
+
+for (const kind of [postgresJs, postgresJs4, pglite]) {
+  test(`${kind.name}: the statement that flushes releases reports which locks are held`, async () => {
+    {
+      await using db = await kind.open(server.url);
+      await using lock = await acquireLock(postgres(db.client), "it's \\0");
+      const held = { key: lock.key, owner: lock.owner };
+      const all = [{ ...held, key: "free" }, held, { ...held, owner: "other" }];
+      const database = new Database(adapterOf(db.client), () => {});
+      assertEquals(await database.flush(all), [held]);
+    }
+    await timersEnd();
+  });
+}
+
+/** A pool whose `afterReply()` calls `fn` once, after the reply to a statement that matches. */
+function watched({ client }: OpenPostgres) {
+  let next: { pattern: RegExp; fn: () => unknown } | undefined;
+  return {
+    pool: intercepted(client, async (sql, send) => {
+      const answer = await send();
+      if (next?.pattern.test(sql)) {
+        const { fn } = next;
+        next = undefined;
+        await fn();
+      }
+      return answer;
+    }),
+    afterReply: (pattern: RegExp, fn: () => unknown) => next = { pattern, fn },
+  };
+}
+
+/** A server on which only a commit that waits for the disk writes anything soon. */
+function startLazy(settings: PostgresOptions["settings"]) {
+  return startPostgres({ settings: { wal_writer_delay: "10s", ...settings } });
+}
+
+const CASES: Record<string, PostgresOptions & { isBusy?: true }> = {
+  "nothing follows it": {},
+  "another lock is granted next": { isBusy: true },
+  "transactions are serializable": {
+    settings: { default_transaction_isolation: "serializable" },
+  },
+};
+
+concurrently(({ test }) => {
+  test("a lock that was released right before a crash is free", async () => {
+    await using server = await startPostgres();
+    await using db = await pgKind.open(server.url);
+    const on = postgres(db.client);
+    await withLock(on, "k", () => {}, { ttl: 600 });
+    await server.kill();
+    await server.restart();
+    const lock = await acquireLock(on, "k", { waitMs: 15_000 });
+    assert(await lock.release());
+  });
+
+  for (const [situation, { settings, isBusy }] of Object.entries(CASES)) {
+    test(`a release survives a crash that the process did not notice, if ${situation}`, async () => {
+      await using server = await startLazy(settings);
+      await using db = await pgKind.open(server.url);
+      const { pool, afterReply } = watched(db);
+      const on = postgres(pool);
+      const lock = await acquireLock(on, "k", { ttl: 600 });
+      afterReply(/\.release\(/, server.restart);
+      await lock.release();
+      if (isBusy) await withLock(on, "other", () => {}, { waitMs: 15_000 });
+      await withLock(on, "k", () => {}, { waitMs: 15_000 });
+    });
+  }
+
+  test("a release survives a crash with synchronous_commit = off", async () => {
+    await using server = await startLazy({ synchronous_commit: "off" });
+    await using db = await pgKind.open(server.url);
+    const { pool, afterReply } = watched(db);
+    const on = postgres(pool);
+    let isWritten = false;
+    afterReply(/emit_message/, () => isWritten = true);
+    await withLock(on, "k", () => {}, { ttl: 600 });
+    await until("it is written", () => isWritten);
+    await server.restart();
+    await withLock(on, "k", () => {}, { waitMs: 15_000 });
+  });
+
+  test("flushing a release spares the next hold of the same owner", async () => {
+    await using server = await startPostgres();
+    await using db = await pgKind.open(server.url);
+    await using other = await pgKind.open(server.url);
+    const { pool, afterReply } = watched(db);
+    const [first, next] = [pool, other.client].map((client) =>
+      new DistributedLock(postgres(client), "k", "always the same", 600)
+    );
+    assert(await first.acquire());
+    let isWritten = false;
+    afterReply(/\.release\(/, async () => {
+      assert(await next.acquire());
+      afterReply(/emit_message/, () => isWritten = true);
+    });
+    assert(await first.release());
+    await until("it is written", () => isWritten);
+    // Behind all that was sent because of that reply.
+    await withLock(postgres(pool), "other", () => {});
+    assert(await next.release());
+  });
+}, { atOnce: 2 });

@@ -1,0 +1,73 @@
+/**
+ * The server stops replying, or replies slowly. No handle claims a lock whose
+ * lease may have expired meanwhile.
+ */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+
+import { acquireLock, LockError } from "@dreamer/utils/lock";
+import { clients } from "../support/clients.ts";
+import { concurrently } from "../support/concurrently.ts";
+import { startProxy } from "../support/proxy.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { spawnSleeper } from "../support/sleeper_process.ts";
+import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+/** Waits until the holder of `key` has just renewed it: by what is left. */
+async function renewed({ command }: RedisServer, key: string, ttl: number) {
+  const leftMs = async () => Number(await command("PTTL", key));
+  await until("no renewal is due", async () => await leftMs() < ttl * 850);
+  await until("it was renewed", async () => await leftMs() > ttl * 900);
+  return await leftMs();
+}
+
+test("acquiring several keys fails if the first expires before the last is granted", async () => {
+  await using server = await startRedis();
+  await using proxy = await startProxy(server.port);
+  await using it = await clients[0].open(proxy.url);
+  const keys = ["s:1", "s:2", "s:3"];
+  const lock = await acquireLock(it.client, keys, { ttl: 0.6 });
+  await lock.release();
+  // The first is over by the time of the last.
+  proxy.delayReplies(250);
+  await assertRejects(() => lock.acquire(), LockError);
+  proxy.delayReplies(0);
+  assertEquals(lock.isAcquired(), false);
+  await until(
+    "all are freed",
+    async () => await server.command("EXISTS", ...keys) === 0,
+  );
+});
+
+concurrently(({ test }) => {
+  for (const kind of clients) {
+    if (kind.name !== "ioredis" && kind.name !== "redis") continue;
+
+    test(`${kind.name}: a holder reports the loss before a frozen server would expire its lock`, async () => {
+      await using frozen = await startRedis();
+      const look = "isAcquired";
+      const key = `frozen:${look}`;
+      await using sleeper = spawnSleeper(
+        ...["keep", kind, frozen, "frozen", 4, look] as const,
+      );
+      await sleeper.next(`held, ${look}`);
+      const leftMs = await renewed(frozen, key, 4);
+      // When the server would have let the next one in.
+      const expiresAt = Date.now() + leftMs;
+      frozen.freeze();
+      const { lastHeld, stillHeld, reason } = await sleeper.next(
+        `lost, ${look}`,
+      );
+      assertEquals([stillHeld, reason], [[], "unreachable"]);
+      assert(Number(lastHeld) < expiresAt, "the server was first");
+      // It still is frozen: no reply ends what the process may be waiting for.
+      assertEquals(await sleeper.exited, { code: 0, signal: null });
+      assertEquals(sleeper.stderr, "", "nothing is printed");
+      frozen.thaw();
+      await until(
+        "it expires",
+        async () => await frozen.command("EXISTS", key) === 0,
+      );
+    });
+  }
+});

@@ -1,0 +1,18 @@
+/** Starts a process that keeps checking whether it still holds its locks. */
+import type { ClientKind } from "./clients.ts";
+import { type Script, spawnScript } from "./process.ts";
+import type { RedisServer } from "./redis_server.ts";
+
+const SLEEPER = new URL("./programs/sleeper.ts", import.meta.url);
+
+/** Starts a process that holds a lock for each of `looks`, and looks at it so. */
+export function spawnSleeper(
+  what: "watch" | "block" | "keep",
+  kind: ClientKind,
+  { url }: RedisServer,
+  key: string,
+  ttl: number,
+  ...looks: string[]
+): Script {
+  return spawnScript(SLEEPER, [what, kind.name, url, key, ttl, `${looks}`]);
+}

@@ -1,0 +1,75 @@
+/**
+ * A lease ends sooner than a waiter was told. The waiter does not wait for the
+ * original expiry.
+ */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, forceRelease } from "@dreamer/utils/lock";
+import { Lock } from "@dreamer/utils/lock/upstash";
+import { concurrently } from "../support/concurrently.ts";
+import {
+  served,
+  startWaiting,
+  untilGone,
+  untilQueued,
+  waitInProcess,
+} from "../support/queue_scene.ts";
+
+concurrently(({ queueTest }) => {
+  for (
+    const by of [
+      ...["a grant", "its holder", "an Upstash Lock"],
+      ...["a grant after an expiry", "force"],
+    ]
+  ) {
+    queueTest(
+      `a waiter is served after a lease that was shortened by ${by}`,
+      async (scene) => {
+        const { server, key } = scene;
+        const [here, there] = await Promise.all([scene.open(), scene.open()]);
+        const ttl = by === "a grant after an expiry" ? 1 : 30;
+        const old = new Lock({ id: key, redis: here, lease: 30_000 });
+        const isByHolder = by === "its holder" || by === "an Upstash Lock";
+        const holder = by === "an Upstash Lock"
+          ? undefined
+          : await acquireLock(here, key, { ttl });
+        if (holder === undefined) assert(await old.acquire());
+        const brief = isByHolder
+          ? undefined
+          : startWaiting(here, key, { ttl: 1, label: "brief" });
+        if (brief !== undefined) await untilQueued(server, key, 1);
+        const next = startWaiting(there, key);
+        await untilQueued(server, key, brief === undefined ? 1 : 2);
+        if (by === "its holder") await holder!.extend(1);
+        if (by === "an Upstash Lock") assert(await old.extend(-29_000));
+        if (by === "a grant") await holder!.release();
+        if (by === "force") await forceRelease(here, key);
+        await brief;
+        // The waiter isn't notified of the expiry, so it has to poll.
+        const lock = await served(next);
+        assert(await lock.release());
+        await untilGone(server, key);
+      },
+    );
+  }
+
+  queueTest(
+    "forceRelease() serves the next waiter, and the former holder learns of its loss",
+    async (scene) => {
+      const { server, key } = scene;
+      const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
+      const first = await acquireLock(on, key);
+      waitInProcess(script, key);
+      await untilQueued(server, key, 1);
+      await first.release();
+      await script.next("held");
+      const next = startWaiting(on, key);
+      await untilQueued(server, key, 1);
+      assertEquals(await forceRelease(on, key), true);
+      const lock = await served(next);
+      await script.next("lost");
+      assert(await lock.release());
+      await untilGone(server, key);
+    },
+  );
+});
