@@ -37,7 +37,7 @@ import { isTypo, jsonLine, redact, toLine } from "./terminal/text.ts";
 import { watch } from "./commands/watch.ts";
 
 /** The same as in deno.json and package.json, as a test checks. */
-export const VERSION = "0.2.0";
+export const VERSION = "0.3.0";
 
 const DEFAULT_TTL_MS = 30_000;
 const DEFAULT_GRACE_MS = 5_000;
