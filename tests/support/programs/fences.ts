@@ -1,7 +1,6 @@
 /**
- * The second process of `redlock_fencing_test.ts`: so many holds one after the
- * other, each by a random majority, and what became of their tokens. Without
- * node:test, which under Node follows every promise by a hook.
+ * Acquires a lock many times, each time from a random majority, and reports whether the fencing
+ * tokens increased. It runs in its own process because node:test slows down every promise on Node.
  */
 import type { Backend } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";

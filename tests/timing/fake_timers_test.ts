@@ -1,0 +1,101 @@
+/** Locks work under a user's fake timers, and in real time after those are removed. */
+import * as nodeTest from "node:test";
+import FakeTimers from "@sinonjs/fake-timers";
+import { assert, assertRejects } from "@std/assert";
+
+import {
+  acquireLock,
+  type DistributedLock,
+  LockBackendError,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+/** Fake timers that are installed. */
+interface Installed {
+  advance(ms: number): void;
+  uninstall(): void;
+}
+
+type FakeMethod = NonNullable<
+  NonNullable<Parameters<typeof FakeTimers.install>[0]>["toFake"]
+>[number];
+
+function installSinon(now: number, toFake?: FakeMethod[]): Installed {
+  const clock = FakeTimers.install({ now, ...toFake && { toFake } });
+  return {
+    advance: (ms) => void clock.tick(ms),
+    uninstall: () => clock.uninstall(),
+  };
+}
+
+const kinds: [name: string, install: () => Installed][] = [
+  // As Vitest and Jest install them.
+  ["all timers of sinon, but for ticks", () =>
+    installSinon(Date.now(), [
+      ...["setTimeout", "clearTimeout", "setInterval", "clearInterval"],
+      ...["setImmediate", "clearImmediate", "Date", "performance"],
+    ] as FakeMethod[])],
+  ["only Date of sinon", () => installSinon(Date.now(), ["Date"])],
+  ["Date of sinon, from 1970", () => installSinon(0, ["Date"])],
+];
+const timers = nodeTest.mock?.timers;
+
+if (typeof timers?.enable === "function") {
+  kinds.push(["node:test", () => {
+    timers.enable({ apis: ["setTimeout", "Date"], now: Date.now() });
+    return {
+      advance: (ms) => timers.tick(ms),
+      uninstall: () => timers.reset(),
+    };
+  }]);
+}
+
+function assertLasts({ remainingMs }: DistributedLock, ms: number): void {
+  assert(remainingMs > ms * 0.9 && remainingMs <= ms, `${remainingMs} ms`);
+}
+
+for (const [name, install] of kinds) {
+  test(`a lock has its whole lease under fake timers, and after: ${name}`, async () => {
+    const on = memory();
+    await (await acquireLock(on, "before")).release();
+    const fake = install();
+    try {
+      assertLasts(await acquireLock(on, "first", { ttl: 10 }), 10_000);
+      fake.advance(60_000);
+      const lock = await acquireLock(on, "second", { ttl: 10 });
+      lock.assertHeld();
+      assertLasts(lock, 10_000);
+    } finally {
+      fake.uninstall();
+    }
+    assertLasts(await acquireLock(on, "after", { ttl: 10 }), 10_000);
+  });
+
+  test(
+    `a call left over from fake time keeps no other from ending: ${name}`,
+    async () => {
+      const silent = () => new Promise<never>(() => {});
+      const acquire = () => acquireLock(silent, "k", { ttl: 0.1 });
+      const fake = install();
+      acquire().catch(() => {});
+      fake.uninstall();
+      await assertRejects(acquire, LockBackendError, "no answer");
+    },
+    { allowTimers: "a silent client is given up after a second" },
+  );
+
+  test(`a lock left over from fake time stops no renewal: ${name}`, async () => {
+    const extended: string[] = [];
+    const on = memory({
+      onEvent: ({ type, key }) => type === "extended" && extended.push(key),
+    });
+    const options = { ttl: 1, autoExtend: true };
+    const fake = install();
+    const left = await acquireLock(on, "left", options).finally(fake.uninstall);
+    const lock = await acquireLock(on, "kept", options);
+    await until("it is renewed", () => extended.includes("kept"));
+    await Promise.all([lock.release(), left.release()]);
+  });
+}

@@ -1,0 +1,58 @@
+/** The locks of `memory()` have increasing tokens, and stay cheap with many holders and waiters. */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { Holders } from "../../../../src/backends/memory/holders.ts";
+import { Requests } from "../../../../src/backends/memory/requests.ts";
+import { claimOf } from "../../../support/direct.ts";
+import { FakeClock } from "../../../support/fake_clock.ts";
+import { test } from "../../../support/test.ts";
+import { assertFew, countReads } from "../../fixtures.ts";
+
+test("holders that enter together after an expiry have rising tokens", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  await acquireLock(on, "k", { ttl: 1 });
+  const options = { shared: true, fencing: true, waitMs: 9_000 };
+  const waiting = [0, 1, 2].map(() => acquireLock(on, "k", options));
+  await clock.advance(2_000);
+  const [a, b, c] = (await Promise.all(waiting)).map((it) => it.fencingToken!);
+  assert(a < b && b < c, `${[a, b, c]}`);
+});
+
+const MANY = 200;
+const keys = Array.from({ length: MANY }, (_, i) => `k${i}`);
+
+test("memory() looks at no other holder before a lease may be over", () => {
+  const holders = new Holders();
+  const first = { since: 0, expiresAt: 500 };
+  const looks = countReads(first, "expiresAt");
+  holders.set("first", first);
+  for (const [now, owner] of keys.entries()) {
+    holders.expire(now);
+    holders.set(owner, { since: now, expiresAt: 1_000 + now });
+  }
+  for (const _ of keys) assertEquals(holders.ends, { first: 500, last: 1_199 });
+  assertFew(looks);
+  holders.setEnd("k199", 300);
+  holders.expire(300);
+  assertEquals(holders.ends, { first: 500, last: 1_198 });
+});
+
+test("memory() finds a request without a look at the first", () => {
+  const requests = new Requests();
+  for (const [i, owner] of keys.entries()) {
+    // Two have each ticket.
+    requests.add({
+      ...claimOf("k"),
+      owner,
+      fencing: false,
+      ticket: i >> 1,
+      since: 0,
+    });
+  }
+  const looks = countReads(requests.all[0], "owner");
+  assertEquals(keys.map((owner) => requests.indexOf(owner)), [...keys.keys()]);
+  assertFew(looks);
+});

@@ -1,0 +1,111 @@
+/**
+ * The PostgreSQL backend works through pools, where each statement may use a different connection.
+ */
+import { assertEquals, assertMatch } from "@std/assert";
+
+import { acquireLock } from "@dreamer/utils/lock";
+import { PostgresBackend } from "../../../../src/backends/postgres/backend.ts";
+import type { PostgresAdapter } from "../../../../src/backends/postgres/clients/detect.ts";
+import { extendAt } from "../../../../src/backends/quorum/extensions.ts";
+import { drawOwner } from "../../../../src/core/common/owners.ts";
+import { testInFakeTime } from "../../../support/fake_time.ts";
+import { test } from "../../../support/test.ts";
+
+test("an attempt that is discarded before it is sent counts as the earlier one", async () => {
+  const seqs: Record<string, number> = {};
+  const port: PostgresAdapter = {
+    call(sql, argument) {
+      const [, name] = /dreamer_lock\.(\w+)\(\$/.exec(sql)!;
+      seqs[name] = JSON.parse(argument).seq;
+      return Promise.resolve('{"granted": true}');
+    },
+    run: () => Promise.resolve(undefined),
+  };
+  const backend = new PostgresBackend(port);
+  const claim = { key: "k", owner: drawOwner(), ttlMs: 10_000 };
+  const attempt = backend.tryAcquire(claim);
+  backend.discard(claim);
+  await attempt;
+  await backend.discarded();
+  assertEquals(Object.keys(seqs).sort(), ["acquire", "withdraw"]);
+  assertEquals(seqs.acquire < seqs.withdraw, true);
+});
+
+/** A backend whose calls are answered by `call`, and whose schema is there. */
+const answering = (call: PostgresAdapter["call"]) =>
+  new PostgresBackend({ call, run: () => Promise.resolve(undefined) });
+const claimOf = (key: string) => ({ key, owner: drawOwner(), ttlMs: 10_000 });
+
+test("each lock of a renewal that fails has an error with its own key", async () => {
+  const backend = answering(() => Promise.reject(new Error("ECONNREFUSED")));
+  const errors = await backend.extend([claimOf("a"), claimOf("b")], true);
+  assertEquals(errors.map((error) => Object(error).key), ["a", "b"]);
+  assertMatch(String(errors[1]), /Cannot extend "b"/);
+});
+
+test("a shortening that failed costs no later vote in a quorum", async () => {
+  let isDown = true;
+  const backend = answering(() =>
+    isDown
+      ? Promise.reject(new Error("ECONNREFUSED"))
+      : Promise.resolve('{"1": "done"}')
+  );
+  const claim = claimOf("k");
+  await extendAt(backend, [claim]).catch(() => {});
+  isDown = false;
+  assertEquals(await extendAt(backend, [{ ...claim }], true), ["done"]);
+});
+
+const refusal = (code: string, message: string) =>
+  Object.assign(new Error(message), { code });
+
+for (
+  const cause of [
+    refusal(
+      "25P03",
+      "terminating connection due to idle-in-transaction timeout",
+    ),
+    refusal("25P04", "terminating connection due to transaction timeout"),
+    ...[
+      "no more connections allowed (max_client_conn)",
+      "client connections exceeded (max_db_client_connections)",
+      "query_wait_timeout",
+      'database "lock" is disabled',
+      "server conn crashed?",
+      "server shutting down",
+      "query timeout",
+    ].map((message) => refusal("08P01", message)),
+  ]
+) {
+  testInFakeTime(`a waiter continues after "${cause.message}"`, async () => {
+    const sent: string[] = [];
+    const on = answering((sql) => {
+      const [, name] = /dreamer_lock\.(\w+)\(\$/.exec(sql)!;
+      if (sent.push(name) === 2) return Promise.reject(cause);
+      const grant = { granted: true };
+      return Promise.resolve(
+        JSON.stringify({ ...grant, 1: grant, verdict: "done" }),
+      );
+    });
+    // Not through the core, so that only the error can tell it that the server was there.
+    await on.tryAcquire(claimOf("earlier"));
+    const lock = await acquireLock(on, "a", { waitMs: 30_000 });
+    assertEquals([lock.isAcquired(), sent.at(-1)], [true, "enqueue"]);
+    await lock.release();
+  });
+}
+
+test("no statement may be sent to a standby by Pgpool-II", async () => {
+  const sent: string[] = [];
+  const on = answering((sql) => {
+    sent.push(sql);
+    return Promise.resolve(
+      sent.length === 1 ? null : sent.length === 2 ? "1" : "{}",
+    );
+  });
+  await on.inquire(claimOf("k"));
+  assertEquals(
+    sent.map((sql) => sql.startsWith("/*NO LOAD BALANCE*/SELECT ")),
+    [true, true, true],
+  );
+});

@@ -1,0 +1,19 @@
+/** Versions of `Bun.sql` that mix up replies are refused. */
+import { assertThrows } from "@std/assert";
+
+import { checkBun } from "../../../../../src/backends/postgres/clients/detect.ts";
+import { test } from "../../../../support/test.ts";
+
+test("Bun.sql is refused before 1.4, with the version and a way out", () => {
+  for (const version of ["1.2.23", "1.3.14"]) {
+    assertThrows(
+      () => checkBun({ Bun: { version } }),
+      TypeError,
+      `Bun ${version}, as it mixes up the answers to statements. Use Bun 1.4`,
+    );
+  }
+  for (const version of ["1.4.0", "1.30.0", "2.0.0"]) {
+    checkBun({ Bun: { version } });
+  }
+  checkBun({});
+});

@@ -1,0 +1,124 @@
+/** The errors of PostgreSQL, its poolers and its clients get the right reply code and message. */
+import { assertEquals, assertMatch } from "@std/assert";
+
+import { PostgresBackend } from "../../../../src/backends/postgres/backend.ts";
+import { failure, isCut } from "../../../../src/backends/postgres/failure.ts";
+import { isTransient } from "../../../../src/core/common/errors.ts";
+import { test } from "../../../support/test.ts";
+
+test("a statement that the server has cancelled is a transient failure", () => {
+  const cause = Object.assign(new Error(), { code: "57014" });
+  const error = failure("acquire", "k", cause, false);
+  assertEquals([error.reply, isTransient(error)], ["57014", true]);
+});
+
+test("a lock timeout names a standby as a possible cause", () => {
+  const cause = Object.assign(new Error(), { code: "55P03" });
+  const error = failure("acquire", "k", cause, false);
+  assertMatch(error.message, /a row .* is locked: .* or a standby/);
+  assertEquals([error.reply, isTransient(error)], ["55P03", true]);
+});
+
+test("the error quotes a pooler's own message", () => {
+  const cause = Object.assign(new Error("password authentication failed"), {
+    code: "08P01",
+  });
+  const { message, reply } = failure("acquire", "k", cause, false);
+  const why = 'the server or its pooler says "password authentication failed"';
+  assertEquals([message, reply], [`Cannot acquire "k": ${why}`, undefined]);
+});
+
+test("prepared statements that a pooler has mixed up are named as the cause", () => {
+  for (const errno of ["42P05", "26000"]) {
+    const cause = { code: "ERR_POSTGRES_SERVER_ERROR", errno };
+    assertMatch(
+      failure("acquire", "k", cause, false).message,
+      /prepare: false/,
+    );
+  }
+});
+
+test("a server that ends a connection is not reported as unresponsive", () => {
+  for (
+    const cause of [{ code: "57P01" }, {
+      code: "ERR_POSTGRES_SERVER_ERROR",
+      errno: "57P02",
+    }]
+  ) {
+    const { message, reply } = failure("acquire", "k", cause, false);
+    assertMatch(message, /: the server has hung up, as at .* \(57P0[12]\)$/);
+    assertEquals(reply, undefined);
+  }
+});
+
+test("a server without TLS is not reported as unresponsive", async () => {
+  const refuse = () =>
+    Promise.reject(new Error("The server does not support SSL connections"));
+  const on = new PostgresBackend({
+    call: refuse,
+    run: refuse,
+    isClosed: () => false,
+  });
+  const { message } = await on.inquire({ key: "k", owner: "o" }).catch((
+    error,
+  ) => error);
+  assertEquals(
+    message,
+    'Cannot ask for "k": the client wants TLS, and the server has none',
+  );
+});
+
+test("the errors of postgres.js name the setting that caused them", () => {
+  const say = (code: string, cause?: object) =>
+    failure("acquire", "k", { code, cause }, false).message;
+  assertMatch(say("AUTH_METHOD_REFUSED"), /require_auth$/);
+  assertMatch(say("CHANNEL_BINDING_REQUIRED"), /channel_binding/);
+  assertMatch(say("QUEUE_TIMEOUT"), /queue_timeout$/);
+  assertMatch(
+    say("CONNECTION_DESTROYED", { code: "CANCEL_UNANSWERED" }),
+    /no answer from the server/,
+  );
+});
+
+const refusal = (code: string, message: string) =>
+  Object.assign(new Error(message), { code });
+
+test("a pooler's refusal of the login is not transient", () => {
+  for (
+    const message of [
+      "password authentication failed",
+      "no such database: query_timeout",
+    ]
+  ) {
+    const cause = refusal("08P01", message);
+    const error = failure("acquire", "k", cause, false);
+    assertEquals([isTransient(error), isCut(cause)], [false, false]);
+  }
+});
+
+test("a connection that a time limit has ended is not reported as unresponsive", () => {
+  const say = (code: string) =>
+    failure("acquire", "k", { code }, false).message;
+  assertMatch(say("25P03"), /its idle_in_transaction_session_timeout$/);
+  assertMatch(say("25P04"), /its transaction_timeout$/);
+});
+
+test("the server is reported as unresponsive only if it did not reply", () => {
+  const say = (cause: unknown) => failure("acquire", "k", cause, false).message;
+  const unanswered = [
+    ...["ECONNREFUSED", "ETIMEDOUT", "ENOTFOUND", "EAI_AGAIN", "EHOSTUNREACH"],
+    ...["EPIPE", "08006", "CONNECT_TIMEOUT", "ERR_POSTGRES_CONNECTION_CLOSED"],
+  ].map((code) => refusal(code, ""));
+  const ofPg = ["Connection terminated unexpectedly", "Query read timeout"];
+  for (const cause of [...unanswered, ...ofPg.map((it) => new Error(it))]) {
+    assertMatch(say(cause), /: no answer from the server/);
+  }
+  const ofClient = [
+    new RangeError("Maximum call stack size exceeded"),
+    new TypeError("pool.connect is not a function"),
+    refusal("DEPTH_ZERO_SELF_SIGNED_CERT", "self-signed certificate"),
+  ];
+  for (const cause of ofClient) {
+    assertMatch(say(cause), /: the client has failed.*: see the cause/);
+  }
+});

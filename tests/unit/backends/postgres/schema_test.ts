@@ -1,0 +1,86 @@
+/** The schema matches docs/design/postgres.md, and changes only with a new revision. */
+import { createHash } from "node:crypto";
+import { readFileSync } from "node:fs";
+import { assertEquals } from "@std/assert";
+
+import { SETUP } from "@dreamer/utils/lock/postgres";
+import {
+  FUNCTIONS,
+  REVISION,
+  VERSION,
+} from "../../../../src/backends/postgres/schema.ts";
+import { FIRST_SETUP } from "../../../support/postgres_revision_1.ts";
+import { test } from "../../../support/test.ts";
+
+const page = readFileSync(
+  new URL("../../../../docs/design/postgres.md", import.meta.url),
+  "utf8",
+);
+const namesIn = (text: string) =>
+  [...text.matchAll(/`(\w+)/g)].map(([, name]) => name);
+const section = (title: string) =>
+  page.split(`\n## ${title}\n`)[1].split("\n## ")[0];
+/** The cells of the rows of a table. */
+const rowsIn = (text: string) =>
+  text.split("\n").filter((line) => line.startsWith("| `"))
+    .map((line) => line.split("|").map((cell) => cell.trim()).slice(1));
+
+test("the docs list every table and column", () => {
+  const tables = [
+    ...SETUP.matchAll(
+      /CREATE TABLE IF NOT EXISTS dreamer_lock\.(\w+) \((.*?)\n?\)(?: WITH|;)/gs,
+    ),
+  ].map(([, name, columns]) => [
+    name,
+    [...columns.matchAll(
+      /(?:^|\n) *([a-z]\w*) +(?:text|bigint|int|jsonb|float8|boolean)\b/g,
+    )]
+      .map(([, column]) => column),
+  ]);
+  assertEquals(
+    rowsIn(section("Tables")).map(([name, columns]) => [
+      ...namesIn(name),
+      namesIn(columns),
+    ]),
+    tables,
+  );
+});
+
+test("the docs list every function, and the format's version", () => {
+  const described = rowsIn(section("Functions"))
+    .flatMap(([names]) => namesIn(names));
+  assertEquals(described.sort(), [...FUNCTIONS, "guard"].sort());
+  assertEquals(page.startsWith(`# PostgreSQL: format ${VERSION}\n`), true);
+});
+
+test("SETUP has no question mark or backslash, which migration tools may interpret", () => {
+  assertEquals(SETUP.match(/.*[?\\].*/g), null);
+});
+
+/** The SHA-256 of each revision of `SETUP`, from 1. Add to this list, and never change it. */
+const HASHES = [
+  "048f75a5ae42916c5a2579c411b9f8ad94bb42129c954ea221bc49eff45f62e5",
+  "8540ba58be74310748c31d9d1006a9ed94d7e149a8b5349836abd68d771597c4",
+];
+
+const hashOf = (text: string) =>
+  createHash("sha256").update(text).digest("hex");
+
+test("SETUP doesn't change without a new revision", () => {
+  assertEquals(
+    [REVISION, hashOf(SETUP)],
+    [HASHES.length, HASHES.at(-1)],
+    "Raise REVISION and add the new hash, or existing databases miss the change",
+  );
+});
+
+test("SETUP keeps every function of the first revision", () => {
+  const functionsIn = (script: string) =>
+    script.match(/(?<=REPLACE FUNCTION )[^)]*\)/g)!;
+  const current = functionsIn(SETUP);
+  assertEquals(hashOf(FIRST_SETUP), HASHES[0]);
+  assertEquals(
+    functionsIn(FIRST_SETUP).filter((each) => !current.includes(each)),
+    [],
+  );
+});

@@ -1,0 +1,112 @@
+/** Quorums of servers in memory, for the tests in this folder. */
+import { assertEquals } from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  type DistributedLock,
+  redlock,
+  type RedlockOptions,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FlakyServer, type State } from "../../../support/flaky.ts";
+import { test } from "../../../support/test.ts";
+
+export const TTL = 10;
+
+/** The limit for one server that follows from that. */
+export const LIMIT_MS = 500;
+
+/** So many servers, and a quorum over them. */
+export class Quorum {
+  readonly clock = new FakeClock();
+  readonly servers: FlakyServer[];
+  readonly on: Backend;
+
+  constructor(size = 3, options: RedlockOptions = {}) {
+    const { clock } = this;
+    this.servers = Array.from(
+      { length: size },
+      () => new FlakyServer({ clock }),
+    );
+    this.on = redlock(this.servers.map(({ on }) => on), options);
+  }
+
+  /** How each of the first servers fares from now on. */
+  are(...states: State[]): void {
+    for (const [i, state] of states.entries()) this.servers[i].state = state;
+  }
+
+  /** All are well, and what they had to do is done. */
+  async recover(): Promise<void> {
+    this.are(...this.servers.map(() => "well" as const));
+    await settle();
+  }
+
+  /** On how many servers `owner` has the key; anybody unless given. */
+  async count(owner?: string): Promise<number> {
+    const owners = await Promise.all(
+      this.servers.map((server) => server.ownerOf("k")),
+    );
+    return owners.filter((one) =>
+      owner === undefined ? one !== undefined : one === owner
+    ).length;
+  }
+
+  /** Somebody else has the key on these servers. */
+  async taken(...indexes: number[]): Promise<void> {
+    for (const i of indexes) {
+      const claim = { key: "k", owner: `other ${i}`, ttlMs: 1_000 * (i + 1) };
+      await this.servers[i].inner.tryAcquire(claim);
+    }
+  }
+
+  acquire(): Promise<DistributedLock> {
+    return acquireLock(this.on, "k", { ttl: TTL });
+  }
+
+  /** What was asked of each server since the last look. */
+  asked(): string[] {
+    return this.servers.map(({ asked }) => asked.splice(0).join(" "));
+  }
+}
+
+/** What became of `promise` by now. */
+export async function now<T>(promise: Promise<T>): Promise<T | "pending"> {
+  await settle();
+  return Promise.race([promise, Promise.resolve("pending" as const)]);
+}
+
+/** A quorum whose timers have all been called off in the end. */
+export function testQuorum(
+  sentence: string,
+  fn: (quorum: Quorum) => Promise<void>,
+  size = 3,
+): void {
+  test(sentence, async () => {
+    const quorum = new Quorum(size);
+    await fn(quorum);
+    await settle();
+    assertEquals(quorum.clock.pending, 0, "timers left behind");
+  });
+}
+
+export function localQuorum() {
+  const clock = new FakeClock();
+  const servers = [0, 1, 2].map(() => memory({ clock }));
+  const on = redlock(servers);
+  /** Whether a waiter gets `k` within 3 s. */
+  const isServed = async () => {
+    const waiting = acquireLock(on, "k", { waitMs: 3_000, throwOnFail: false });
+    await clock.advance(3_500);
+    return await waiting !== null;
+  };
+  return { clock, servers, on, isServed };
+}
+
+export const LONG = { ttl: 600, waitMs: 5_000 } as const;
+
+/** Servers that can be silent, as they are not taken to be in this process. */
+export const remoteServers = (clock: FakeClock): Backend[] =>
+  [0, 1, 2].map(() => Object.assign(memory({ clock }), { isLocal: false }));

@@ -1,0 +1,93 @@
+/** The late vote of a slow server is kept only while the lock is held. */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+
+import { LockLostError } from "@dreamer/utils/lock";
+import { settle } from "../../../support/fake_clock.ts";
+import { testQuorum } from "./fixtures.ts";
+
+testQuorum("a late vote is kept while the lock is held", async (q) => {
+  q.are("frozen");
+  const lock = await q.acquire();
+  assertEquals(await q.count(lock.owner), 2);
+  await q.recover();
+  assertEquals(await q.count(lock.owner), 3);
+  await lock.release();
+});
+
+for (const how of ["frozen", "late"] as const) {
+  testQuorum(
+    `the vote of a ${how} server is released if it arrives after the release`,
+    async (q) => {
+      // Releases overtake it, as where a client has several connections.
+      q.are(how);
+      const lock = await q.acquire();
+      const [slow] = q.servers;
+      slow.on.releaseAsMember = (hold) => slow.inner.release(hold);
+      slow.on.discard = (claim) => slow.inner.discard(claim);
+      await lock.release();
+      await q.recover();
+      assertEquals(await q.count(), 0);
+    },
+  );
+}
+
+testQuorum(
+  "a vote is released if the release overtook it but replied later",
+  async (q) => {
+    q.are("frozen");
+    const lock = await q.acquire();
+    const [slow] = q.servers;
+    let answer = () => {};
+    // It overtakes the claim, frees nothing, and says so when that was granted.
+    slow.on.releaseAsMember = async (hold) => {
+      const verdict = await slow.inner.release(hold);
+      await new Promise<void>((resolve) => answer = resolve);
+      return verdict;
+    };
+    await lock.release();
+    await q.recover();
+    assertEquals(await q.count(), 1);
+    answer();
+    await settle();
+    assertEquals(await q.count(), 0);
+  },
+);
+
+testQuorum(
+  "a slow server needs no clean-up if the release follows its vote",
+  async (q) => {
+    q.are("frozen");
+    await (await q.acquire()).release();
+    await q.recover();
+    assertEquals(q.asked()[0], "tryAcquire release");
+    assertEquals(await q.count(), 0);
+  },
+);
+
+testQuorum(
+  "a late vote is kept for a lock that was extended",
+  async (q) => {
+    q.are("frozen");
+    const lock = await q.acquire();
+    await q.clock.advance(9_000);
+    await lock.extend();
+    await q.clock.advance(9_000);
+    assert(lock.isAcquired());
+    // The extension was held back, too.
+    await q.recover();
+    assertEquals(await q.count(lock.owner), 3, "held, and wanted");
+  },
+);
+
+testQuorum(
+  "a vote is released if it arrives after the lock was lost",
+  async (q) => {
+    q.are("frozen");
+    const lock = await q.acquire();
+    for (const { inner } of q.servers) await inner.forceRelease!("k");
+    const extending = assertRejects(() => lock.extend(), LockLostError);
+    await extending;
+    await q.recover();
+    assertEquals(await q.count(), 0);
+  },
+);

@@ -1,0 +1,80 @@
+/** Commands wait while a client refuses them because its queue is full. */
+import { assertEquals, assertRejects } from "@std/assert";
+
+import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
+import { withBackpressure } from "../../../../../src/backends/redis/clients/backpressure.ts";
+import { testInFakeTime } from "../../../../support/fake_time.ts";
+
+/** A port with room for one command, whose refusal has this text. */
+function narrow(refusal: string, isAway?: () => boolean) {
+  const sent: string[] = [];
+  let isBusy = false;
+  const send = async (key: string) => {
+    if (isBusy) throw new Error(refusal);
+    isBusy = true;
+    await new Promise((done) => setTimeout(done, 1));
+    isBusy = false;
+    sent.push(key);
+    return "OK";
+  };
+  const port: RedisAdapter = {
+    setIfAbsent: send,
+    eval: (_, [key]) => send(key),
+    evalSha: (_, [key]) => send(key),
+  };
+  return { port: withBackpressure(port, isAway), sent };
+}
+
+testInFakeTime(
+  "a command that a full client refuses is sent later",
+  async () => {
+    const texts = [
+      "Reached maximum inflight requests- ClientError",
+      "The queue is full",
+    ];
+    for (const text of texts) {
+      const { port, sent } = narrow(text);
+      const replies = await Promise.all([
+        port.setIfAbsent("a", "", "EX", 1),
+        port.eval("", ["b"], []),
+        port.evalSha!("", ["c"], [], ""),
+      ]);
+      assertEquals(replies, ["OK", "OK", "OK"]);
+      assertEquals(sent.sort(), ["a", "b", "c"]);
+    }
+  },
+);
+
+testInFakeTime(
+  "a command that fails for another reason is not sent again",
+  async () => {
+    const { port, sent } = narrow("READONLY replica");
+    const first = port.eval("", ["a"], []);
+    await assertRejects(() => port.eval("", ["b"], []), Error, "READONLY");
+    await first;
+    assertEquals(sent, ["a"]);
+  },
+);
+
+testInFakeTime("a client gets no commands while it reconnects", async () => {
+  let isAway = true;
+  const { port, sent } = narrow("The queue is full", () => isAway);
+  const replying = port.setIfAbsent("a", "", "EX", 1);
+  await new Promise((done) => setTimeout(done, 50));
+  assertEquals(sent, []);
+  isAway = false;
+  assertEquals([await replying, sent], ["OK", ["a"]]);
+});
+
+testInFakeTime(
+  "a command that is refused during a disconnect is not sent again",
+  async () => {
+    let isAway = false;
+    const { port, sent } = narrow("The queue is full", () => isAway);
+    const [first, second] = ["a", "b"].map((key) => port.eval("", [key], []));
+    isAway = true;
+    await assertRejects(() => second, Error, "The queue is full");
+    await first;
+    assertEquals(sent, ["a"]);
+  },
+);

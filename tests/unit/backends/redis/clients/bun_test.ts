@@ -1,0 +1,182 @@
+/**
+ * The adapter for Bun's client restores lost subscriptions, and notices when the client is closed.
+ */
+import { assertEquals, assertRejects } from "@std/assert";
+
+import {
+  bun,
+  type BunClient,
+} from "../../../../../src/backends/redis/clients/bun.ts";
+import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { test } from "../../../../support/test.ts";
+import { until } from "../../../../support/until.ts";
+
+/** A connection as Bun has it: listeners add up, across reconnects too. */
+class FakeEar implements BunClient {
+  connected = true;
+  isClosed = false;
+  subscriptions = 0;
+  onconnect: (() => void) | null = null;
+  onclose: ((reason: unknown) => void) | null = null;
+  readonly #listeners: ((message: string) => void)[] = [];
+
+  send(): Promise<unknown> {
+    return Promise.reject(new Error("NOPERM"));
+  }
+
+  connect(): Promise<void> {
+    this.connected = true;
+    this.onconnect?.();
+    return Promise.resolve();
+  }
+
+  duplicate(): Promise<unknown> {
+    throw new Error("It was called");
+  }
+
+  subscribe(_: string, listener: (message: string) => void): Promise<void> {
+    this.#listeners.push(listener);
+    this.subscriptions++;
+    return Promise.resolve();
+  }
+
+  unsubscribe(): Promise<void> {
+    if (this.#listeners.length === 0) throw new Error("Not in subscriber mode");
+    this.#listeners.length = 0;
+    return Promise.resolve();
+  }
+
+  /** As before Bun 1.4.4: it calls a handler that is null, and a subscription outlives it. */
+  close(): void {
+    this.isClosed = this.#listeners.length === 0;
+    this.onclose!(new Error("Connection closed"));
+  }
+
+  publish(message: string): void {
+    for (const listener of this.#listeners) listener(message);
+  }
+}
+
+function listening(isConnected = true) {
+  const ears: FakeEar[] = [];
+  const heard: string[] = [];
+  const client = {
+    connected: true,
+    send: () => Promise.reject(new Error("It was called")),
+    duplicate() {
+      const ear = new FakeEar();
+      ear.connected = isConnected;
+      ears.push(ear);
+      return Promise.resolve(ear);
+    },
+  };
+  const close = bun(client).listen!("channel", {
+    onMessage: (message) => heard.push(message),
+    onReady: () => heard.push("ready"),
+    onFail: () => heard.push("failed"),
+    onCut: () => heard.push("cut"),
+    onClosed: () => heard.push("closed"),
+  });
+  const ready = (times: number) =>
+    until(
+      `ready ${times} times`,
+      () => heard.filter((what) => what === "ready").length === times,
+    );
+  return { client, ears, heard, close, ready };
+}
+
+testInFakeTime(
+  "Bun's client: after a reconnect it subscribes again, and hears each message once",
+  async (clock) => {
+    const { ears, heard, close, ready } = listening();
+    await ready(1);
+    ears[0].publish("one");
+    ears[0].onconnect!();
+    await ready(2);
+    for (const ear of ears) ear.publish("two");
+    assertEquals(heard, ["ready", "one", "cut", "ready", "two"]);
+    close();
+    await until("both are closed", () => ears.every((ear) => ear.isClosed));
+    assertEquals([ears.length, clock.countTimers()], [2, 0]);
+  },
+);
+
+testInFakeTime(
+  "Bun's client: a connection that gave up is followed by another",
+  async (clock) => {
+    const { ears, heard, close, ready } = listening();
+    await ready(1);
+    ears[0].onclose!(new Error("Connection has failed"));
+    await ready(2);
+    ears[1].publish("heard");
+    assertEquals(heard, ["ready", "cut", "ready", "heard"]);
+    assertEquals(ears[0].isClosed, true);
+    close();
+    await until("it is closed", () => ears[1].isClosed);
+    assertEquals([ears.length, clock.countTimers()], [2, 0]);
+  },
+);
+
+testInFakeTime(
+  "Bun's client: it is subscribed only while the client is connected",
+  async (clock) => {
+    const { client, ears, heard, ready } = listening();
+    await ready(1);
+    client.connected = false;
+    await until("nobody is notified", () => ears[0].isClosed);
+    assertEquals([heard, clock.countTimers()], [["ready", "failed"], 0]);
+  },
+);
+
+testInFakeTime(
+  "Bun's client: a duplicate that is not connected yet gets connected, and subscribes once",
+  async () => {
+    const { ears, heard, close, ready } = listening(false);
+    await ready(1);
+    assertEquals([heard, ears[0].subscriptions], [["ready"], 1]);
+    close();
+  },
+);
+
+testInFakeTime(
+  "Bun's client: a duplicate that arrives after the subscription has ended is closed",
+  async () => {
+    const { ears, heard, close } = listening();
+    close();
+    await until("it is closed", () => ears[0].isClosed);
+    assertEquals([heard, ears[0].subscriptions], [[], 0]);
+  },
+);
+
+test("Bun's client counts as closed once it has failed, until it is connected again", async () => {
+  const client = {
+    connected: true,
+    send: () => Promise.reject(new Error("Connection has failed")),
+    duplicate: () => Promise.reject(new Error("Connection has failed")),
+  };
+  const port = bun(client);
+  assertEquals(port.isClosed!(), false);
+  client.connected = false;
+  assertEquals(port.isClosed!(), false, "it may come back by itself");
+  await assertRejects(async () => await port.setIfAbsent("k", "o", "EX", 1));
+  assertEquals(port.isClosed!(), true);
+  client.connected = true;
+  assertEquals(port.isClosed!(), false);
+});
+
+test("Bun: a client that was connected again is not reported as closed while it reconnects", async () => {
+  const client = {
+    connected: false,
+    send: () =>
+      client.connected
+        ? Promise.resolve(1)
+        : Promise.reject(new Error("Connection has failed")),
+  };
+  const port = bun(client as never);
+  await port.eval("return 1", [], []).catch(() => {});
+  assertEquals(port.isClosed!(), true);
+  client.connected = true;
+  await port.eval("return 1", [], []);
+  client.connected = false;
+  assertEquals(port.isClosed!(), false);
+});

@@ -1,0 +1,27 @@
+/** Scripts reach their master through the Cluster client of `@db/redis`. */
+import { assertEquals } from "@std/assert";
+
+import { denoRedis } from "../../../../../src/backends/redis/clients/deno_redis.ts";
+import { slotOf } from "../../../../../src/backends/redis/clients/slots.ts";
+import { test } from "../../../../support/test.ts";
+
+test("a script reaches its master though the list of slots is out of date each time", async () => {
+  const client = {
+    get isClosed(): boolean {
+      throw new Error("Not implemented");
+    },
+    get isConnected(): boolean {
+      throw new Error("Not implemented");
+    },
+    sendCommand(command: string, [first]: string[]) {
+      if (command === "CLUSTER") {
+        return Promise.resolve([[0, 16_383, ["127.0.0.1", 1, "former"]]]);
+      }
+      return slotOf(first) === slotOf("k")
+        ? Promise.resolve("done")
+        : Promise.reject(new Error("Too many Cluster redirections?"));
+    },
+  };
+  const port = denoRedis(client as never);
+  assertEquals(await port.eval("return 1", ["k"], []), "done");
+});

@@ -1,0 +1,129 @@
+/** The adapter for ioredis batches writes, and reports failed pipelines and scans. */
+import { EventEmitter } from "node:events";
+import { assertEquals, assertRejects } from "@std/assert";
+
+import { acquireLock, type DistributedLock } from "@dreamer/utils/lock";
+import { ioredis } from "../../../../../src/backends/redis/clients/ioredis.ts";
+import { prepareRelease } from "../../../../../src/backends/redis/scripts/release.ts";
+import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { test } from "../../../../support/test.ts";
+
+// Or their first time takes longer than a moment.
+await prepareRelease();
+
+/** A client that grants everything, and what it and its socket were told. */
+async function fakeClient(status: string) {
+  const told: string[] = [];
+  const tell = (what: string) => void told.push(what);
+  const client = {
+    status,
+    stream: {
+      cork: () => tell("cork"),
+      uncork: () => tell("uncork"),
+    },
+    call: () => Promise.resolve("OK"),
+    set: (key: string) => (tell(`set ${key}`), Promise.resolve("OK")),
+    eval: () => Promise.resolve(1),
+    evalsha() {
+      tell("release");
+      return Promise.resolve(1);
+    },
+  };
+  // Before its first lock it asks whether scripts can be run.
+  await acquireLock(client, "first");
+  told.length = 0;
+  return { client, told, tell };
+}
+
+const KEYS = ["a", "b", "c"];
+
+test("ioredis: concurrent commands go out in one write", async () => {
+  const { client, told } = await fakeClient("ready");
+  const acquire = () =>
+    Promise.all(KEYS.map((key) => acquireLock(client, key)));
+  const release = async (locks: readonly DistributedLock[]) =>
+    void await Promise.all(locks.map((lock) => lock.release()));
+  // The first might have been alone: it is on its way when the others come.
+  const locks = await acquire();
+  const [first, ...others] = KEYS.map((key) => `set ${key}`);
+  assertEquals(told.splice(0), [first, "cork", ...others, "uncork"]);
+  // From then on it is held back as well.
+  await release(locks);
+  const three = ["release", "release", "release"];
+  assertEquals(told.splice(0), ["cork", ...three, "uncork"]);
+  const again = await acquire();
+  assertEquals(told.splice(0), ["cork", first, ...others, "uncork"]);
+  await release(again);
+  assertEquals(told.splice(0), ["cork", ...three, "uncork"]);
+});
+
+test("ioredis: one command alone is not held back", async () => {
+  const { client, told } = await fakeClient("ready");
+  for (const key of KEYS) {
+    const lock = await acquireLock(client, key);
+    await lock.release();
+    assertEquals(told.splice(0), [`set ${key}`, "release"]);
+  }
+  // After several at once, one is held back for once.
+  await Promise.all(KEYS.map((key) => acquireLock(client, key)));
+  told.length = 0;
+  await acquireLock(client, "a");
+  assertEquals(told.splice(0), ["cork", "set a", "uncork"]);
+  await acquireLock(client, "a");
+  assertEquals(told, ["set a"]);
+});
+
+test("ioredis: a socket that was replaced meanwhile is still uncorked", async () => {
+  const { client, told, tell } = await fakeClient("ready");
+  const acquiring = KEYS.map((key) => acquireLock(client, key));
+  client.stream = { cork: () => tell("no"), uncork: () => tell("no") };
+  await Promise.all(acquiring);
+  assertEquals(told, ["set a", "cork", "set b", "set c", "uncork"]);
+});
+
+test("ioredis: a socket that is not connected is left alone", async () => {
+  for (const status of ["wait", "connecting", "reconnecting", "end"]) {
+    const { client, told } = await fakeClient(status);
+    await Promise.all(KEYS.map((key) => acquireLock(client, key)));
+    assertEquals(told, ["set a", "set b", "set c"]);
+  }
+});
+
+test("ioredis: a pipeline rejects if any of its commands fails", async () => {
+  const error = new Error("READONLY a replica");
+  for (const replies of [[[error], [null, 1]], [[null, [1]], [error]]]) {
+    const { client } = await fakeClient("ready");
+    const pipeline = () => ({ exec: () => Promise.resolve(replies) });
+    const port = ioredis(Object.assign(client, { pipeline }));
+    await assertRejects(
+      () => port.evalAndWait!("return 1", ["k"], [], 1, 5),
+      Error,
+      "READONLY",
+    );
+  }
+});
+
+testInFakeTime(
+  "a node that was removed does not make the list of a Cluster empty",
+  async () => {
+    const list = async (emptyAnswers: number) => {
+      let masters: object[] = [];
+      const master = { scan: () => Promise.resolve(["0", ["k"]]) };
+      const port = ioredis(Object.assign(new EventEmitter(), {
+        isCluster: true,
+        status: "ready",
+        call: () => Promise.resolve([]),
+        nodes: () => masters,
+        refreshSlotsCache(done: () => void) {
+          masters = emptyAnswers-- > 0 ? [] : [master];
+          done();
+        },
+      }) as never);
+      const keys: string[] = [];
+      for await (const page of port.scan!("*")) keys.push(...page);
+      return keys;
+    };
+    assertEquals(await list(1), ["k"]);
+    await assertRejects(() => list(Infinity), Error, "CLUSTERDOWN");
+  },
+);

@@ -1,0 +1,223 @@
+/** The Cluster client of node-redis finds the successor of a master. */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+
+import { nodeRedis } from "../../../../../../src/backends/redis/clients/node_redis.ts";
+import { settle } from "../../../../../support/fake_clock.ts";
+import { testInFakeTime } from "../../../../../support/fake_time.ts";
+
+for (const [port, probes] of [[1, 0], [2, 3]]) {
+  testInFakeTime(
+    `after CLUSTERDOWN, ${probes} nodes are probed if the slot is at port ${port}`,
+    async () => {
+      const master = { id: "a", address: "127.0.0.1:1" };
+      const sent: string[] = [];
+      const client = {
+        isOpen: true,
+        masters: [master],
+        replicas: [{}, {}],
+        slots: Array.from({ length: 16_384 }, () => ({ master })),
+        destroy() {},
+        eval: () =>
+          Promise.reject(new Error("CLUSTERDOWN The cluster is down")),
+        sendCommand: (_key: unknown, _isReadonly: boolean, [name]: string[]) =>
+          Promise.resolve(sent.push(name)),
+        nodeClient: () => ({
+          sendCommand: () =>
+            Promise.resolve([[0, 16_383, ["127.0.0.1", port, "b"]]]),
+        }),
+      };
+      await assertRejects(
+        () => nodeRedis(client as never).eval("return 1", ["k"], []),
+        Error,
+        "CLUSTERDOWN",
+      );
+      await settle();
+      assertEquals(sent.filter((name) => name === "RENAMENX").length, probes);
+    },
+  );
+}
+
+testInFakeTime(
+  "a user who may not run RENAMENX is redirected by a read",
+  async () => {
+    const master = { id: "a", address: "127.0.0.1:1" };
+    const sent: string[] = [];
+    const client = {
+      isOpen: true,
+      masters: [master],
+      slots: Array(16_384).fill({ master }),
+      destroy() {},
+      eval: () => Promise.reject(new Error("CLUSTERDOWN The cluster is down")),
+      sendCommand(_key: unknown, _isReadonly: boolean, [name]: string[]) {
+        sent.push(name);
+        return Promise.reject(new Error("NOPERM this user has no permissions"));
+      },
+      nodeClient: () => ({
+        sendCommand: () =>
+          Promise.resolve([[0, 16_383, ["127.0.0.1", 2, "b"]]]),
+      }),
+    };
+    await nodeRedis(client as never).eval("", ["k"], []).catch(() => {});
+    await settle();
+    assertEquals(sent, ["RENAMENX", "PTTL"]);
+  },
+);
+
+for (const hasSuccessor of [true, false]) {
+  const outcome = hasSuccessor ? "go to its successor" : "fail if it has none";
+  testInFakeTime(
+    `without an offline queue, commands for a master that is down ${outcome}`,
+    async () => {
+      const [away, other, successor] = [1, 2, 3].map((port) => (
+        { address: `127.0.0.1:${port}`, client: { isReady: port > 1 } }
+      ));
+      const slot = { master: away };
+      let questions = 0;
+      const client = {
+        masters: [away, other],
+        slots: Array(16_384).fill(slot),
+        destroy() {},
+        eval: () =>
+          slot.master === away
+            ? Promise.reject(new Error("The client is offline"))
+            : Promise.resolve("done"),
+        async sendCommand() {
+          await settle();
+          if (hasSuccessor) slot.master = successor;
+        },
+        nodeClient: () => ({
+          sendCommand() {
+            questions++;
+            const port = hasSuccessor ? 3 : 1;
+            return Promise.resolve([[0, 16_383, ["127.0.0.1", port, "id"]]]);
+          },
+        }),
+      };
+      const port = nodeRedis(client as never);
+      const results = await Promise.all(
+        ["a", "b"].map((key) => port.eval("", [key], []).catch(String)),
+      );
+      const expected = hasSuccessor ? "done" : "Error: The client is offline";
+      assertEquals([results, questions], [[expected, expected], 1]);
+    },
+  );
+}
+
+testInFakeTime(
+  "only the other connected masters are asked for the slots",
+  async () => {
+    const masters = [true, true, false].map((isReady, i) => ({
+      address: `127.0.0.1:${i}`,
+      client: { isReady },
+    }));
+    const asked: string[] = [];
+    const answer = (address: string) => {
+      asked.push(address);
+      return Promise.resolve([]);
+    };
+    const client = {
+      isOpen: true,
+      masters,
+      slots: Array.from({ length: 16_384 }, () => ({ master: masters[0] })),
+      destroy() {},
+      eval: () => Promise.reject(new Error("CLUSTERDOWN The cluster is down")),
+      sendCommand: () => answer("any"),
+      nodeClient: ({ address }: { address: string }) => ({
+        sendCommand: () => answer(address),
+      }),
+    };
+    await nodeRedis(client as never).eval("return 1", ["k"], []).catch(
+      () => {},
+    );
+    await settle();
+    assertEquals(asked, ["127.0.0.1:1"]);
+  },
+);
+
+testInFakeTime(
+  "a list finds the successor of a first master that hangs",
+  async () => {
+    const masterAt = (id: string) => ({ id, client: { isReady: true } });
+    const [hanging, other, successor] = ["a", "b", "c"].map(masterAt);
+    const slots = [[0, 99, ["", 0, "c"]], [100, 16_383, ["", 0, "b"]]];
+    const at = (node: typeof other, answer: () => unknown) =>
+      node === hanging ? new Promise(() => {}) : Promise.resolve(answer());
+    let turns = 0;
+    const client = {
+      masters: [hanging, other],
+      slots: Array.from({ length: 100 }, () => ({ master: hanging })),
+      destroy() {},
+      // It is redirected, and asks who has which slots.
+      sendCommand: (key?: string) =>
+        at(
+          key === undefined && turns++ === 1 ? other : hanging,
+          () => client.masters = [successor, other],
+        ),
+      nodeClient: (node: typeof other) => ({
+        sendCommand: () => at(node, () => slots),
+        scan: () => at(node, () => ({ cursor: "0", keys: [node.id] })),
+      }),
+    };
+    const keys: string[] = [];
+    const list = async () => {
+      for await (const page of nodeRedis(client as never).scan!("*")) {
+        keys.push(...page);
+      }
+    };
+    await Promise.race([list(), settle()]);
+    assertEquals(keys, ["c", "b"]);
+  },
+);
+
+testInFakeTime(
+  "a list asks no replica, and scans no master that was removed",
+  async () => {
+    // None is connected yet. Version 4 names a master once for each range of slots.
+    const masters = ["a", "removed", "a", "b"].map((id) => ({ id }));
+    const client = {
+      masters,
+      replicas: [{}, {}],
+      destroy() {},
+      sendCommand: () => Promise.reject(new Error("It may go to a replica")),
+      nodeClient: ({ id }: { id: string }) => ({
+        sendCommand: () =>
+          Promise.resolve([[0, 99, ["", 0, "a"]], [100, 16_383, ["", 0, "b"]]]),
+        scan: () => Promise.resolve({ cursor: "0", keys: [id] }),
+      }),
+    };
+    const keys: string[] = [];
+    for await (const page of nodeRedis(client as never).scan!("*")) {
+      keys.push(...page);
+    }
+    assertEquals(keys, ["a", "b"]);
+  },
+);
+
+testInFakeTime(
+  "a list continues at the successor of a master that was replaced meanwhile",
+  async () => {
+    const client = {
+      masters: [{ id: "a" }, { id: "b" }],
+      destroy() {},
+      nodeClient(master: { id: string }) {
+        const isKnown = () => client.masters.includes(master);
+        assert(isKnown(), "that would open a connection that nobody closes");
+        const slots = () =>
+          client.masters.map(({ id }, slot) => [slot, slot, ["", 0, id]]);
+        return {
+          sendCommand: () => Promise.resolve(slots()),
+          scan: () =>
+            isKnown()
+              ? Promise.resolve({ cursor: "0", keys: [master.id] })
+              : Promise.reject(new Error("The client is closed")),
+        };
+      },
+    };
+    const keys: string[] = [];
+    for await (const page of nodeRedis(client as never).scan!("*")) {
+      keys.push(...page);
+      if (keys.length === 1) client.masters = [{ id: "a" }, { id: "c" }];
+    }
+    assertEquals(keys, ["a", "c"]);
+  },
+);

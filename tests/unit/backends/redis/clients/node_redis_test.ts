@@ -1,0 +1,106 @@
+/** The adapter for node-redis chooses the right methods for each kind of client. */
+import { EventEmitter } from "node:events";
+import { assertEquals } from "@std/assert";
+
+import { acquireLock, type NodeRedisClient } from "@dreamer/utils/lock";
+import { nodeRedis } from "../../../../../src/backends/redis/clients/node_redis.ts";
+import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { test } from "../../../../support/test.ts";
+import { until } from "../../../../support/until.ts";
+
+/** A client that grants everything, and by which of its methods. */
+function fakeClient(more: object) {
+  const by: string[] = [];
+  const answer = (name: string, reply: unknown) => () => {
+    by.push(name);
+    return Promise.resolve(reply);
+  };
+  const client = {
+    isOpen: true,
+    set: answer("set", "OK"),
+    eval: answer("eval", 1),
+    evalSha: answer("evalSha", 1),
+    sendCommand: ([name]: string[]) => {
+      by.push(name);
+      return Promise.resolve(name === "SET" ? "OK" : 1);
+    },
+    duplicate: () => {},
+    ...more,
+  };
+  return { client: client as NodeRedisClient, by };
+}
+
+async function wayTo(more: object): Promise<string[]> {
+  const { client, by } = fakeClient(more);
+  // Before its first lock it asks whether scripts can be run.
+  await acquireLock(client, "first");
+  by.length = 0;
+  const lock = await acquireLock(client, "k");
+  assertEquals(await lock.release(), true);
+  return by;
+}
+
+const WORDS = ["SET", "EVALSHA"];
+const TYPED = ["set", "evalSha"];
+const plain = { destroy: () => {}, options: {} };
+
+test("node-redis: only a plain client reports its reconnects", () => {
+  const on = () => {};
+  const onReady = (more: object) =>
+    nodeRedis(fakeClient({ ...plain, on, isReady: true, ...more }).client)
+      .onReady;
+  assertEquals(typeof onReady({}), "function");
+  // That of version 6 has `isReady`, but never emits `ready`.
+  assertEquals(onReady({ masters: [] }), undefined);
+});
+
+test("node-redis: a plain client gets raw commands", async () => {
+  assertEquals(await wayTo(plain), WORDS);
+});
+
+test("node-redis: other clients get typed commands", async () => {
+  const prefixed = { ...plain, options: { keyPrefix: "app:" } };
+  assertEquals(await wayTo(prefixed), TYPED);
+  // What withCommandOptions() gives.
+  assertEquals(await wayTo({ ...plain, _commandOptions: {} }), TYPED);
+  // Version 4, a pool, a Cluster.
+  assertEquals(await wayTo({ options: {} }), TYPED);
+  assertEquals(await wayTo({ ...plain, duplicate: undefined }), TYPED);
+  assertEquals(await wayTo({ ...plain, masters: [], slots: [] }), TYPED);
+});
+
+testInFakeTime(
+  "node-redis: closing a Cluster client ends its subscription",
+  async () => {
+    const cluster = Object.assign(new EventEmitter(), {
+      isOpen: true,
+      masters: [],
+      duplicate() {},
+    });
+    let isTold = false;
+    nodeRedis(cluster as unknown as NodeRedisClient).listen!("channel", {
+      ...{ onMessage() {}, onReady() {}, onFail() {}, onCut() {} },
+      onClosed: () => isTold = true,
+    });
+    assertEquals(isTold, false, "it is open");
+    cluster.isOpen = false;
+    await until("it is told", () => isTold);
+    assertEquals(cluster.eventNames(), []);
+  },
+);
+
+test("node-redis: a Cluster sends again what it dropped with a former master", async () => {
+  const replies = [new Error("Disconnects client"), 0];
+  const { client } = fakeClient({
+    ...plain,
+    masters: [],
+    slots: [],
+    evalSha() {
+      const reply = replies.shift();
+      return reply ? Promise.reject(reply) : Promise.resolve(reply);
+    },
+  });
+  const lock = await acquireLock(client, "k");
+  // The first one may have released it.
+  assertEquals([await lock.release(), replies], [true, []]);
+});

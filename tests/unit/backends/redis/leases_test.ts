@@ -1,0 +1,53 @@
+/** Leases can still be changed when Redis refuses the usual script. */
+import { assertEquals } from "@std/assert";
+
+import type { RedisAdapter } from "../../../../src/backends/redis/clients/adapter.ts";
+import { command } from "../../../../src/backends/redis/clients/command.ts";
+import { extend, shorten } from "../../../../src/backends/redis/leases.ts";
+import { drawOwner } from "../../../../src/core/common/owners.ts";
+import { testInFakeTime } from "../../../support/fake_time.ts";
+import { test } from "../../../support/test.ts";
+
+testInFakeTime(
+  "the only holder of a permit renews it where a moving slot makes the client time out",
+  async () => {
+    const port = command(([, , count]) =>
+      count === "1"
+        ? Promise.resolve([1])
+        : Promise.reject(new Error("timed out"))
+    );
+    const cluster = { ...port, isCluster: true };
+    const owner = drawOwner(undefined, undefined, false, 2);
+    assertEquals(await extend(cluster, [{ key: "k", owner, ttlMs: 9_000 }]), [
+      "done",
+    ]);
+  },
+);
+
+const NO_TIME = [
+  "ERR The user executing the script can't run this command or subcommand",
+  "ERR ACL failure in script: User u has no permissions to run the 'time' command",
+  "ERR This Valkey command is not allowed from script",
+  // After `rename-command`.
+  "ERR Unknown Redis command called from script",
+  "ERR Unknown command called from script",
+];
+
+for (const text of NO_TIME) {
+  test(`a lease is shortened without TIME after "${text}"`, async () => {
+    const sent: (readonly string[])[] = [];
+    const port: RedisAdapter = {
+      setIfAbsent: () => Promise.reject(new Error("Not used")),
+      eval: (_lua, _keys, args) =>
+        sent.push(args) === 1
+          ? Promise.reject(new Error(text))
+          : Promise.resolve([1]),
+    };
+    const claim = { key: "k", owner: "me", ttlMs: 500 };
+    assertEquals(
+      await shorten(port, claim, Promise.resolve(false)),
+      { verdict: "done", leftMs: 500 },
+    );
+    assertEquals(sent.at(-1), ["me", "500"]);
+  });
+}

@@ -1,0 +1,213 @@
+/** Clean-ups are retried until they succeed, without flooding a server that is down. */
+import { assert, assertEquals } from "@std/assert";
+
+import { CleanUps } from "../../../../src/backends/shared/clean_up.ts";
+import { LockBackendError } from "../../../../src/core/common/errors.ts";
+import { settle } from "../../../support/fake_clock.ts";
+import { installFakeTime, testInFakeTime } from "../../../support/fake_time.ts";
+import { test } from "../../../support/test.ts";
+import { until } from "../../../support/until.ts";
+
+/** Things to undo, and how often each was tried, while nobody answers. */
+function away(count: number) {
+  let isAway = true;
+  const tries = new Map<string, number>();
+  const cleanUps = new CleanUps(() => false);
+  const names = Array.from({ length: count }, (_, i) => `${i}`);
+  const owe = (name: string, forMs = 60_000) =>
+    cleanUps.add(name, forMs, () => {
+      tries.set(name, (tries.get(name) ?? 0) + 1);
+      most = Math.max(most, ++inOneGo);
+      void Promise.resolve().then(() => inOneGo = 0);
+      return isAway ? Promise.reject(new Error("away")) : Promise.resolve();
+    });
+  /** How many were tried in one go, at most, since the last look. */
+  let inOneGo = 0;
+  let most = 0;
+  const busiest = () => {
+    const was = most;
+    most = 0;
+    return was;
+  };
+  const sum = () => [...tries.values()].reduce((sum, one) => sum + one, 0);
+  return {
+    cleanUps,
+    names,
+    tries,
+    owe,
+    sum,
+    busiest,
+    back: () => isAway = false,
+  };
+}
+
+testInFakeTime(
+  "a server that is down gets one clean-up at a time",
+  async () => {
+    const { names, owe, sum, busiest, back, cleanUps } = away(50);
+    for (const name of names) owe(name);
+    assertEquals(busiest(), 50);
+    await until("it was asked again", () => sum() >= 53);
+    // Each in its turn, with a pause before the next.
+    assertEquals(busiest(), 1);
+    back();
+    await until("all is done", () => cleanUps.isEmpty);
+  },
+);
+
+testInFakeTime("all clean-ups are sent as soon as one succeeds", async () => {
+  const { names, tries, owe, sum, busiest, back, cleanUps } = away(20);
+  for (const name of names) owe(name);
+  await until("it was asked again", () => sum() > 20);
+  busiest();
+  back();
+  await until("all is done", () => cleanUps.isEmpty);
+  assertEquals(busiest(), 19, "all but the one that was answered");
+  for (const name of names) assert(tries.get(name)! <= 5);
+});
+
+testInFakeTime("an expired clean-up is not retried", async () => {
+  const { cleanUps, owe, tries } = away(2);
+  owe("soon", 30);
+  owe("later");
+  await until("the first is over", () => tries.get("later")! > 6);
+  const asked = tries.get("soon")!;
+  await until("the other is asked for", () => tries.get("later")! > 8);
+  assertEquals(tries.get("soon"), asked);
+  cleanUps.cancel("later");
+  assert(cleanUps.isEmpty);
+});
+
+testInFakeTime(
+  "a clean-up that expires during a try is not retried",
+  async () => {
+    const { cleanUps } = away(0);
+    const tries: ((error: Error) => void)[] = [];
+    cleanUps.add("k", 10, () => new Promise((_, reject) => tries.push(reject)));
+    await new Promise((isOver) => setTimeout(isOver, 20));
+    tries[0](new Error("away"));
+    await cleanUps.done();
+    assertEquals(tries.length, 1);
+  },
+);
+
+testInFakeTime("clean-ups stop when the client is closed", async () => {
+  let isClosed = false;
+  let tries = 0;
+  const cleanUps = new CleanUps(() => isClosed);
+  cleanUps.add("k", 600_000, () => {
+    tries++;
+    return Promise.reject(new Error("away"));
+  });
+  await until("it was asked again", () => tries > 1);
+  isClosed = true;
+  const sofar = tries;
+  await until("it is let go of", () => cleanUps.isEmpty);
+  assertEquals(tries, sofar);
+});
+
+testInFakeTime(
+  "a clean-up without a reply does not block the others",
+  async () => {
+    const { cleanUps, owe, back, tries } = away(0);
+    let isSilent = false;
+    cleanUps.add(
+      "silent",
+      60_000,
+      () =>
+        isSilent ? new Promise(() => {}) : Promise.reject(new Error("away")),
+    );
+    isSilent = true;
+    owe("other");
+    back();
+    await until("the other is done", () => tries.get("other")! >= 2);
+    cleanUps.cancel("silent");
+  },
+);
+
+testInFakeTime(
+  "a try without a reply is repeated, and cancel() waits for both",
+  async () => {
+    const { cleanUps } = away(0);
+    let times = 0;
+    let answer = () => {};
+    cleanUps.add("k", 60_000, () => {
+      times++;
+      return new Promise<void>((go) => answer = go);
+    });
+    const first = answer;
+    await until("it is made again", () => times === 2);
+    const calledOff = cleanUps.cancel("k");
+    let isSettled = false;
+    void calledOff!.then(() => isSettled = true);
+    answer();
+    await settle();
+    assertEquals(isSettled, false, "the first may be done yet");
+    first();
+    await calledOff;
+  },
+);
+
+testInFakeTime(
+  "done() with a time limit does not wait for a server that is down",
+  async () => {
+    const { owe, back, cleanUps } = away(0);
+    let isSilent = true;
+    cleanUps.add(
+      "silent",
+      60_000,
+      () => isSilent ? new Promise(() => {}) : Promise.resolve(),
+    );
+    await cleanUps.done(1);
+    owe("k");
+    await settle();
+    // It is known to be away, so there is nothing to wait for.
+    await cleanUps.done(2 ** 30);
+    isSilent = false;
+    back();
+    await cleanUps.done();
+    assert(cleanUps.isEmpty);
+  },
+);
+
+test("a clean-up continues however many connections of a pool are unresponsive", async () => {
+  using clock = installFakeTime();
+  const cleanUps = new CleanUps(() => false);
+  let silent = 5;
+  const attempt = () => new Promise<void>((go) => silent-- > 0 || go());
+  cleanUps.add("k", 600_000, attempt);
+  await clock.tickAsync(40_000);
+  assert(cleanUps.isEmpty);
+});
+
+test("few clean-ups are sent twice while they wait in a busy client", async () => {
+  using clock = installFakeTime();
+  const cleanUps = new CleanUps(() => false);
+  const sent: number[] = [];
+  let busyUntil = 0;
+  for (let nth = 1; nth <= 100; nth++) {
+    cleanUps.add(`${nth}`, 600_000, () => {
+      const isLost = nth === 25 && !sent.includes(nth);
+      sent.push(nth);
+      busyUntil = Math.max(busyUntil, performance.now()) + 100;
+      const ms = busyUntil - performance.now();
+      return new Promise((go) => isLost || setTimeout(go, ms));
+    });
+  }
+  await clock.tickAsync(12_000);
+  assert(cleanUps.isEmpty);
+  assert(sent.length < 120, `${sent.length} were sent`);
+});
+
+test("a refused clean-up is not repeated just because others succeed", async () => {
+  using clock = installFakeTime();
+  const cleanUps = new CleanUps(() => false);
+  const refusal = new LockBackendError("k", "No", undefined, "WRONGTYPE");
+  let sent = 0;
+  cleanUps.add("refused", 60_000, () => (sent++, Promise.reject(refusal)));
+  for (let i = 0; i < 10; i++) {
+    cleanUps.add(`${i}`, 60_000, () => Promise.resolve());
+    await clock.tickAsync(0);
+  }
+  assertEquals(sent, 1);
+});

@@ -1,0 +1,102 @@
+/** A subscription stays alive while connections break and servers change. */
+import { assert, assertEquals } from "@std/assert";
+
+import {
+  type ConnectionListener,
+  keepListening,
+} from "../../../../src/backends/shared/connections.ts";
+import { installFakeTime } from "../../../support/fake_time.ts";
+import { test } from "../../../support/test.ts";
+
+function listeningAt(...nodes: string[]) {
+  const clock = installFakeTime();
+  const world = { nodes, isClosed: false };
+  /** The connections that are open. */
+  const open = new Map<string, ConnectionListener>();
+  const told: string[] = [];
+  const close = keepListening({
+    nodes: () => world.nodes,
+    isClosed: () => world.isClosed,
+    connect(node, listener) {
+      open.set(node, listener);
+      return () => void open.delete(node);
+    },
+  }, {
+    onMessage: (message) => void told.push(message),
+    onReady: () => void told.push("ready"),
+    onFail: () => void told.push("failed"),
+    onCut: () => void told.push("cut"),
+    onClosed: () => void told.push("closed"),
+  });
+  const end = () => {
+    close();
+    const left = [clock.countTimers(), open.size];
+    clock.uninstall();
+    assertEquals(left, [0, 0]);
+  };
+  return { clock, world, open, told, [Symbol.dispose]: end };
+}
+
+test("a subscription waits for every reachable master, and follows changes of masters", () => {
+  using it = listeningAt("a", "b");
+  const { clock, world, open, told } = it;
+  open.get("a")!.onReady();
+  assertEquals(told, [], "b could be missed");
+  // Nobody waits for one that can't be reached.
+  open.get("b")!.onCut();
+  assertEquals(told.splice(0), ["ready"]);
+  clock.tick(50);
+  open.get("b")!.onCut();
+  assertEquals(told, [], "that is no news");
+
+  const former = open.get("a")!;
+  world.nodes = ["b", "c"];
+  clock.tick(100);
+  assertEquals([...open.keys()].sort(), ["b", "c"]);
+  former.onMessage("out of date");
+  open.get("c")!.onReady();
+  open.get("c")!.onMessage("hello");
+  open.get("c")!.onCut();
+  assertEquals(told, ["cut", "ready", "hello", "cut"]);
+});
+
+test("the pauses between connections grow until one has lasted a second", () => {
+  using it = listeningAt("a");
+  const pauseAfter = (lifetimeMs: number) => {
+    it.open.get("a")!.onReady();
+    it.clock.tick(lifetimeMs);
+    it.open.get("a")!.onCut();
+    let ms = 0;
+    for (; it.open.size === 0; ms++) it.clock.tick(1);
+    return ms;
+  };
+  const [first, second, third, afterLasting] = [1, 1, 999, 1_000].map(
+    pauseAfter,
+  );
+  assert(first < second && second < third);
+  assertEquals(afterLasting, first);
+  const pauses = Array.from({ length: 10 }, () => pauseAfter(1));
+  assertEquals(pauses.at(-1), pauses.at(-2), "the pauses have no limit");
+});
+
+test("a client that can't open a connection fails, and leaves no timer", async () => {
+  let close = () => {};
+  const reason = await new Promise((onFail) => {
+    close = keepListening({
+      nodes: () => ["a"],
+      isClosed: () => false,
+      connect() {
+        throw new Error("No duplicate");
+      },
+    }, { onMessage() {}, onReady() {}, onCut() {}, onClosed() {}, onFail });
+  });
+  close();
+  assertEquals(String(reason), "Error: No duplicate");
+});
+
+test("the subscription ends if its client closes without an event", () => {
+  using it = listeningAt("a");
+  it.world.isClosed = true;
+  it.clock.tick(50);
+  assertEquals([it.told, it.open.size], [["closed"], 0]);
+});

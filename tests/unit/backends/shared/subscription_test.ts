@@ -1,0 +1,481 @@
+/** A process notices when it can't be notified, and then polls or subscribes again. */
+import { assert, assertEquals } from "@std/assert";
+
+import { Database } from "../../../../src/backends/postgres/database.ts";
+import { PostgresQueue } from "../../../../src/backends/postgres/queue.ts";
+import type { RedisAdapter } from "../../../../src/backends/redis/clients/adapter.ts";
+import { Probe } from "../../../../src/backends/redis/probes/probe.ts";
+import { RedisQueue } from "../../../../src/backends/redis/queue.ts";
+import type { Listener } from "../../../../src/backends/shared/connections.ts";
+import { Subscription } from "../../../../src/backends/shared/subscription.ts";
+import type {
+  QueueListener,
+  ServerQueue,
+} from "../../../../src/core/backend/server_queue.ts";
+import { drawOwner } from "../../../../src/core/common/owners.ts";
+import { installFakeTime, testInFakeTime } from "../../../support/fake_time.ts";
+import { test } from "../../../support/test.ts";
+import { until } from "../../../support/until.ts";
+import { never } from "../../fixtures.ts";
+
+function queueOf(port: RedisAdapter): RedisQueue {
+  return new RedisQueue(port, new Probe(port));
+}
+
+/** A port that subscribes when it is told to, and what was asked of it. */
+function listening(answer = "") {
+  const it = {
+    listener: undefined as Listener | undefined,
+    channels: [] as string[],
+    closed: 0,
+  };
+  const port: RedisAdapter = {
+    setIfAbsent: () => Promise.reject(new Error("not asked for")),
+    eval: () => Promise.resolve([answer]),
+    listen(channel, listener) {
+      it.channels.push(channel);
+      it.listener = listener;
+      return () => void it.closed++;
+    },
+  };
+  return { it, port };
+}
+
+/** A listener that notes what it is told. */
+function noting(told: string[]): QueueListener {
+  return {
+    onNotified: () => told.push("notified"),
+    onForceReleased: () => told.push("force-released"),
+    onResync: () => told.push("resync"),
+    onDisconnected: () => told.push("disconnected"),
+    onClosed: () => told.push("closed"),
+  };
+}
+
+/** One that is subscribed, and what its listener was told. */
+async function subscribed(isCluster = false) {
+  const { it, port } = listening();
+  const told: string[] = [];
+  const listener = noting(told);
+  const subscription = new Subscription(
+    { ...port, isCluster },
+    () => ({ type: "resync" }),
+  );
+  const opening = subscription.subscribe(listener);
+  it.listener!.onReady();
+  await opening;
+  assert(subscription.isSubscribed && subscription.inbox !== undefined);
+  return { it, subscription, told, listener };
+}
+
+testInFakeTime(
+  "a process that is disconnected for long can't be notified until it is back",
+  async () => {
+    const { it, subscription, told } = await subscribed();
+    const { inbox } = subscription;
+    it.listener!.onCut();
+    assertEquals(subscription.inbox, inbox, "most are back at once");
+    await until("it is told", () => told.length > 0);
+    assertEquals([subscription.inbox, told], [undefined, ["disconnected"]]);
+    it.listener!.onReady();
+    assertEquals(subscription.inbox, inbox);
+    assertEquals(told, ["disconnected", "resync"]);
+    subscription.unsubscribe();
+  },
+);
+
+testInFakeTime(
+  "a process that reconnects quickly keeps its inbox, and repeats its requests",
+  async () => {
+    const { it, subscription, told } = await subscribed();
+    const { inbox } = subscription;
+    it.listener!.onCut();
+    it.listener!.onReady();
+    // One that is cut off after it, and for long.
+    const other = await subscribed();
+    other.it.listener!.onCut();
+    await until("the other is told", () => other.told.includes("disconnected"));
+    assertEquals([subscription.inbox, told], [inbox, ["resync"]]);
+    subscription.unsubscribe();
+    other.subscription.unsubscribe();
+  },
+);
+
+testInFakeTime(
+  "a process that is disconnected repeatedly polls meanwhile",
+  async () => {
+    const { it, subscription, told } = await subscribed();
+    // Each time it is connected, but not subscribed yet.
+    const cutting = setInterval(() => it.listener!.onCut(), 20);
+    await until("it is told", () => told.length > 0);
+    clearInterval(cutting);
+    assertEquals([subscription.inbox, told], [undefined, ["disconnected"]]);
+    subscription.unsubscribe();
+  },
+);
+
+test("a process whose connection keeps breaking polls until it is stable", async () => {
+  const { it, subscription, told } = await subscribed();
+  const { inbox } = subscription;
+  const clock = installFakeTime();
+  try {
+    for (let cuts = 0; cuts < 20; cuts++) {
+      it.listener!.onCut();
+      clock.tick(500);
+      it.listener!.onReady();
+      clock.tick(500);
+      subscription.check([], []);
+    }
+    assertEquals(told.splice(0), ["disconnected", "resync", "disconnected"]);
+    assertEquals([subscription.inbox, it.channels.length], [undefined, 1]);
+    clock.tick(5_000);
+    subscription.check([], []);
+    assertEquals(it.channels.length, 2);
+    it.listener!.onReady();
+    assertEquals([subscription.inbox, told], [inbox, ["resync"]]);
+  } finally {
+    subscription.unsubscribe();
+    clock.uninstall();
+  }
+});
+
+testInFakeTime(
+  "a forbidden subscription is closed, and not retried immediately",
+  async () => {
+    const { it, subscription, told, listener } = await subscribed();
+    it.listener!.onFail(new Error("NOPERM"));
+    assertEquals([subscription.inbox, it.closed], [undefined, 1]);
+    assertEquals(told, ["disconnected"]);
+    await subscription.subscribe(listener);
+    assertEquals(it.channels.length, 1);
+  },
+);
+
+testInFakeTime("a client that can't subscribe says so", async () => {
+  const told: string[] = [];
+  const { port } = listening();
+  delete port.listen;
+  const subscription = new Subscription(port, () => undefined);
+  await subscription.subscribe(noting(told));
+  assertEquals([subscription.inbox, told], [undefined, ["disconnected"]]);
+});
+
+testInFakeTime(
+  "renew() opens a new connection on the same channel",
+  async () => {
+    const { it, subscription, told } = await subscribed();
+    const former = it.listener!;
+    subscription.renew();
+    assertEquals([it.closed, it.channels.length], [1, 2]);
+    assertEquals(it.channels[0], it.channels[1]);
+    // Of the former nothing counts any more.
+    former.onMessage("late");
+    it.listener!.onReady();
+    assertEquals(told, ["resync"]);
+    subscription.unsubscribe();
+    assertEquals(it.closed, 2);
+  },
+);
+
+testInFakeTime(
+  "a process that gets no notifications subscribes again, and then polls",
+  async () => {
+    // Each time it was in the queue no more, as nobody heard its notification.
+    const { it, port } = listening("0 30000 1 0 5 1 2");
+    const queue = queueOf(port);
+    const told: string[] = [];
+    const opening = queue.subscribe(noting(told));
+    it.listener!.onReady();
+    await opening;
+    const request = { key: "k", owner: drawOwner(), ttlMs: 1_000, ticket: 5 };
+    const ask = () => queue.enqueue([{ ...request, fencing: false }]);
+    await ask();
+    assertEquals(it.channels.length, 1, "as after any cut");
+    await ask();
+    assertEquals(it.channels.length, 2);
+    it.listener!.onReady();
+    await ask();
+    await ask();
+    assertEquals(told, ["resync", "disconnected"]);
+    assertEquals(queue.inbox, undefined);
+  },
+);
+
+testInFakeTime(
+  "a client that reconnects may be at another server, and subscribes there",
+  async () => {
+    const { it, port } = listening("0 30000 1 0 5 1 0");
+    let connection = "to the first server";
+    port.resends = () => connection;
+    const queue = queueOf(port);
+    const notified: string[] = [];
+    const opening = queue.subscribe({
+      ...{ onForceReleased() {}, onClosed() {}, onResync() {} },
+      ...{
+        onDisconnected() {},
+        onNotified: ({ owner }) => notified.push(owner),
+      },
+    });
+    const { onReady, onMessage } = it.listener!;
+    onReady();
+    await opening;
+    const owner = drawOwner();
+    const request = {
+      key: "k",
+      owner,
+      ttlMs: 1_000,
+      ticket: 5,
+      fencing: false,
+    };
+    await queue.enqueue([request]);
+    assertEquals(it.channels.length, 1);
+    connection = "to the second server";
+    await queue.enqueue([request]);
+    await queue.enqueue([request]);
+    assertEquals(it.channels.length, 2);
+    // The first server is no primary any more, and does not know it.
+    onMessage(`turn 1000 1 0 - ${owner}`);
+    assertEquals(notified, []);
+    queue.unsubscribe();
+  },
+);
+
+/** A queue that is subscribed, on a server that always answers the same. */
+async function queueAnswering(answer: string) {
+  const { it, port } = listening(answer);
+  const queue = queueOf(port);
+  const opening = queue.subscribe({
+    ...{ onNotified() {}, onForceReleased() {}, onClosed() {} },
+    ...{ onResync() {}, onDisconnected() {} },
+  });
+  it.listener!.onReady();
+  await opening;
+  return { it, queue };
+}
+
+testInFakeTime(
+  "a process that is disconnected repeatedly is still notified",
+  async () => {
+    const { it, queue } = await queueAnswering("0 30000 1 0 5 1 2");
+    const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
+    for (let cuts = 0; cuts < 6; cuts++) {
+      it.listener!.onCut();
+      it.listener!.onReady();
+      await queue.enqueue([{ ...request, owner: drawOwner() }]);
+    }
+    // By the name that it has now that it is back, it is new to the server.
+    const replaces = { ...request, owner: drawOwner() };
+    for (let times = 0; times < 6; times++) {
+      await queue.enqueue([{ ...request, owner: drawOwner(), replaces }]);
+    }
+    assertEquals(it.channels.length, 1);
+    assert(queue.inbox !== undefined);
+    queue.unsubscribe();
+  },
+);
+
+const requestOf = (owner: string) => (
+  { key: "k", owner, ttlMs: 1_000, ticket: 5, fencing: false }
+);
+
+testInFakeTime(
+  "requests that were dropped together count as one loss",
+  async () => {
+    const { it, queue } = await queueAnswering("0 30000 1 0 5 1 2");
+    const ask = () => queue.enqueue([requestOf(drawOwner())]);
+    await queue.prepare("k");
+    await Promise.all(Array.from({ length: 5 }, ask));
+    assertEquals([it.channels.length, queue.isSubscribed], [1, true]);
+    queue.unsubscribe();
+  },
+);
+
+testInFakeTime(
+  "a connection that does not come back is replaced once the server replies",
+  async () => {
+    const { it, queue } = await queueAnswering("0 30000 1 0 5 1 0");
+    const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
+    const ask = () => queue.enqueue([{ ...request, owner: drawOwner() }]);
+    it.listener!.onCut();
+    await until("it polls", () => queue.inbox === undefined);
+    await ask();
+    assertEquals(it.channels.length, 1, "most clients reconnect by themselves");
+    await new Promise((done) => setTimeout(done, 5_000));
+    await ask();
+    await ask();
+    assertEquals([it.channels.length, it.closed], [2, 1]);
+    it.listener!.onReady();
+    assert(queue.inbox !== undefined);
+    queue.unsubscribe();
+  },
+);
+
+testInFakeTime(
+  "a notification is not missing if it arrived, or was meant for a replaced request",
+  async () => {
+    // It was granted before, and a notification should have come.
+    const { it, queue } = await queueAnswering("2 30000 -");
+    const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
+    const replaces = { ...request, owner: drawOwner() };
+    await queue.enqueue([{ ...request, owner: drawOwner(), replaces }]);
+    // This one was heard, and led to the question.
+    const owner = drawOwner();
+    it.listener!.onMessage(`turn 1000 1 0 - ${owner}`);
+    await queue.enqueue([{ ...request, owner }]);
+    await new Promise((done) => setTimeout(done, 300));
+    assertEquals(it.channels.length, 1, "both were notified");
+    await queue.enqueue([{ ...request, owner: drawOwner() }]);
+    await until("it subscribes anew", () => it.channels.length === 2);
+    queue.unsubscribe();
+  },
+);
+
+const WAS_OURS = { granted: true, leftMs: 1_000, wasOurs: true } as const;
+const WAS_DROPPED = {
+  ...{ granted: false as const, retryAfterMs: 1, serverTime: 0, ticket: 5 },
+  ...{ position: 1, isExternal: false, wasDropped: true },
+};
+const turnOf = (owner: string) => (
+  { type: "notified", owner, leftMs: 1_000, serverTime: 0 } as const
+);
+
+/** The ways to learn of the grant to `owner`. */
+const ways: Record<
+  string,
+  (subscription: Subscription, listener: Listener, owner: string) => void
+> = {
+  "one of several messages": (_, { onMessage }, owner) =>
+    [owner, "other"].forEach(onMessage),
+  "the reply to a release": (subscription, _, owner) =>
+    subscription.checkRelease({
+      verdict: "done",
+      notifications: [turnOf(owner)],
+    }),
+  "the reply to another request": (subscription, _, owner) =>
+    subscription.check([requestOf(owner)], [{ ...WAS_OURS, wasOurs: false }]),
+};
+
+async function subscribedToTurns() {
+  const { it, port } = listening();
+  const subscription = new Subscription(port, turnOf);
+  const opening = subscription.subscribe(noting([]));
+  it.listener!.onReady();
+  await opening;
+  return { it, subscription };
+}
+
+/** Resolves after a notification would have been missed. */
+async function afterOneIsMissed(): Promise<void> {
+  const { it, subscription } = await subscribedToTurns();
+  subscription.check([requestOf("untold")], [WAS_OURS]);
+  await until("it subscribes anew", () => it.channels.length === 2);
+  subscription.unsubscribe();
+}
+
+for (const [way, learn] of Object.entries(ways)) {
+  testInFakeTime(
+    `a request that crosses ${way} casts no doubt on the connection`,
+    async () => {
+      const { it, subscription } = await subscribedToTurns();
+      learn(subscription, it.listener!, "before");
+      subscription.check([requestOf("before")], [WAS_OURS]);
+      subscription.check([requestOf("after")], [WAS_OURS]);
+      learn(subscription, it.listener!, "after");
+      // They arrive after the lock was released again.
+      for (const owner of ["before", "after"]) {
+        subscription.check([requestOf(owner)], [WAS_DROPPED]);
+      }
+      await afterOneIsMissed();
+      assertEquals(it.channels.length, 1);
+      subscription.unsubscribe();
+    },
+  );
+}
+
+/** Queues whose release grants the lock to `owner`, which a question then finds. */
+const granting: Record<
+  string,
+  (port: RedisAdapter, owner: string) => ServerQueue
+> = {
+  Redis(port, owner) {
+    const answers = [[1, "", `turn 1000 1 0 - ${owner}`], ["2 1000 -"]];
+    port.eval = (lua) =>
+      Promise.resolve(answers[lua.includes("leaving") ? 0 : 1]);
+    return queueOf(port);
+  },
+  PostgreSQL({ listen }, owner) {
+    const release = { verdict: "done", notes: [`turn 1000 1 - ${owner}`] };
+    const call = (sql: string) =>
+      Promise.resolve(
+        JSON.stringify(sql.includes("release") ? release : { 1: WAS_OURS }),
+      );
+    const database = new Database({ call, run: never, listen: listen! }, never);
+    return new PostgresQueue(database, never);
+  },
+};
+
+for (const [server, queueFor] of Object.entries(granting)) {
+  testInFakeTime(
+    `the reply to a release on ${server} counts as the notification`,
+    async () => {
+      const { it, port } = listening();
+      const owner = drawOwner();
+      const queue = queueFor(port, owner);
+      const opening = queue.subscribe(noting([]));
+      it.listener!.onReady();
+      await opening;
+      await queue.release({ key: "k", owner: drawOwner() }, undefined);
+      await queue.enqueue([requestOf(owner)]);
+      await afterOneIsMissed();
+      queue.unsubscribe!();
+      assertEquals(it.channels.length, 1);
+    },
+  );
+}
+
+testInFakeTime(
+  "a notification is not missing if all requests were just repeated",
+  async () => {
+    const { it, subscription } = await subscribedToTurns();
+
+    subscription.check([requestOf("before")], [WAS_OURS]);
+    // As by a process that may not PUBLISH.
+    it.listener!.onReady();
+    subscription.check([requestOf("after")], [WAS_OURS]);
+    await afterOneIsMissed();
+    assertEquals(it.channels.length, 1);
+    subscription.unsubscribe();
+  },
+);
+
+testInFakeTime(
+  "a client that can't subscribe at all is reported once, and leaves no timer",
+  async (clock) => {
+    const told: string[] = [];
+    const listen = () => {
+      throw new Error("no connection");
+    };
+    const subscription = new Subscription({ listen }, () => undefined);
+    await subscription.subscribe(noting(told));
+    assertEquals([told, clock.countTimers()], [["disconnected"], 0]);
+  },
+);
+
+testInFakeTime(
+  "in a Cluster, the messages of one master do not hide that another drops requests",
+  async () => {
+    for (const isCluster of [false, true]) {
+      const { it, subscription } = await subscribed(isCluster);
+      for (const owner of "abcd") {
+        it.listener!.onReady();
+        it.listener!.onMessage("for another key");
+        subscription.check([requestOf(owner)], [WAS_DROPPED]);
+      }
+      assertEquals(
+        [it.channels.length, subscription.isSubscribed],
+        isCluster ? [2, false] : [1, true],
+      );
+      subscription.unsubscribe();
+    }
+  },
+);

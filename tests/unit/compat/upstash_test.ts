@@ -1,0 +1,30 @@
+/** The `Lock` of `@upstash/lock` knows whether it is held. */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { Lock } from "@dreamer/utils/lock/upstash";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { test } from "../../support/test.ts";
+
+test("a Lock of @upstash/lock is FREE after it has passed to the next of its process", async () => {
+  const redis = memory({ clock: new FakeClock() });
+  const holder = await acquireLock(redis, "k");
+  const [a, b] = [0, 1].map(() => new Lock({ id: "k", redis }));
+  const both = Promise.all([a.acquire().then(() => a.release()), b.acquire()]);
+  await settle();
+  await holder.release();
+  await both;
+  assertEquals([await a.getStatus(), await b.getStatus()], [
+    "FREE",
+    "ACQUIRED",
+  ]);
+});
+
+test("a Lock of @upstash/lock is extended after the wall clock was set", async () => {
+  const clock = new FakeClock();
+  const lock = new Lock({ id: "k", redis: memory({ clock }) });
+  assert(await lock.acquire());
+  clock.stepWall(3_600_000);
+  assertEquals(await lock.extend(1_000), true);
+});

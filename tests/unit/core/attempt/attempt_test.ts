@@ -1,0 +1,124 @@
+/** A grant is released if it arrives too late, or after its call was cancelled. */
+import {
+  assert,
+  assertEquals,
+  assertRejects,
+  assertStrictEquals,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  inspectLock,
+  LockBackendError,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { test } from "../../../support/test.ts";
+
+/** A backend that keeps its answers back until it is told to give them. */
+function open() {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const ask = on.tryAcquire.bind(on);
+  let answer = () => {};
+  on.tryAcquire = async (claim) => {
+    const granted = await ask(claim);
+    await new Promise<void>((resolve) => answer = resolve);
+    return granted;
+  };
+  /** Whether anybody has the key. */
+  const isTaken = async () => (await on.inspect!("k")).owner !== undefined;
+  return { clock, on, isTaken, answer: () => answer() };
+}
+
+test("a grant that took longer than the lease is rejected and released", async () => {
+  const { clock, on, isTaken, answer } = open();
+  const late = acquireLock(on, "k", { ttl: 10 });
+  await settle();
+  // Less than the server's ttl, and more than can be known to be left of it.
+  clock.stall(9_900);
+  assert(await isTaken());
+  answer();
+  const error = await assertRejects(() => late, LockBackendError);
+  assertEquals(
+    error.message,
+    'Cannot acquire "k": the answer took 9900 ms, longer than the lease',
+  );
+  assertEquals(await isTaken(), false);
+});
+
+test("a grant of several keys that took longer than the lease is released", async () => {
+  const clock = new FakeClock();
+  const on: Backend = memory({ clock });
+  const ask = on.tryAcquireAll!.bind(on);
+  let answer = () => {};
+  on.tryAcquireAll = async (...args) => {
+    const granted = await ask(...args);
+    await new Promise<void>((resolve) => answer = resolve);
+    return granted;
+  };
+  const keys = ["a", "b", "c"];
+  const late = acquireLock(on, keys, { ttl: 10 });
+  await settle();
+  clock.stall(9_900);
+  answer();
+  await assertRejects(() => late, LockBackendError);
+  for (const key of keys) {
+    assertEquals((await on.inspect!(key)).owner, undefined, key);
+  }
+});
+
+test("an abort ends the wait for a reply, and the grant is released", async () => {
+  const { on, isTaken, answer } = open();
+  const controller = new AbortController();
+  const { signal } = controller;
+  const aborted = acquireLock(on, "k", { signal });
+  await settle();
+  assert(await isTaken());
+  const reason = new Error("no more");
+  controller.abort(reason);
+  assertStrictEquals(await aborted.catch((error) => error), reason);
+  answer();
+  await settle();
+  assertEquals(await isTaken(), false);
+});
+
+for (let turn = 0; turn < 12; turn++) {
+  test(`an abort ${turn} microtasks after the reply leaves no lock without a handle`, async () => {
+    const { on, isTaken, answer } = open();
+    const controller = new AbortController();
+    const granted = acquireLock(on, "k", { signal: controller.signal });
+    await settle();
+    answer();
+    for (let i = 0; i < turn; i++) await null;
+    controller.abort();
+    const lock = await granted.catch(() => null);
+    await settle();
+    assertEquals(await isTaken(), lock !== null);
+  });
+}
+
+for (const keys of ["a", ["a", "b"]]) {
+  test(`a grant of ${keys} that comes too late is released before the caller is told`, async () => {
+    const clock = new FakeClock();
+    const on = memory({ clock });
+    const server = memory({ clock });
+    // The request is sent after the process was blocked.
+    on.tryAcquire = (claim) => (clock.stall(2_000), server.tryAcquire(claim));
+    on.tryAcquireAll = (
+      ...args
+    ) => (clock.stall(2_000), server.tryAcquireAll!(...args));
+    let discarded = Promise.resolve();
+    on.discard = (claim) => {
+      discarded = discarded.then(settle).then(() => server.discard(claim));
+    };
+    on.discarded = () => discarded;
+    await assertRejects(
+      () => acquireLock(on, keys, { ttl: 1 }),
+      LockBackendError,
+      "longer than the lease",
+    );
+    assertEquals((await inspectLock(server, "a")).held, false);
+  });
+}

@@ -1,0 +1,382 @@
+/** A lock with `replicas` is held only after they have confirmed it. */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertInstanceOf,
+  assertRejects,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  DistributedLock,
+  forceRelease,
+  inspectLock,
+  LockBackendError,
+  LockNotAcquiredError,
+  type LockOptions,
+  LockReplicationError,
+  once,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { testInFakeTime } from "../../../support/fake_time.ts";
+import { test } from "../../../support/test.ts";
+import { never, withMethods } from "../../fixtures.ts";
+
+/** A server that takes 30 ms for each question to its replicas, one after the other. */
+function start(more: Partial<Backend> = {}) {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), more);
+  const server = { replicas: 1, questions: 0, open: 0, mostOpen: 0 };
+  on.confirm = async (claims) => {
+    server.questions++;
+    server.mostOpen = Math.max(server.mostOpen, ++server.open);
+    const verdicts = await on.extend(claims, true);
+    await new Promise<void>((go) => clock.setTimer(go, 30 * server.open));
+    server.open--;
+    return verdicts.every((it) => it === "done") ? server.replicas : "absent";
+  };
+  /** Whether the function had its lock, or the message of the error. */
+  const call = (key: string, options: LockOptions = {}) =>
+    withLock(on, key, (lock) => lock.isAcquired(), { replicas: 1, ...options })
+      .catch((error) => error.message);
+  const many = (count: number) =>
+    Promise.all(Array.from({ length: count }, (_, i) => call(`k${i}`)));
+  return { clock, on, server, call, many };
+}
+
+test("concurrent calls share their requests to the replicas", async () => {
+  const { clock, server, many } = start();
+  const all = many(300);
+  await clock.advance(2_000);
+  assertEquals(await all, Array(300).fill(true));
+  assertEquals([server.questions, server.mostOpen], [3, 1]);
+});
+
+test("replicas that are behind get one request at a time", async () => {
+  const { clock, server, many } = start();
+  server.replicas = 0;
+  const all = many(60);
+  await clock.advance(2_000);
+  for (const outcome of await all) assert(/0 of 1 replicas/.test(outcome));
+  assertEquals(server.mostOpen, 1);
+});
+
+test("once() rejects if no replica confirms, though its wait has no limit", async () => {
+  const { clock, on, server } = start();
+  server.replicas = 0;
+  let outcome: unknown;
+  once(on, "k", () => "ran", { replicas: 1, ttl: 9 })
+    .catch((error) => outcome = error);
+  await clock.advance(10_000);
+  assertInstanceOf(outcome, LockReplicationError);
+});
+
+test("a Cluster gets a few requests at a time, and only one while its replicas are behind", async () => {
+  const { clock, server, many } = start({ masterOf: () => "a" });
+  server.replicas = 0;
+  for (const most of [8, 1]) {
+    server.mostOpen = 0;
+    const all = many(60);
+    await clock.advance(2_000);
+    await all;
+    assertEquals(server.mostOpen, most);
+  }
+});
+
+test("a master without replicas holds up no calls at another, however many", async () => {
+  const { clock, on, call, many } = start({ masterOf: (key) => key[0] });
+  on.confirm = async ([{ key }], _replicas, ms) => {
+    const isAlone = key.startsWith("alone");
+    await new Promise<void>((go) =>
+      clock.setTimer(go, isAlone ? ms + 100 : 30)
+    );
+    return isAlone ? 0 : 1;
+  };
+  const failing = Array.from({ length: 20 }, (_, i) => call(`alone${i}`));
+  const all = many(400);
+  await Promise.all([...failing, clock.advance(2_000)]);
+  assertEquals(await all, Array(400).fill(true));
+});
+
+test("a lock that is gone fails no other call that shares its request", async () => {
+  const { clock, on, many } = start();
+  const all = many(4);
+  await settle();
+  await forceRelease(on, "k2");
+  await clock.advance(2_000);
+  const gone = 'Cannot acquire "k2": it was gone before its replicas had it';
+  assertEquals(await all, [true, true, gone, true]);
+});
+
+test("a key that is refused fails no other call that shares its request", async () => {
+  const { clock, on, many } = start();
+  const confirm = on.confirm!;
+  on.confirm = (claims, ...rest) =>
+    claims.some(({ key }) => key === "k2")
+      ? Promise.reject(new LockBackendError("k2", "no", undefined, "NOPERM"))
+      : confirm(claims, ...rest);
+  const all = many(4);
+  await clock.advance(2_000);
+  assertEquals(await all, [true, true, "no", true]);
+});
+
+test("a request without a reply holds up the next ones for a while only", async () => {
+  const { clock, on, call } = start();
+  const { confirm } = on;
+  on.confirm = () => (on.confirm = confirm, new Promise(() => {}));
+  const all = Promise.all([call("a"), call("b", { waitMs: 5_000 })]);
+  await clock.advance(2_000);
+  assertEquals((await all)[1], true);
+});
+
+test("a lock that expires while replicas are asked is acquired again, or not at all", async () => {
+  for (const waitMs of [0, 9_000]) {
+    const { clock, on } = start();
+    const acquiring = acquireLock(on, "k", { replicas: 1, ttl: 1, waitMs })
+      .then((lock) => lock.isAcquired(), (error) => error);
+    await settle();
+    clock.stall(1_200);
+    await clock.advance(200);
+    if (waitMs > 0) assertEquals(await acquiring, true);
+    else assertInstanceOf(await acquiring, LockBackendError);
+  }
+});
+
+test("replicas are asked again if the process was blocked for all of their time", async () => {
+  const { clock, on, many } = start();
+  const confirm = on.confirm!;
+  // As node-redis, which writes a command in a later turn of the event loop.
+  on.confirm = async (...question) => {
+    await new Promise<void>((go) => clock.setTimer(go, 0));
+    return confirm(...question);
+  };
+  const all = many(3);
+  await settle();
+  clock.stall(1_200);
+  await clock.advance(2_000);
+  assertEquals(await all, [true, true, true]);
+});
+
+test("replicas get more time once only, however often the process is blocked", async () => {
+  const { clock, server, call } = start();
+  server.replicas = 0;
+  let outcome = "";
+  call("k").then((it) => outcome = it);
+  for (let i = 0; i < 2; i++) {
+    await settle();
+    clock.stall(1_200);
+    await clock.advance(10);
+  }
+  assert(/0 of 1 replicas/.test(outcome), outcome);
+  await clock.advance(2_000);
+});
+
+test("releaseAll() ends a call while replicas are asked", async () => {
+  const { clock, on, call } = start();
+  const calling = call("k");
+  await settle();
+  await Promise.all([releaseAll(on), clock.advance(2_000)]);
+  assertEquals(await calling, 'Cannot acquire "k": releaseAll() was called');
+});
+
+test("a client that is closed ends a call while replicas are asked", async () => {
+  const { clock, on, server, call } = start();
+  server.replicas = 0;
+  const calling = call("k", { waitMs: 5_000 });
+  await settle();
+  on.isClosed = () => true;
+  await clock.advance(6_000);
+  assertEquals(await calling, 'Cannot acquire "k": the client is closed');
+  assertEquals(server.questions, 1);
+});
+
+test("a lock that is acquired again is not held before its replicas have it", async () => {
+  const { clock, on, server } = start();
+  const acquiring = acquireLock(on, "k", { replicas: 1 });
+  await clock.advance(100);
+  const lock = await acquiring;
+  await lock.release();
+  server.replicas = 0;
+  const attempt = () => lock.acquire().catch((error) => error.name);
+  const first = attempt();
+  await clock.advance(100);
+  assertEquals(lock.isAcquired(), false);
+  const both = Promise.all([first, attempt()]);
+  await clock.advance(2_000);
+  assertEquals(await both, Array(2).fill("LockReplicationError"));
+});
+
+test("replicas are not blamed for a request that the server refuses", async () => {
+  const { clock, on, call } = start();
+  const text = 'Cannot replicate "k": the server answered ASK';
+  on.confirm = () =>
+    Promise.reject(new LockBackendError("k", text, undefined, "ASK"));
+  const message = call("k");
+  await clock.advance(2_000);
+  assertEquals(
+    await message,
+    'Cannot acquire "k": 0 of 1 replicas confirmed it in 1000 ms: the server answered ASK',
+  );
+});
+
+testInFakeTime(
+  "a lock that was lost before its replicas had it is not passed to the next waiter",
+  async () => {
+    const world = memory();
+    let isGone = false;
+    const on = withMethods(world, {
+      async confirm([{ key, owner }]: { key: string; owner: string }[]) {
+        if (isGone) return 1;
+        isGone = true;
+        await world.release({ key, owner });
+        await world.tryAcquire({ key, owner: "theirs", ttlMs: 60_000 });
+        return "taken";
+      },
+    });
+    const before = await acquireLock(world, "k");
+    const options = { waitMs: 200, replicas: 1 };
+    const one = acquireLock(on, "k", options);
+    const next = acquireLock(on, "k", { ...options, throwOnFail: false });
+    await settle();
+    await before.release();
+    await assertRejects(() => one, LockNotAcquiredError);
+    assertEquals(await next, null, "two holders");
+  },
+);
+
+testInFakeTime(
+  "a lock that a failover has lost is acquired again until replicas have it",
+  async () => {
+    const world = memory();
+    const owners: string[] = [];
+    const on = withMethods(world, {
+      async confirm([{ key, owner }]: { key: string; owner: string }[]) {
+        owners.push(owner);
+        if (owners.length > 2) return 1;
+        await world.release({ key, owner });
+        return "absent";
+      },
+    });
+    const options = { waitMs: 20_000, replicas: 1 };
+    const lock = await acquireLock(on, "k", options);
+    assertEquals([new Set(owners).size, lock.owner], [3, owners[2]]);
+    assertEquals(await lock.release(), true);
+    // Without patience it is told what happened.
+    owners.length = 0;
+    const once = () => acquireLock(on, "k", { replicas: 1 });
+    await assertRejects(once, LockBackendError, "gone before its replicas");
+  },
+);
+
+test("a call that is cancelled while it waits for replicas ends within a second", async () => {
+  const clock = new FakeClock();
+  const world = memory({ clock });
+  const asked: number[] = [];
+  const on = withMethods(world, {
+    confirm: (_claims: unknown, _replicas: number, ms: number) => {
+      asked.push(ms);
+      return asked.length < 12
+        ? new Promise((go) => clock.setTimer(() => go(0), ms))
+        : never();
+    },
+    release: never,
+  });
+  const call = new AbortController();
+  const options = { ttl: 60, waitMs: 30_000, replicas: 1 };
+  const { signal } = call;
+  let outcome: unknown;
+  void acquireLock(on, "k", { ...options, signal }).catch((error) =>
+    outcome = error
+  );
+  await clock.advance(6_000);
+  assertEquals(asked.length, 12);
+  // Everybody else on the connection waits for as long.
+  assert(Math.max(...asked) <= 320, `${asked}`);
+  const stop = new Error("stop");
+  call.abort(stop);
+  await clock.advance(1_000); // for which it waits for the release
+  assertEquals(outcome, stop);
+});
+
+for (
+  const [ttl, waitMs, limitMs] of [
+    [60, 0, 1_000],
+    [60, 300, 1_000],
+    [60, 5_000, 5_000],
+    [3, 5_000, 1_000],
+    [1.5, 0, 500],
+  ]
+) {
+  test(`replicas have ${limitMs} ms to confirm a lock of ${ttl} s with waitMs ${waitMs}`, async () => {
+    const clock = new FakeClock();
+    const confirmed = [0, 1];
+    const on = withMethods(memory({ clock }), {
+      confirm: () => Promise.resolve(confirmed.shift() ?? 0),
+    });
+    let outcome: unknown;
+    void acquireLock(on, "k", { ttl, waitMs, replicas: 2 })
+      .catch((error) => outcome = error);
+    await clock.advance(limitMs - 1);
+    assertEquals(outcome, undefined);
+    await clock.advance(1);
+    assertInstanceOf(outcome, LockReplicationError);
+    assertEquals(outcome.confirmed, 1, "the most there were");
+    assertEquals((await on.inspect!("k")).owner, undefined);
+  });
+}
+
+test("a request to the replicas is repeated only after a transient failure", async () => {
+  for (const reply of ["READONLY", undefined, "NOPERM"]) {
+    const clock = new FakeClock();
+    const error = new LockBackendError("k", "Cannot ask", undefined, reply);
+    let asked = 0;
+    const on = withMethods(memory({ clock }), {
+      confirm: () => ++asked > 1 ? Promise.resolve(1) : Promise.reject(error),
+    });
+    const acquiring = acquireLock(on, "k", { replicas: 1 })
+      .catch((error) => error);
+    await clock.advance(100);
+    const outcome = await acquiring;
+    if (reply === "NOPERM") {
+      assertEquals(outcome, error);
+      assertEquals((await on.inspect!("k")).owner, undefined);
+    } else {
+      assertInstanceOf(outcome, DistributedLock);
+      await outcome.release();
+    }
+  }
+});
+
+test("a missing confirmation is reported in time, even if the server is unresponsive", async () => {
+  const clock = new FakeClock();
+  const on = withMethods(memory({ clock }), { confirm: never, release: never });
+  let outcome: unknown;
+  void acquireLock(on, "k", { ttl: 60, replicas: 1 }).catch((error) =>
+    outcome = error
+  );
+  await clock.advance(2_050);
+  assertInstanceOf(outcome, LockReplicationError);
+});
+
+test("a lock that is acquired again is confirmed by its replicas, too", async () => {
+  const clock = new FakeClock();
+  let confirmed = 1;
+  const on: Backend = Object.assign(memory({ clock }), {
+    confirm: () => Promise.resolve(confirmed),
+  });
+  const lock = await acquireLock(on, "k", { ttl: 10, replicas: 1 });
+  await lock.release();
+  assert(await lock.acquire());
+  await lock.release();
+  confirmed = 0;
+  const again = assertRejects(() => lock.acquire(), LockReplicationError);
+  await clock.advance(1_000);
+  await again;
+  assertFalse(lock.isAcquired());
+  assertEquals((await inspectLock(on, "k")).held, false);
+});

@@ -1,0 +1,95 @@
+/** Owners are unique, and carry information that can be read back. */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, inspectLock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import {
+  leaseDigits,
+  leaseIn,
+} from "../../../../src/core/common/owner_lease.ts";
+import {
+  drawOwner,
+  drewToken,
+  isOurs,
+  labelOf,
+  permitsOf,
+} from "../../../../src/core/common/owners.ts";
+import { often, pick, spoilText } from "../../../support/spoil.ts";
+import { test } from "../../../support/test.ts";
+
+for (const byMs of [1_000, -1_000]) {
+  test(`a process that is restored ${byMs} ms from its snapshot draws new owners`, () => {
+    const { now } = Date;
+    const { getRandomValues } = crypto;
+    let wall = now();
+    let draws = 0;
+    Date.now = () => wall;
+    crypto.getRandomValues = (array) => {
+      draws++;
+      getRandomValues.call(crypto, array);
+      return array;
+    };
+    try {
+      while (draws === 0) drawOwner();
+      drawOwner();
+      assertEquals(draws, 1);
+      wall += byMs;
+      drawOwner();
+      assertEquals(draws, 2);
+    } finally {
+      Date.now = now;
+      crypto.getRandomValues = getRandomValues;
+    }
+  });
+}
+
+often("the fields of an owner can be read back", (random) => {
+  const label = pick(
+    [undefined, "", "a:b", "&9", "#", "line\nend", "ü"],
+    random,
+  );
+  const inbox = pick(
+    [undefined, "f39c4d5db88d1635", "f39c4d5db88d1635*"],
+    random,
+  );
+  const isFenced = random() < 0.5;
+  const permits = pick([0, 1, 3, 1_000, Infinity], random);
+  const ttlMs = pick([1, 20_000, 10 ** 9], random);
+  const lease = leaseDigits(ttlMs, isFenced);
+  const owner = drawOwner(label, inbox, isFenced, permits, lease);
+  assert(isOurs(owner));
+  const told = lease === ""
+    ? undefined
+    : { leaseMs: ttlMs, autoExtend: isFenced };
+  assertEquals(leaseIn(owner), told);
+  assertEquals(
+    [labelOf(owner), drewToken(owner), permitsOf(owner)],
+    [label, isFenced, permits],
+  );
+});
+
+const OWNER = "5752d993abb0e548f2112c3762a76749@f39c4d5db88d1635#&3:worker 7";
+
+often(
+  "a malformed owner has a label or none, and a number of permits",
+  (random) => {
+    const owner = spoilText(OWNER, random);
+    assert(["string", "undefined"].includes(typeof labelOf(owner)));
+    assert(permitsOf(owner) >= 0, `${permitsOf(owner)} permits`);
+    if (!isOurs(owner)) {
+      assertEquals([labelOf(owner), drewToken(owner), permitsOf(owner)], [
+        undefined,
+        false,
+        0,
+      ]);
+    }
+  },
+);
+
+test("a lone surrogate in a label is replaced, as it is on a server", async () => {
+  const on = memory();
+  await using lock = await acquireLock(on, "half", {
+    label: "web \u{1F512}".slice(0, 5),
+  });
+  assertEquals((await inspectLock(on, lock.key)).label, "web \ufffd");
+});

@@ -1,0 +1,415 @@
+/** When a handle acquires its lock again, nothing from the previous hold affects the new one. */
+import { assert, assertEquals, assertRejects, assertThrows } from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  DistributedLock,
+  forceRelease,
+  inspectLock,
+  LockBackendError,
+  LockLostError,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../../../src/core/util/clock.ts";
+import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FlakyServer } from "../../../support/flaky.ts";
+import { test } from "../../../support/test.ts";
+import { withDelayedGrants } from "../../fixtures.ts";
+
+test("several keys are acquired again as one, or none of them is", async () => {
+  const clock = new FakeClock();
+  const on: Backend = memory({ clock });
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 10 });
+  const { signal } = lock;
+  await forceRelease(on, "b");
+  await assertRejects(() => lock.extend(), LockLostError);
+  assert(signal.aborted);
+  const other = await acquireLock(on, "b", { ttl: 60 });
+  assertEquals(await lock.acquire(), false);
+  assertEquals((await on.inspect!("a")).owner, undefined, "left behind");
+  await other.release();
+  assertEquals(await lock.acquire(), true);
+  assertEquals(lock.signal.aborted, false, "that was the hold before");
+  await lock.release();
+  // Each takes its time: the first is over when the last is there.
+  const { tryAcquire } = on;
+  on.tryAcquire = async (...args) => {
+    const answer = await tryAcquire.apply(on, args);
+    clock.stall(5_000);
+    return answer;
+  };
+  await assertRejects(() => lock.acquire(), LockLostError);
+  await settle();
+  for (const key of ["a", "b"]) {
+    assertEquals((await on.inspect!(key)).owner, undefined, key);
+  }
+});
+
+/** A lock whose releases are done when they are told to arrive. */
+async function slowlyReleased() {
+  const clock = new FakeClock();
+  const on: Backend = memory({ clock });
+  const { release } = on;
+  const arrive: (() => void)[] = [];
+  on.release = async (hold) => {
+    await new Promise<void>((resolve) => arrive.push(resolve));
+    return await release.call(on, hold);
+  };
+  const lock = new DistributedLock(on, "k", "o", 10);
+  assert(await lock.acquire());
+  const ownerNow = async () => (await on.inspect!("k")).owner;
+  return { clock, on, lock, ownerNow, arrive: () => arrive.shift()?.() };
+}
+
+test("a lock is acquired again only once its release has arrived", async () => {
+  const { lock, ownerNow, arrive } = await slowlyReleased();
+  const releasing = lock.release();
+  const acquiring = lock.acquire();
+  await settle();
+  assertEquals(lock.isAcquired(), false);
+  arrive();
+  assertEquals([await releasing, await acquiring], [true, true]);
+  assert(lock.isAcquired());
+  assertEquals(await ownerNow(), "o");
+});
+
+test("a late release of the previous hold does not affect the next release", async () => {
+  const clock = new FakeClock();
+  const server = new FlakyServer({ clock });
+  const { release } = server.on;
+  const lock = await acquireLock(server.on, "k", { ttl: 10 });
+  await clock.advance(10_000);
+  let arrive = () => {};
+  server.on.release = async (hold) => {
+    await new Promise<void>((resolve) => arrive = resolve);
+    return await release(hold);
+  };
+  // Its lease is over, so that its release keeps nobody waiting.
+  const acquiring = lock.acquire();
+  await settle();
+  await clock.advance(100);
+  assertEquals(await acquiring, true);
+  arrive();
+  await settle();
+  server.on.release = release;
+  assertEquals(await lock.release(), true);
+  assertEquals(await server.ownerOf("k"), undefined);
+});
+
+test("a lock that is acquired after its handle was disposed is released", async () => {
+  const { clock, on, lock: before, ownerNow, arrive } = await slowlyReleased();
+  const freed = before.release();
+  arrive();
+  await freed;
+  // Each hold of this one has an owner of its own.
+  const lock = await acquireLock(on, "k", { ttl: 10 });
+  const releasing = lock.release();
+  const acquiring = lock.acquire();
+  let isOver = false;
+  void lock[Symbol.asyncDispose]().then(() => isOver = true);
+  for (let ms = 0; !isOver; ms += 1_000) {
+    assert(ms <= 20_000, "waited for without end");
+    await clock.advance(1_000);
+  }
+  arrive();
+  await releasing;
+  assertEquals(await acquiring, true);
+  for (let times = 0; times < 3; times++) {
+    arrive();
+    await settle();
+  }
+  assertEquals(await ownerNow(), undefined);
+});
+
+test("withLock() releases a lock that was handed over, and acquired again", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  await withLock(on, "k", async (lock) => {
+    await (await DistributedLock.resume(on, lock.toJSON())).release();
+    await clock.advance(100);
+    assert(await lock.acquire());
+  });
+  assertEquals((await inspectLock(on, "k")).held, false);
+});
+
+test("acquire() keeps a lock that is uncertain after a clock change", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, "k");
+  const next = acquireLock(on, "k", { waitMs: 60_000 });
+  await clock.advance(100);
+  clock.stepWall(3_600_000);
+  assertEquals(await lock.acquire(), true);
+  assertEquals(await lock.release(), true);
+  await (await next).release();
+});
+
+/** A backend that takes 10 ms for each attempt. */
+function distant() {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const tryAcquire = on.tryAcquire.bind(on);
+  on.tryAcquire = (claim) => pause(clock, 10).then(() => tryAcquire(claim));
+  return { clock, on };
+}
+
+for (const fails of [false, true]) {
+  test(`withLock() releases what its function is acquiring as it ${fails ? "fails" : "ends"}`, async () => {
+    const { clock, on } = distant();
+    const ended = withLock(on, "k", async (lock) => {
+      await lock.release();
+      void lock.acquire();
+      if (fails) throw new Error("a fault");
+    }).then(() => false, () => true);
+    await clock.advance(100);
+    assertEquals(await ended, fails);
+    assertEquals((await inspectLock(on, "k")).held, false);
+  });
+}
+
+test("the signal of several keys is that of the new hold, even if it was read before", async () => {
+  const { clock, on } = distant();
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 1 });
+  await clock.advance(2_000);
+  const acquiring = lock.acquire();
+  await clock.advance(15);
+  assert(lock.signal.aborted, "the second key is still missing");
+  await clock.advance(15);
+  assertEquals([await acquiring, lock.signal.aborted], [true, false]);
+  await lock.release();
+});
+
+for (const end of ["release", Symbol.asyncDispose] as const) {
+  test(`${end === "release" ? "a release" : "disposal"} that has timed out does not free the next hold`, async () => {
+    const clock = new FakeClock();
+    const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+    const lock = new DistributedLock(on, "k", "owner", 60);
+    const tryAcquire = on.tryAcquire.bind(on);
+    on.tryAcquire = (claim) =>
+      pause(clock, 12_000).then(() => tryAcquire(claim));
+    const next = lock.acquire().catch<unknown>(() => lock[end]()).catch(
+      () => {},
+    )
+      .then(() => lock.acquire());
+    await clock.advance(13_000);
+    assertEquals([await next, (await inspectLock(on, "k")).held], [true, true]);
+    await lock.release();
+  });
+}
+
+test("a release that fails late does not free the next hold", async () => {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const lock = await acquireLock(on, "k", { ttl: 3 });
+  const { release } = on;
+  on.release = async () => {
+    on.release = release;
+    await pause(clock, 5_000);
+    throw new LockBackendError("k", "the connection broke");
+  };
+  const next = lock.release().then(() => pause(clock, 100)).then(() =>
+    lock.acquire()
+  );
+  await clock.advance(5_500);
+  assertEquals([await next, (await inspectLock(on, "k")).held], [true, true]);
+  await lock.release();
+});
+
+test("an acquire() that fails does not hide a loss", async () => {
+  const on = memory({ clock: new FakeClock() });
+  let wasTold = false;
+  await assertRejects(() =>
+    withLock(on, ["a", "b"], async (lock) => {
+      await forceRelease(on, "a");
+      await lock.extend().catch(() => {});
+      await lock.release();
+      await acquireLock(on, "b");
+      wasTold = !await lock.acquire() && lock.signal.aborted;
+    }), LockLostError);
+  assert(wasTold);
+});
+
+test("an acquire() that fails leaves the token and the loss of the last hold", async () => {
+  const on = memory({ clock: new FakeClock() });
+  const lock = await acquireLock(on, ["a", "b"], { fencing: true });
+  const tokens = lock.fencingTokens;
+  await forceRelease(on, "b");
+  await acquireLock(on, "b");
+  await assertRejects(() => lock.extend(), LockLostError);
+  assertEquals([await lock.acquire(), lock.fencingTokens], [false, tokens]);
+  assertThrows(() => lock.assertHeld(), LockLostError);
+  await assertRejects(() => lock.extend(), LockLostError);
+});
+
+test("an acquire() that fails does not hide that nobody has resumed the lock", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const ended = assertRejects(() =>
+    withLock(on, ["a", "b"], async (lock) => {
+      lock.toJSON();
+      await forceRelease(on, "a");
+      assertEquals(await lock.acquire(), false);
+    }), LockLostError);
+  await clock.advance(6_000);
+  await ended;
+});
+
+test("disposal that waits for a release does not free the next hold", async () => {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const lock = await acquireLock(on, "k", { ttl: 3 });
+  const { release } = on;
+  on.release = () => (on.release = release, new Promise(() => {}));
+  await Promise.all([lock.release(), clock.advance(4_000)]);
+  const disposed = lock[Symbol.asyncDispose]().then(() => {}, () => {});
+  const next = pause(clock, 1_000).then(() => lock.acquire());
+  await clock.advance(3_500);
+  await disposed;
+  assertEquals([await next, (await inspectLock(on, "k")).held], [true, true]);
+  await lock.release();
+});
+
+test("disposal yields to a later acquire()", async () => {
+  const { clock, on } = distant();
+  const lock = new DistributedLock(on, "k", "owner", 60);
+  const all = [lock.acquire(), lock[Symbol.asyncDispose](), lock.acquire()];
+  await clock.advance(100);
+  assertEquals([await all[2], lock.isAcquired()], [true, true]);
+  await lock.release();
+});
+
+test("disposal reports a loss if a later acquire() is refused", async () => {
+  const { clock, on } = distant();
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 1 });
+  await clock.advance(2_000);
+  await acquireLock(on, ["a", "b"]);
+  const all = Promise.all([
+    lock.acquire(),
+    assertRejects(async () => await lock[Symbol.asyncDispose](), LockLostError),
+    lock.acquire(),
+  ]);
+  await clock.advance(100);
+  await all;
+});
+
+test("the first key is not renewed forever if the next has no reply", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 1, autoExtend: true });
+  await lock.release();
+  assert(await lock.acquire());
+  await clock.advance(3_000);
+  assert(await lock.release());
+  const tryAcquire = on.tryAcquire.bind(on);
+  on.tryAcquire = (claim) =>
+    claim.key === "a" ? tryAcquire(claim) : new Promise(() => {});
+  lock.acquire().catch(() => {});
+  await clock.advance(3_000);
+  assertEquals((await inspectLock(on, "a")).held, false);
+});
+
+test("the first key is renewed while the others are acquired again", async () => {
+  const { clock, on } = distant();
+  const keys = Array.from({ length: 40 }, (_, i) => `k${i}`);
+  const lock = await acquireLock(on, keys, { ttl: 0.3, autoExtend: true });
+  await lock.release();
+  const acquiring = lock.acquire().catch(() => lock.acquire());
+  await clock.advance(1_000);
+  assertEquals([await acquiring, await lock.release()], [true, true]);
+});
+
+test("the release for an owner of another process does not free the next hold", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const release = on.release.bind(on);
+  on.release = (hold) => pause(clock, 10).then(() => release(hold));
+  const lock = new DistributedLock(on, "k", "mine", 30);
+  const both = Promise.all([lock.release(), lock.acquire()]);
+  await clock.advance(100);
+  assertEquals(await both, [false, true]);
+  assertEquals((await inspectLock(on, "k")).held, true);
+});
+
+test("a late grant that could not be released is released before the next attempt", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  Object.defineProperty(on, "isLocal", { value: false });
+  const [tryAcquire, release] = [on.tryAcquire.bind(on), on.release.bind(on)];
+  const refusal = new LockBackendError("k", "failed", undefined, "NOREPLICAS");
+  let attempts = 0;
+  on.tryAcquire = (claim) =>
+    attempts++ === 0
+      ? pause(clock, 6_000).then(() => tryAcquire(claim))
+      : Promise.reject(refusal);
+  on.release = () => Promise.reject(refusal);
+  // As that of a server, which the next attempt calls off.
+  on.discard = () => {};
+  const lock = new DistributedLock(on, "k", "mine", 60);
+  const first = assertRejects(() => lock.acquire(), LockBackendError);
+  await clock.advance(7_000);
+  await first;
+  on.release = release;
+  await assertRejects(() => lock.acquire(), LockBackendError);
+  assertEquals((await inspectLock(on, "k")).held, false);
+});
+
+test("a lock.acquire() that times out does not release a hold that was handed over", async () => {
+  const { clock, on, delay, answer } = withDelayedGrants();
+  const lock = await acquireLock(on, ["a", "k"], { ttl: 600 });
+  const json = lock.toJSON();
+  delay();
+  const failing = lock.acquire().catch((error) => error.code);
+  await clock.advance(6_000);
+  assertEquals(await failing, "LOCK_BACKEND");
+  answer();
+  assertEquals(await (await DistributedLock.resume(on, json)).release(), true);
+});
+
+for (const afterMs of [3_000, 5_000, 8_000]) {
+  test(`a lock.acquire() succeeds ${afterMs} ms after one that gets no reply`, async () => {
+    const { clock, on, delay } = withDelayedGrants();
+    const lock = await acquireLock(on, ["a", "k"], { ttl: 600 });
+    await lock.release();
+    const { tryAcquire } = on;
+    delay();
+    const first = lock.acquire().catch((error) => error.code);
+    await settle();
+    on.tryAcquire = tryAcquire;
+    const next = pause(clock, afterMs).then(() => lock.acquire())
+      .catch((error) => error.code);
+    await clock.advance(15_000);
+    assertEquals([await first, await next], ["LOCK_BACKEND", true]);
+    assertEquals(await lock.release(), true);
+  });
+}
+
+test("a lock.acquire() is not refused while the late grant of the last is released", async () => {
+  const { clock, on, delay, answer } = withDelayedGrants();
+  const lock = new DistributedLock(on, "k", "me", 600);
+  delay();
+  const failing = lock.acquire().catch(() => {});
+  await clock.advance(6_000);
+  await failing;
+  let again: Promise<boolean> | undefined;
+  const { release } = on;
+  on.release = async (hold) => {
+    await settle();
+    again ??= lock.acquire();
+    return await release.call(on, hold);
+  };
+  answer();
+  while (again === undefined) await settle();
+  assertEquals(await again, true);
+  await lock.release();
+});
+
+test("the signal of the original call does not cancel a later acquire()", async () => {
+  const call = new AbortController();
+  const lock = await acquireLock(memory(), "k", { signal: call.signal });
+  await lock.release();
+  call.abort(new Error("too late"));
+  assertEquals(await lock.acquire(), true);
+  await lock.release();
+});

@@ -1,0 +1,272 @@
+/** A lock that is handed over is never held twice, and never stays locked without a holder. */
+import {
+  assert,
+  assertEquals,
+  assertRejects,
+  assertStringIncludes,
+  assertThrows,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  DistributedLock,
+  forceRelease,
+  inspectLock,
+  LockBackendError,
+  LockError,
+  LockLostError,
+  type Verdict,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../../../src/core/util/clock.ts";
+import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { testInFakeTime } from "../../../support/fake_time.ts";
+import { test } from "../../../support/test.ts";
+
+test("a handle with a custom owner can't acquire again after a hand-over", async () => {
+  const here = memory();
+  const given = new DistributedLock(here, "k", "value", 10);
+  await given.acquire();
+  const resumed = await DistributedLock.resume(here, given.toJSON());
+  await assertRejects(() => given.acquire(), LockError, "handed over");
+  assertEquals(await resumed.release(), true);
+});
+
+test("a lock is resumed from bytes as well", async () => {
+  const here = memory();
+  const given = await acquireLock(here, "k");
+  const message = new TextEncoder().encode(JSON.stringify(given));
+  const resumed = await DistributedLock.resume(here, message);
+  assertEquals(await resumed.release(), true);
+});
+
+testInFakeTime("toJSON() throws while an extension is in flight", async () => {
+  const here = memory();
+  const lock = await acquireLock(here, "k", { ttl: 10 });
+  const { extend } = here;
+  let arrive = () => {};
+  here.extend = async (claims) => {
+    await new Promise<void>((resolve) => arrive = resolve);
+    return extend.call(here, claims) as Promise<readonly Verdict[]>;
+  };
+  const extended = lock.extend(0.5);
+  await settle();
+  assertThrows(() => lock.toJSON(), LockError, "being extended");
+  arrive();
+  await extended;
+  lock.toJSON();
+});
+
+test("a lock is not renewed after a clock change has made resume() fail", async () => {
+  const clock = new FakeClock();
+  const here = memory({ clock });
+  const lock = await acquireLock(here, "k", { ttl: 1, autoExtend: true });
+  const json = JSON.stringify(lock);
+  const { inquire } = here;
+  here.inquire = (hold) => {
+    clock.stepWall(5_000);
+    return inquire.call(here, hold);
+  };
+  await assertRejects(() => DistributedLock.resume(here, json), LockError);
+  await clock.advance(5_000);
+  assertEquals(clock.pending, 0);
+  assertEquals((await acquireLock(here, "k")).isAcquired(), true);
+});
+
+for (const how of ["at the last moment", "while its giver is blocked"]) {
+  test(`a lock that is resumed ${how} is not reported as lost`, async () => {
+    const clock = new FakeClock();
+    const here = memory({ clock });
+    let json = "";
+    const give = (lock: DistributedLock) => json = JSON.stringify(lock);
+    const giving = withLock(here, "k", give, { ttl: 60 }).catch(String);
+    await clock.advance(4_900);
+    const resumed = await DistributedLock.resume(here, json);
+    if (how.includes("blocked")) clock.stall(10_000);
+    await clock.advance(200);
+    assertEquals(await giving, json);
+    assertEquals(await resumed.release(), true);
+  });
+}
+
+test("a lock is released if its owner was changed but resume() got no reply", async () => {
+  for (const reply of [undefined, "LOADING", "NOPERM"]) {
+    const clock = new FakeClock();
+    const here = memory({ clock });
+    const lock = await acquireLock(here, "k", { ttl: 30 });
+    await lock.extend(3_600);
+    const { rename, discard } = here;
+    let calls = 0;
+    here.rename = async (...args) => {
+      await rename!.apply(here, args);
+      const said = calls++ === 0 ? undefined : reply;
+      throw new LockBackendError("k", "failed", undefined, said);
+    };
+    const discardedMs: number[] = [];
+    here.discard = (claim) => {
+      discardedMs.push(claim.ttlMs);
+      discard.call(here, claim);
+    };
+    const resume = () => DistributedLock.resume(here, JSON.stringify(lock));
+    const failing = assertRejects(resume, LockBackendError);
+    await clock.advance(2_000);
+    await failing;
+    assertEquals(discardedMs, [3_600_000], "for its whole lease");
+    assertEquals(await (await acquireLock(here, "k")).release(), true);
+  }
+});
+
+testInFakeTime(
+  "resume() outlasts a connection that breaks after the change of owner",
+  async () => {
+    const here = memory();
+    const given = await acquireLock(here, "k");
+    const { inquire } = here;
+    here.inquire = ({ key }) => {
+      here.inquire = inquire;
+      return Promise.reject(new LockBackendError(key, "cut"));
+    };
+    const resumed = await DistributedLock.resume(here, given.toJSON());
+    assertEquals(await resumed.release(), true);
+  },
+);
+
+test("withLock() stops polling for a resume after it has finished", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const giving = withLock(on, "k", (lock) => void lock.toJSON(), { ttl: 600 });
+  const rejected = assertRejects(() => giving, LockError, "nobody resumed");
+  on.inquire = () => Promise.reject(new LockBackendError("k", "closed"));
+  await clock.advance(5_000);
+  await rejected;
+  assertEquals(clock.pending, 0);
+});
+
+test("withLock() does not say that nobody resumed a lock if it can't know", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const giving = withLock(on, "k", (lock) => void lock.toJSON(), { ttl: 600 })
+    .catch((error) => error.reason);
+  on.inquire = on.release = () =>
+    Promise.reject<never>(new LockBackendError("k", "away"));
+  await clock.advance(5_000);
+  assertEquals(await giving, "unreachable");
+});
+
+test("withLock() does not take an expiry for a resume if the reply is slow", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const { inquire } = on;
+  on.inquire = (hold) => pause(clock, 4_000).then(() => inquire.call(on, hold));
+  const giving = withLock(on, "k", (lock) => void lock.toJSON(), { ttl: 3 });
+  const rejected = assertRejects(() => giving, LockError, "may not have been");
+  await clock.advance(5_000);
+  await rejected;
+});
+
+test("withLock() does not say that nobody resumed a lock if its release is unclear", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const giving = withLock(on, "k", (lock) => void lock.toJSON(), { ttl: 600 })
+    .catch((error) => error.reason);
+  on.release = () => Promise.resolve("unclear");
+  await clock.advance(5_000);
+  assertEquals(await giving, "unreachable");
+});
+
+test("withLock() sees a late resume through a distant server", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const { inquire } = on;
+  let json = "";
+  const giving = withLock(on, "k", (lock) => {
+    json = JSON.stringify(lock);
+    on.inquire = (hold) =>
+      inquire.call(on, hold).finally(() => pause(clock, 110));
+    return "given";
+  }, { ttl: 3 }).catch((error) => error.message);
+  await clock.advance(2_600);
+  const resuming = DistributedLock.resume(on, json);
+  await clock.advance(1_000);
+  assertEquals(await giving, "given");
+  await (await resuming).release();
+});
+
+test("resume() outlasts a server that is down for most of a second", async () => {
+  const clock = new FakeClock();
+  const here = memory({ clock });
+  const given = await acquireLock(here, "k", { ttl: 60 });
+  const { rename } = here;
+  here.rename = () => Promise.reject(new LockBackendError("k", "cut"));
+  clock.setTimer(() => here.rename = rename, 950);
+  const [resumed] = await Promise.all([
+    DistributedLock.resume(here, given.toJSON()),
+    clock.advance(1_000),
+  ]);
+  assertEquals(await resumed.release(), true);
+});
+
+test("withLock() knows within a short lease that nobody has resumed it", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const outcome = withLock(on, "k", (lock) => lock.toJSON(), { ttl: 0.6 })
+    .then(() => "done", ({ message }) => message);
+  await settle();
+  await clock.advance(600);
+  assertStringIncludes(await outcome, "nobody resumed it");
+  assertEquals((await inspectLock(on, "k")).held, false);
+});
+
+test("all keys are released if one of them can't be resumed", async () => {
+  const on = memory({ clock: new FakeClock() });
+  const json = (await acquireLock(on, ["a", "b", "c"])).toJSON();
+  await forceRelease(on, "b");
+  await assertRejects(() => DistributedLock.resume(on, json), LockLostError);
+  for (const key of ["a", "c"]) {
+    assertEquals((await on.inspect!(key)).owner, undefined, key);
+  }
+});
+
+test("a resumed lock keeps the rest of its maxHoldMs", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const options = { autoExtend: true, maxHoldMs: 10_000 };
+  const lock = await acquireLock(on, "k", options);
+  await clock.advance(4_000);
+  const resumed = await DistributedLock.resume(on, lock.toJSON());
+  await clock.advance(5_999);
+  assert(resumed.isAcquired());
+  await clock.advance(1);
+  assertEquals(resumed.isAcquired(), false);
+  await resumed.release();
+});
+
+test("a lock on several keys can be resumed without fencing tokens", async () => {
+  const on = memory();
+  const lock = await acquireLock(on, ["a", "b"]);
+  assertEquals(lock.fencingToken, undefined);
+  const again = await DistributedLock.resume(on, JSON.stringify(lock));
+  assertEquals(await again.release(), true);
+});
+
+test("resume() rejects if one key is lost before the other is resumed", async () => {
+  const clock = new FakeClock();
+  const on: Backend = memory({ clock });
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 3, autoExtend: true });
+  const inquire = on.inquire.bind(on);
+  on.inquire = async (claim) => {
+    if (claim.key === "b") {
+      await pause(clock, 10);
+      await forceRelease(on, "a");
+      await pause(clock, 1_100);
+    }
+    return await inquire(claim);
+  };
+  const resuming = DistributedLock.resume(on, lock.toJSON());
+  const refused = assertRejects(() => resuming, LockLostError);
+  await clock.advance(2_000);
+  await refused;
+  assertEquals((await inspectLock(on, "b")).held, false);
+});

@@ -1,0 +1,467 @@
+/**
+ * A handle never claims a lock that it may have lost, despite stalls, clock changes and late
+ * replies.
+ */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertInstanceOf,
+  assertRejects,
+  assertStrictEquals,
+  assertThrows,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  type DistributedLock,
+  LockBackendError,
+  LockError,
+  type LockEvent,
+  LockLostError,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { test } from "../../../support/test.ts";
+import {
+  failWithoutReply,
+  never,
+  withFault,
+  withMethods,
+} from "../../fixtures.ts";
+
+const TTL_MS = 10_000;
+/** Ten seconds, less one percent and 2 ms. */
+const VALID_MS = 9_898;
+const HOUR_MS = 3_600_000;
+
+/** A lock on a server whose clock is the process's own. */
+async function acquire(options: { maxHoldMs?: number } = {}) {
+  const clock = new FakeClock();
+  const on: Backend = memory({ clock });
+  const lock = await acquireLock(on, "k", { ttl: 10, ...options });
+  return { clock, on, lock };
+}
+
+test("a lock is lost shortly before it expires on the server", async () => {
+  const { clock, lock } = await acquire();
+  const { signal } = lock;
+  await clock.advance(VALID_MS - 1);
+  assertFalse(signal.aborted);
+  await clock.advance(1);
+  assert(signal.aborted);
+  assertInstanceOf(signal.reason, LockLostError);
+  assertEquals(clock.pending, 0);
+});
+
+test("an error from another copy of the package fails extend() without losing the lock", async () => {
+  const { clock, on, lock } = await acquire();
+  const error = new Error("no answer") as LockBackendError;
+  const { extend } = on;
+  on.extend = (claims) => Promise.resolve(claims.map(() => error));
+  const extending = lock.extend(20).catch((error) => error);
+  await clock.advance(6_000);
+  assertStrictEquals(await extending, error);
+  assert(lock.isAcquired());
+  on.extend = extend;
+  assert(await lock.release());
+});
+
+test("a lock needs no timer until somebody asks for its signal", async () => {
+  const { clock, lock } = await acquire();
+  assertEquals(lock.remainingMs, VALID_MS);
+  assertEquals(clock.pending, 0);
+  lock.signal;
+  assertEquals(clock.pending, 1);
+  await lock.release();
+  assertEquals(clock.pending, 0);
+});
+
+const looks: [
+  how: string,
+  isLost: (lock: DistributedLock, signal: AbortSignal) => boolean,
+][] = [
+  ["remainingMs", (lock) => lock.remainingMs === 0],
+  ["isAcquired()", (lock) => !lock.isAcquired()],
+  ["signal", (lock) => lock.signal.aborted],
+  ["a signal at hand", (_, signal) => signal.aborted],
+  ["the reason of one", (_, signal) => signal.reason !== undefined],
+  ["throwIfAborted() of one", (_, signal) => {
+    assertThrows(() => signal.throwIfAborted(), LockLostError);
+    return true;
+  }],
+];
+
+for (const [how, isLost] of looks) {
+  test(`the first check after a stall reports the loss, through ${how}`, async () => {
+    const { clock, lock } = await acquire();
+    const { signal } = lock;
+    assertFalse(signal.aborted);
+    clock.stall(TTL_MS);
+    assert(isLost(lock, signal));
+    assertThrows(() => lock.assertHeld(), LockLostError);
+    await settle();
+    assertEquals(clock.pending, 0);
+  });
+}
+
+test("the loss of a renewed lock says for how long the process was blocked", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, "k", { ttl: 10, autoExtend: true });
+  // The renewal is due after 3.3 s.
+  clock.stall(TTL_MS);
+  const { message, reason } = assertThrows(
+    () => lock.assertHeld(),
+    LockLostError,
+  );
+  assertEquals(
+    [message, reason],
+    [
+      'Lost the lock "k": this process was blocked or paused for at least ' +
+      "6.7 s, longer than its lease of 10.0 s allows",
+      "expired",
+    ],
+  );
+});
+
+test("after a jump of the clock a lock stays heldce the server says so", async () => {
+  const { clock, lock } = await acquire();
+  const { signal } = lock;
+  clock.stall(1_000);
+  clock.stepWall(HOUR_MS);
+  assertFalse(lock.isAcquired());
+  assertFalse(signal.aborted, "nobody knows yet");
+  await settle();
+  assertEquals(lock.remainingMs, 9_000 * 0.99 - 2);
+  await clock.advance(9_000);
+  assert(signal.aborted, "watched on");
+  assertEquals(clock.pending, 0);
+});
+
+test("maxHoldMs counts from the grant, not from the last request of a waiter", async () => {
+  const { clock, on, lock } = await acquire();
+  const options = { ttl: 10, waitMs: 5_000, maxHoldMs: 500 };
+  const waiting = acquireLock(on, "k", options);
+  await clock.advance(1_000);
+  await lock.release();
+  const next = await waiting;
+  assert(next.isAcquired());
+  await clock.advance(499);
+  assert(next.isAcquired());
+  await clock.advance(1);
+  assertEquals(next.signal.reason?.reason, "max-hold");
+});
+
+test("extend() after a jump of the clock waits for the server", async () => {
+  const { clock, lock } = await acquire();
+  clock.stepWall(HOUR_MS);
+  await lock.extend(20);
+  assert(lock.remainingMs > TTL_MS);
+  clock.stepWall(HOUR_MS);
+  assertFalse(lock.isAcquired());
+  await lock.extend();
+  lock.assertHeld();
+  await lock.release();
+});
+
+test("after a long sleep the server says whose the lock is", async () => {
+  for (const reason of ["expired", "taken"]) {
+    const { clock, on, lock } = await acquire();
+    const { signal } = lock;
+    await on.release(lock);
+    if (reason === "taken") await acquireLock(on, "k");
+    clock.suspend(HOUR_MS);
+    assertFalse(lock.isAcquired());
+    await settle();
+    assertEquals((signal.reason as LockLostError).reason, reason);
+  }
+});
+
+test("a wall clock that is set back changes nothing", async () => {
+  const { clock, lock } = await acquire();
+  clock.stall(1_000);
+  clock.stepWall(-HOUR_MS);
+  assertEquals(lock.remainingMs, VALID_MS - 1_000);
+});
+
+test("a lost lock stays lost, whatever the server says", async () => {
+  const { clock, lock } = await acquire();
+  const { signal } = lock;
+  const extending = lock.extend().catch((error) => error);
+  clock.stall(TTL_MS);
+  assert(signal.aborted);
+  const { reason } = signal;
+  assertStrictEquals(await extending, reason);
+  assertFalse(await lock.release());
+  assertStrictEquals(lock.signal.reason, reason);
+});
+
+test("a released lock is neither held nor lost", async () => {
+  const { clock, lock } = await acquire();
+  const { signal } = lock;
+  await lock.release();
+  await clock.advance(TTL_MS);
+  assertEquals(lock.remainingMs, 0);
+  assertFalse(signal.aborted);
+});
+
+test("a lock that expired before its release is reported as lost", async () => {
+  const clock = new FakeClock();
+  const told: string[] = [];
+  const onEvent = ({ type }: LockEvent) => void told.push(type);
+  for (const on of [memory({ clock }), memory({ clock, onEvent })]) {
+    const lock = await acquireLock(on, "k", { ttl: 10 });
+    const { signal } = lock;
+    clock.stall(TTL_MS);
+    assertEquals(await lock.release(), false);
+    assertInstanceOf(signal.reason, LockLostError);
+    assertEquals(signal.reason.reason, "expired");
+  }
+  const lock = await acquireLock(memory({ clock, onEvent }), "k", { ttl: 10 });
+  clock.stall(TTL_MS);
+  assertEquals(await lock.release(), false);
+  assertEquals(told, ["acquired", "lost", "acquired", "lost"]);
+});
+
+test("a lock that is checked late reports the earliest reason for its loss", async () => {
+  for (
+    const [maxHoldMs, reason] of [[9_000, "max-hold"], [
+      9_950,
+      "expired",
+    ]] as const
+  ) {
+    const { clock, lock } = await acquire({ maxHoldMs });
+    clock.stall(60_000);
+    assertEquals(lock.signal.reason.reason, reason);
+  }
+});
+
+test("a shortening without a reply limits the lease of a later extension", async () => {
+  const clock = new FakeClock();
+  const world = memory({ clock });
+  let arrive = () => {};
+  let times = 0;
+  const on = withMethods(world, {
+    extend(...args: Parameters<Backend["extend"]>) {
+      if (++times > 1) return world.extend(...args);
+      // Given up by the client, and still on its way.
+      arrive = () => void world.extend(...args);
+      const error = new LockBackendError("k", "Command timed out");
+      return Promise.resolve([error]);
+    },
+  });
+  const options = { ttl: 3, waitMs: 9_000 };
+  const lock = await acquireLock(on, "k", options);
+  await assertRejects(() => lock.extend(2), LockBackendError);
+  await lock.extend(60);
+  assert(lock.remainingMs <= 2_000, `${lock.remainingMs} ms`);
+  assertThrows(() => lock.toJSON(), LockError, "without an answer");
+  const next = acquireLock(on, "k", options);
+  await clock.advance(1_000);
+  arrive();
+  await clock.advance(1_500);
+  assertEquals(lock.isAcquired(), false);
+  await clock.advance(2_000);
+  (await next).assertHeld();
+});
+
+test("a shortening with a slow reply does not limit a later extension", async () => {
+  const clock = new FakeClock();
+  const world = memory({ clock });
+  let times = 0;
+  const on = withMethods(world, {
+    async extend(...args: Parameters<Backend["extend"]>) {
+      const answer = await world.extend(...args);
+      if (++times > 1) return answer;
+      await new Promise<void>((go) => clock.setTimer(go, 500));
+      return answer;
+    },
+  });
+  const lock = await acquireLock(on, "k", { ttl: 10 });
+  const extending = lock.extend(1);
+  await clock.advance(500);
+  await extending;
+  await lock.extend(60);
+  assert(lock.remainingMs > 59_000, `${lock.remainingMs} ms`);
+  lock.toJSON();
+});
+
+for (const how of ["unanswered", "released"] as const) {
+  const what = how === "unanswered"
+    ? "an extension waits for one before it, but not for ever"
+    : "an extension of what was released meanwhile is not sent any more";
+  test(what, async () => {
+    const clock = new FakeClock();
+    const world = memory({ clock });
+    const sent: number[] = [];
+    let answer = () => {};
+    const on = withMethods(world, {
+      async extend(...args: Parameters<Backend["extend"]>) {
+        sent.push(args[0][0].ttlMs);
+        if (sent.length === 1) {
+          await new Promise<void>((resolve) => answer = resolve);
+        }
+        return await world.extend(...args);
+      },
+    });
+    const lock = await acquireLock(on, "k", { ttl: 12, autoExtend: true });
+    const first = lock.extend().catch(() => {});
+    const second = lock.extend(60).catch((error) => error);
+    await settle();
+    assertEquals(sent, [12_000]);
+    if (how === "unanswered") {
+      await clock.advance(4_000);
+      assertEquals(await second, undefined);
+      assert(lock.remainingMs > 50_000);
+    } else await lock.release();
+    answer();
+    await settle();
+    await first;
+    assertEquals(sent.includes(60_000), how === "unanswered");
+    await lock.release();
+    await clock.advance(12_000);
+    if (how === "released") assertInstanceOf(await second, LockError);
+  });
+}
+
+for (const reply of [undefined, "LOADING", "READONLY"]) {
+  const what = reply === undefined ? "is unresponsive" : `replies ${reply}`;
+  test(`an uncertain lock outlasts a server that ${what}`, async () => {
+    const clock = new FakeClock();
+    const error = new LockBackendError("k", "Cannot ask", undefined, reply);
+    const on = withFault(
+      memory({ clock }),
+      "inquire",
+      (nth) => nth < 4 ? Promise.reject(error) : undefined,
+    );
+    const lock = await acquireLock(on, "k", { ttl: 10 });
+    clock.stepWall(3_600_000);
+    assertEquals(lock.isAcquired(), false, "in doubt");
+    await clock.advance(1_000);
+    assert(lock.isAcquired());
+    await lock.release();
+  });
+}
+
+test("a lock stays uncertain while its lease is being shortened", async () => {
+  const clock = new FakeClock();
+  const world = memory({ clock });
+  let arrive = () => {};
+  const on = withMethods(world, {
+    async extend(...args: Parameters<Backend["extend"]>) {
+      await new Promise<void>((resolve) => arrive = resolve);
+      return await world.extend(...args);
+    },
+  });
+  const lock = await acquireLock(on, "k", { ttl: 10 });
+  const extending = lock.extend(1);
+  await settle();
+  clock.stepWall(3_600_000);
+  assertEquals(lock.isAcquired(), false, "in doubt");
+  await settle();
+  // What the server would say by now is not what it will keep.
+  assertEquals(lock.isAcquired(), false, "known");
+  arrive();
+  await extending.catch(() => {});
+  await settle();
+  assert(lock.isAcquired());
+  await clock.advance(1_000);
+  assertEquals(lock.isAcquired(), false);
+  await lock.release();
+});
+
+test("a late reply about an uncertain lock is ignored after a renewal", async () => {
+  const clock = new FakeClock();
+  const world = memory({ clock });
+  let answer = () => {};
+  const on = withMethods(world, {
+    async inquire(...args: Parameters<Backend["inquire"]>) {
+      const standing = await world.inquire(...args);
+      await new Promise<void>((resolve) => answer = resolve);
+      return standing;
+    },
+  });
+  const lock = await acquireLock(on, "k", { ttl: 10, autoExtend: true });
+  clock.stepWall(3_600_000);
+  assertEquals(lock.isAcquired(), false, "in doubt");
+  await clock.advance(4_000);
+  assert(lock.isAcquired(), "renewed");
+  await lock.extend(1);
+  answer();
+  await settle();
+  assert(lock.remainingMs < 1_000, `${lock.remainingMs} ms`);
+  await lock.release();
+});
+
+test("an uncertain lock stops polling after it is lost or released", async () => {
+  for (const how of ["lost", "released"]) {
+    const clock = new FakeClock();
+    let asked = 0;
+    const on = withFault(memory({ clock }), "inquire", () => {
+      asked++;
+      return failWithoutReply();
+    });
+    const lock = await acquireLock(on, "k", { ttl: 10 });
+    clock.stepWall(3_600_000);
+    assertEquals(lock.isAcquired(), false, "in doubt");
+    await clock.advance(500);
+    if (how === "released") await lock.release();
+    await clock.advance(20_000);
+    const sofar = asked;
+    await clock.advance(200_000);
+    assertEquals([asked, clock.pending], [sofar, 0], how);
+    await lock.release();
+  }
+});
+
+test("an uncertain lock that is released during a request sends no further one", async () => {
+  const clock = new FakeClock();
+  let asked = 0;
+  let fail = (_: LockBackendError) => {};
+  const on = withFault(memory({ clock }), "inquire", () => {
+    asked++;
+    return new Promise((_, reject) => fail = reject);
+  });
+  const lock = await acquireLock(on, "k", { ttl: 10 });
+  clock.stepWall(3_600_000);
+  assertEquals(lock.isAcquired(), false, "in doubt");
+  await settle();
+  await lock.release();
+  fail(new LockBackendError("k", "Cannot ask: no answer"));
+  await clock.advance(60_000);
+  assertEquals([asked, clock.pending], [1, 0]);
+});
+
+test("a late reply does not restart the renewal of an uncertain lock that was released", async () => {
+  const clock = new FakeClock();
+  const world = memory({ clock });
+  let answer = () => {};
+  const on = withMethods(world, {
+    inquire: never,
+    async extend(...args: Parameters<Backend["extend"]>) {
+      const verdicts = await world.extend(...args);
+      await new Promise<void>((resolve) => answer = resolve);
+      return verdicts;
+    },
+  });
+  const lock = await acquireLock(on, "k", { ttl: 12, autoExtend: true });
+  await clock.advance(4_000);
+  clock.stepWall(3_600_000);
+  assertEquals(lock.isAcquired(), false, "in doubt");
+  assertEquals(await lock.release(), true);
+  answer();
+  await clock.advance(60_000);
+  assertEquals(clock.pending, 0);
+});
+
+test("a lock with graceMs is held while its lease is being shortened", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const options = { ttl: 10, graceMs: 3_000, maxHoldMs: 3_000 };
+  const lock = await acquireLock(on, "k", options);
+  await clock.advance(2_500);
+  const extending = lock.extend(2).catch(String);
+  assertEquals([lock.isAcquired(), await extending], [true, undefined]);
+});

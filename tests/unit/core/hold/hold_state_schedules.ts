@@ -1,0 +1,250 @@
+/**
+ * Random schedules for one held lock: a server with the true time, two clocks that
+ * go wrong, and requests and answers that are lost, late, repeated and reordered.
+ * Each is a number, which repeats it.
+ */
+import type { Moment } from "../../../../src/core/util/clock.ts";
+import { LockBackendError } from "../../../../src/core/common/errors.ts";
+import {
+  dueAt,
+  type HoldState,
+  newHoldState,
+  remainingMs,
+  step,
+} from "../../../../src/core/hold/hold_state.ts";
+import {
+  type Extension,
+  type HoldEffect,
+  type HoldEvent,
+  newExtension,
+} from "../../../../src/core/hold/hold_events.ts";
+
+const STEPS = 12;
+const silence = new LockBackendError("k", "no answer");
+const refusal = new LockBackendError("k", "loading", undefined, "LOADING");
+
+/** What came of one schedule. */
+export interface Outcome {
+  /** How it ended. */
+  readonly state: HoldState["state"];
+  /** For how long the lock was known to be held, in milliseconds. */
+  readonly heldMs: number;
+}
+
+/** A small generator with a seed (mulberry32). */
+function randomFrom(seed: number): () => number {
+  return () => {
+    seed = (seed + 0x6d2b79f5) | 0;
+    let t = Math.imul(seed ^ (seed >>> 15), 1 | seed);
+    t = (t + Math.imul(t ^ (t >>> 7), 61 | t)) ^ t;
+    return ((t ^ (t >>> 14)) >>> 0) / 4_294_967_296;
+  };
+}
+
+/**
+ * Runs the schedule of that number.
+ *
+ * @param play Takes in an event in place of the real thing, to plant faults.
+ * @throws {Error} A guarantee was broken.
+ */
+export function runSchedule(seed: number, play: typeof step = step): Outcome {
+  const random = randomFrom(seed);
+  const upTo = (max: number) => random() * max;
+  /** The true time in milliseconds. */
+  let time = 0;
+  const rate = 0.992 + upTo(0.016);
+  let sleptMs = 0;
+  let aheadMs = 0;
+  // A sleep that is undone by a step back can't be seen by any pair of clocks.
+  const sleeps = random() < 0.5;
+  const isCalm = random() < 0.1;
+  const at = (): Moment => ({
+    now: (time - sleptMs) * rate,
+    wall: time * rate + aheadMs,
+  });
+
+  const ttlMs = 300 + Math.round(upTo(700));
+  /** When the server lets go; `isOurs` until somebody else has it. */
+  const server = { endsAt: ttlMs, isOurs: true };
+  const due: { at: number; run: () => void }[] = [];
+  const soon = (ms: number, run: () => void) => {
+    if (ms < Infinity) due.push({ at: time + ms, run });
+  };
+
+  const terms = {
+    autoExtend: isCalm || random() < 0.7,
+    maxHoldMs: !isCalm && random() < 0.2 ? upTo(2_000) : Infinity,
+    graceMs: !isCalm && random() < 0.3 ? upTo(ttlMs / 2) : 0,
+  };
+  const asked = at();
+  time += upTo(30);
+  server.endsAt = time + ttlMs;
+  time += upTo(30);
+  const lock = newHoldState({ asked, ms: ttlMs }, ttlMs, terms);
+  const wasForced = { at: Infinity };
+  let losses = 0;
+  let heldMs = 0;
+  const waiting = new Set<Extension>();
+
+  const fail = (what: string): never => {
+    throw new Error(`Schedule ${seed}: ${what}`);
+  };
+
+  function feed(event: HoldEvent): void {
+    const wasOver = lock.state === "lost" || lock.state === "released";
+    for (const effect of play(lock, event, at())) run(effect, wasOver);
+  }
+
+  function run(effect: HoldEffect, wasOver: boolean): void {
+    switch (effect.type) {
+      case "lose":
+        if (++losses > 1 || wasOver) fail("lost twice");
+        return;
+      case "settle":
+        if (!waiting.delete(effect.extension)) fail("settled twice");
+        return;
+      case "extend":
+        if (wasOver) fail("extended after its end");
+        return extend(effect.extension);
+      case "ask":
+        return send(
+          () => standing(),
+          (answer) =>
+            feed({ type: "answered", question: effect.question, answer }),
+          () => feed({ type: "question failed", error: silence }),
+        );
+    }
+  }
+
+  const isOurs = () => server.isOurs && time < server.endsAt;
+  const standing = () => ({
+    verdict: isOurs()
+      ? "done" as const
+      : time < server.endsAt
+      ? "taken" as const
+      : "absent" as const,
+    leftMs: Math.max(0, server.endsAt - time),
+  });
+
+  /** There and back, or not; what is sent again is done twice. */
+  function send<T>(
+    ask: () => T,
+    answered: (answer: T) => void,
+    failed: (error: LockBackendError) => void,
+  ): void {
+    const may = (chance: number) => !isCalm && random() < chance;
+    const thereMs = may(0.1) ? Infinity : upTo(may(0.1) ? 900 : 40);
+    const backMs = upTo(may(0.15) ? 900 : 40);
+    if (may(0.1)) return soon(backMs, () => failed(refusal));
+    if (may(0.15)) {
+      // Given up by the client, maybe before it arrives.
+      soon(upTo(400), () => failed(silence));
+      return soon(thereMs, ask);
+    }
+    const againMs = may(0.1) ? upTo(400) : 0;
+    if (againMs > 0) soon(thereMs, ask);
+    soon(thereMs + againMs, () => {
+      const answer = ask();
+      soon(backMs, () => answered(answer));
+    });
+  }
+
+  function extend(extension: Extension): void {
+    const { ms, canShorten } = extension;
+    send(() => {
+      const before = standing();
+      if (before.verdict !== "done") return before;
+      const end = time + ms;
+      server.endsAt = canShorten ? end : Math.max(server.endsAt, end);
+      return { ...before, leftMs: undefined };
+    }, ({ verdict, leftMs }) => {
+      feed({ type: "extended", extension, verdict, leftMs });
+    }, (error) => feed({ type: "extension failed", extension, error }));
+  }
+
+  /** Guarantee 2, at a look that may come before any timer. */
+  function look(): void {
+    const leftMs = remainingMs(lock, at());
+    if (leftMs === 0 || wasForced.at <= time) return;
+    heldMs = time;
+    if (!isOurs()) fail("held, though the server let go of it");
+    // By when we would say that it is over, if nothing happened.
+    const untilMs = leftMs / rate;
+    if (due.length === 0 && time + untilMs > server.endsAt + 1e-6) {
+      fail("held for longer than the server keeps it");
+    }
+  }
+
+  /** Lets time go by, with or without timers of the process. */
+  function pass(ms: number, isStalled = false): void {
+    const end = time + ms;
+    for (let rounds = 0;; rounds++) {
+      if (rounds > 10_000) fail("it never rests");
+      const tickAt = isStalled
+        ? Infinity
+        : Math.ceil(dueAt(lock, true) / rate + sleptMs);
+      const next = due.reduce(
+        (first, one) => one.at < first.at ? one : first,
+        { at: Math.max(tickAt, time), run: () => feed({ type: "tick" }) },
+      );
+      if (next.at > end) break;
+      const index = due.indexOf(next);
+      if (index >= 0) due.splice(index, 1);
+      time = Math.max(time, next.at);
+      look();
+      // A timer that fires a little too soon is set again.
+      if (index < 0 && dueAt(lock, true) > at().now) time += 1;
+      next.run();
+      look();
+    }
+    time = end;
+  }
+
+  for (let i = 0; i < STEPS; i++) {
+    const what = random();
+    if (isCalm || what < 0.4) pass(upTo(400));
+    else if (what < 0.5) pass(upTo(900), true);
+    else if (what < 0.6) {
+      if (sleeps) {
+        const ms = upTo(1_500);
+        // Nothing is heard by a machine that is asleep.
+        for (const one of due) if (one.at < time + ms) one.at = time + ms;
+        time += ms;
+        sleptMs += ms;
+      } else aheadMs -= upTo(3_000);
+    } else if (what < 0.7) aheadMs += upTo(3_000);
+    else if (what < 0.72) {
+      // Somebody else has it from now on.
+      if (isOurs()) wasForced.at = time;
+      Object.assign(server, { isOurs: false, endsAt: time + 5_000 });
+    } else if (what < 0.74) feed({ type: "end", reason: "deleted" });
+    else {
+      const extension = newExtension(Math.round(50 + upTo(900)), true);
+      waiting.add(extension);
+      feed({ type: "extend", extension });
+    }
+    if (random() < 0.15) feed({ type: "reconnected", renewAt: at().now + 1 });
+    look();
+  }
+  const { state } = lock;
+  if (isCalm && state !== "held") fail("lost, though all went well");
+  if (random() < 0.5) feed({ type: "release" });
+  else {
+    // From here on there is no answer, so it has to be lost, and told.
+    due.length = 0;
+    const { length } = due;
+    const mute: typeof step = (...args) =>
+      play(...args).filter(({ type }) => type !== "extend" && type !== "ask");
+    for (let i = 0; i < 60 && lock.state !== "lost"; i++) {
+      time += 50;
+      for (const effect of mute(lock, { type: "tick" }, at())) {
+        run(effect, false);
+      }
+    }
+    if (lock.state !== "lost" || losses !== 1 || length > 0) {
+      fail("the loss was not told");
+    }
+  }
+  if (waiting.size > 0) fail("a caller waits for ever");
+  return { state, heldMs };
+}

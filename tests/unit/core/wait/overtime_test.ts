@@ -1,0 +1,111 @@
+/** A lock stays in use when calls for it arrive faster than it can be passed on. */
+import { assert, assertEquals } from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  type LockOptions,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../../../src/core/util/clock.ts";
+import { Overtime } from "../../../../src/core/wait/overtime.ts";
+import { driverOf } from "../../../../src/core/wait/queue_driver.ts";
+import { FakeClock } from "../../../support/fake_clock.ts";
+import { randomOf } from "../../../support/queue_world.ts";
+import { test } from "../../../support/test.ts";
+
+const SEED = 1;
+const ROUND_TRIP_MS = 40;
+const WAIT_MS = 500;
+
+/** A server whose queue is a round trip away. */
+function distant(clock: FakeClock): Backend {
+  const on: Backend = memory({ clock });
+  const queue = on.queue!;
+  const way = () => pause(clock, ROUND_TRIP_MS / 2);
+  const far = <T>(send: () => T) => way().then(send).finally(way);
+  const { enqueue, release, withdraw } = queue;
+  queue.enqueue = async (...args) =>
+    await far(() => enqueue.apply(queue, args));
+  queue.release = async (...args) =>
+    await far(() => release.apply(queue, args));
+  queue.withdraw = (...args) => void far(() => withdraw.apply(queue, args));
+  const { discard } = on;
+  on.discard = (...args) => void far(() => discard.apply(on, args));
+  const driver = driverOf(on, queue);
+  const { onNotified } = driver;
+  driver.onNotified = (it) =>
+    void way().then(() => onNotified.call(driver, it));
+  driver.random = randomOf(SEED);
+  return on;
+}
+
+/** Calls every 25 ms for 6 s, behind a holder: how long each took, and whether it got the lock. */
+async function rush(
+  clock: FakeClock,
+  on: Backend,
+  optionsOf: (i: number) => LockOptions,
+  takenS = 1,
+) {
+  await acquireLock(on, "k", { ttl: takenS });
+  const calls = [];
+  for (let i = 0; i < 240; i++) {
+    const calledAt = clock.now();
+    const options = { ...optionsOf(i), waitMs: WAIT_MS, throwOnFail: false };
+    calls.push(
+      withLock(on, "k", () => true, options).then((hasRun) => ({
+        hasRun,
+        ms: clock.now() - calledAt,
+      })),
+    );
+    await clock.advance(25);
+  }
+  await clock.advance(6_000);
+  return await Promise.all(calls);
+}
+
+const KINDS: Record<string, (i: number) => LockOptions> = {
+  "fencing": () => ({ fencing: true }),
+  "a label each": (i) => ({ label: `${i}` }),
+  "a ttl each": (i) => ({ ttl: 10 + i }),
+};
+
+for (const [name, optionsOf] of Object.entries(KINDS)) {
+  test(`too many calls with ${name} keep the lock in use (seed ${SEED})`, async () => {
+    const clock = new FakeClock();
+    const calls = await rush(clock, distant(clock), optionsOf);
+    const count = calls.slice(80, 200).filter(({ hasRun }) => hasRun).length;
+    assert(count >= 30, `${count} of 120 have run`);
+    const refusedMs = calls.filter(({ hasRun }) => !hasRun).map(({ ms }) => ms);
+    assert(Math.min(...refusedMs) >= WAIT_MS - 1);
+    assert(Math.max(...refusedMs) <= 2 * WAIT_MS + ROUND_TRIP_MS);
+  });
+}
+
+test("waiters give up on time again after the overload", async () => {
+  const clock = new FakeClock();
+  const on = distant(clock);
+  await rush(clock, on, KINDS.fencing);
+  const calls = await rush(clock, on, KINDS.fencing, 60);
+  assertEquals(
+    calls.filter(({ ms }) => Math.round(ms) !== WAIT_MS),
+    [],
+  );
+});
+
+test(`few waiters get the same overtime, even if there is little room for it (seed ${SEED})`, () => {
+  const overtime = new Overtime(randomOf(SEED));
+  overtime.roundTripMs = 100;
+  for (const owner of ["a", "b"]) {
+    overtime.noteGrant("k", { owner, state: "over" } as never, 0);
+  }
+  const waiters = Array.from(
+    { length: 1_000 },
+    () => ({ deadline: 0, waitMs: 200, answerMs: 4_000 }),
+  );
+  overtime.allow({ key: "k", waiters } as never, 0);
+  const deadlines = waiters.map(({ deadline }) => deadline);
+  assertEquals(Math.max(...deadlines), 200);
+  assert(new Set(deadlines).size > 950);
+});

@@ -1,0 +1,150 @@
+/** Hundreds of requests of one process are served in order. */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, type LockOptions, withLock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { Subscription } from "../../../../../src/backends/shared/subscription.ts";
+import type { QueueRequest } from "../../../../../src/core/backend/server_queue.ts";
+import { pause } from "../../../../../src/core/util/clock.ts";
+import { driverOf } from "../../../../../src/core/wait/queue_driver.ts";
+import { FakeClock } from "../../../../support/fake_clock.ts";
+import { withJitter } from "../../../../support/jitter.ts";
+
+const MANY = 520;
+const inOrder = Array.from({ length: MANY }, (_, i) => i);
+
+/** A held lock with `MANY` waiters, which have their positions and will hold it for `holdMs`. */
+async function longQueue(
+  options: LockOptions | ((nth: number) => LockOptions),
+  isPolled: boolean,
+  holdMs = 1,
+) {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const queue = on.queue!;
+  if (isPolled) {
+    const subscription = new Subscription({}, () => undefined);
+    Object.assign(queue, { inbox: undefined });
+    queue.subscribe = (listener) => subscription.subscribe(listener);
+  }
+  const { enqueue } = queue;
+  const asked = { requests: new Map<string, QueueRequest>(), commands: 0 };
+  queue.enqueue = (requests) => {
+    asked.commands++;
+    for (const request of requests) asked.requests.set(request.owner, request);
+    return enqueue.call(queue, requests);
+  };
+  const holder = await acquireLock(on, "k", { ttl: 600 });
+  const served: number[] = [];
+  const errors: string[] = [];
+  for (const i of inOrder) {
+    const work = () => (served.push(i), pause(clock, holdMs));
+    const own = typeof options === "function" ? options(i) : options;
+    withLock(on, "k", work, { waitMs: Infinity, ...own })
+      .catch((error) => errors.push(error.name));
+  }
+  await clock.advance(1);
+  const requests = [...asked.requests.values()].slice(-MANY);
+  asked.requests.clear();
+  return { on, clock, queue, holder, served, errors, asked, requests };
+}
+
+for (const isPolled of [false, true]) {
+  const waiters = isPolled ? "waiters that poll" : "waiters";
+
+  withJitter(
+    `many ${waiters} are served in order`,
+    async () => {
+      const { clock, holder, served } = await longQueue(
+        { permits: 1 },
+        isPolled,
+      );
+      await clock.advance(3_000);
+      await holder.release();
+      // A millisecond each, after the pause of the first that polls.
+      await clock.advance(MANY + 200);
+      assertEquals(served, inOrder);
+    },
+  );
+
+  withJitter(`many ${waiters} get a shared lock together`, async () => {
+    const { clock, holder, served, asked } = await longQueue(
+      { shared: true },
+      isPolled,
+      5_000,
+    );
+    await clock.advance(1_600);
+    assertEquals(asked.requests.size, MANY);
+    await holder.release();
+    await clock.advance(1_600);
+    assertEquals(served.length, MANY);
+  });
+}
+
+withJitter(
+  "notifications serve a long queue without further requests",
+  async () => {
+    const { clock, holder, served, asked } = await longQueue(
+      { fencing: true },
+      false,
+    );
+    // More than an eighth of the lease, after which a notification alone does not count.
+    await clock.advance(5_000);
+    asked.commands = 0;
+    await holder.release();
+    await clock.advance(600);
+    assertEquals(served, inOrder);
+    assert(asked.commands < 10, `${asked.commands}`);
+  },
+);
+
+withJitter(
+  "requests that the server has dropped are back with the next request",
+  async () => {
+    const { clock, queue, holder, served, requests } = await longQueue({
+      fencing: true,
+    }, false);
+    await clock.advance(1_300);
+    for (const request of requests.slice(250)) queue.withdraw(request);
+    await holder.release();
+    await clock.advance(1_800);
+    assertEquals(served, inOrder);
+  },
+);
+
+for (const name of ["LockNotAcquiredError", "LockBackendError"]) {
+  const isSilent = name === "LockBackendError";
+  withJitter(
+    `many waiters end with a ${name} if the server ${
+      isSilent ? "became unresponsive" : "replies"
+    }`,
+    async () => {
+      const { clock, queue, errors } = await longQueue({
+        fencing: true,
+        waitMs: 15_000,
+      }, false);
+      await clock.advance(2_000);
+      if (isSilent) queue.enqueue = () => new Promise(() => {});
+      await clock.advance(isSilent ? 17_100 : 13_000);
+      assertEquals(errors, inOrder.map(() => name));
+    },
+  );
+}
+
+withJitter(
+  "a grant is kept for the request that replaces its own",
+  async () => {
+    const { on, clock, queue, holder, served } = await longQueue({
+      fencing: true,
+    }, false);
+    const { enqueue } = queue;
+    queue.enqueue = (requests) =>
+      pause(clock, 50).then(() => enqueue(requests));
+    Object.assign(queue, { inbox: undefined });
+    driverOf(on, queue).onDisconnected("cut");
+    await clock.advance(1);
+    await holder.release();
+    await clock.advance(55);
+    assertEquals(served[0], 0);
+  },
+);

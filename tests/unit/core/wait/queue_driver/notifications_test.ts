@@ -1,0 +1,338 @@
+/** Waiters are served safely when notifications are lost or late, or the subscription breaks. */
+import { assert, assertEquals, assertInstanceOf } from "@std/assert";
+
+import {
+  acquireLock,
+  forceRelease,
+  inspectLock,
+  LockBackendError,
+  type LockOptions,
+  type QueueListener,
+  type QueueRequest,
+  type ServerQueue,
+} from "@dreamer/utils/lock";
+import { settle } from "../../../../support/fake_clock.ts";
+import { test } from "../../../../support/test.ts";
+import {
+  held,
+  intercept,
+  LOST_MS,
+  outcomeOf,
+  replace,
+  start,
+  TTL,
+} from "../fixtures.ts";
+import { withSlowRequests } from "../../../fixtures.ts";
+
+test("a waiter whose machine has slept does not believe an old notification", async () => {
+  const { clock, on, queue, wait } = start();
+  const late: (() => void)[] = [];
+  intercept(queue, (deliver) => late.push(deliver) > 0);
+  const holder = await acquireLock(on, "k");
+  const waiting = wait();
+  await clock.advance(100);
+  await holder.release();
+  await settle();
+  // Its lease runs out, and another process takes the lock.
+  clock.suspend(2 * TTL * 1_000);
+  await on.forceRelease!("k");
+  const next = await acquireLock(on, "k");
+  late[0]();
+  assertEquals(await outcomeOf(waiting), undefined);
+  await next.release();
+  await clock.advance(LOST_MS);
+  await (await held(waiting)).release();
+});
+
+test("a waiter continues after the subscription and the connection were lost", async () => {
+  const { clock, on, queue, wait } = start();
+  const listener = intercept(queue, () => false);
+  const holder = await acquireLock(on, "k");
+  const waiting = wait();
+  await settle();
+  const reconnect = replace(queue, "enqueue", () => () => {
+    const error = new LockBackendError("k", "no answer from the server");
+    return Promise.reject(error);
+  });
+  const { inbox } = queue;
+  Object.assign(queue, { inbox: undefined });
+  listener().onDisconnected(new Error("cut"));
+  await clock.advance(2_000);
+  assertEquals(await outcomeOf(waiting), undefined);
+  reconnect();
+  Object.assign(queue, { inbox });
+  listener().onResync();
+  await holder.release();
+  await clock.advance(LOST_MS);
+  await held(waiting);
+});
+
+test("a grant that arrived during a stall is read before waitMs ends", async () => {
+  const { clock, on, queue, wait } = start();
+  const unread: (() => void)[] = [];
+  intercept(queue, (deliver) => unread.push(deliver) > 0);
+  const holder = await acquireLock(on, "k");
+  const waiting = wait({ waitMs: 1_000 });
+  await settle();
+  await holder.release();
+  clock.stall(1_000);
+  // The event loop runs what is overdue, and then reads what has arrived.
+  for (const deliver of unread) clock.setTimer(deliver, 0);
+  await clock.advance(1);
+  await (await held(waiting)).release();
+});
+
+test("a lock that is granted to a request that is over is released", async () => {
+  const { on, queue, wait } = start();
+  const listener = intercept(queue, () => false);
+  const requests: QueueRequest[] = [];
+  replace(queue, "enqueue", (enqueue) => (asked) => {
+    requests.push(...asked);
+    return enqueue(asked);
+  });
+  const holder = await acquireLock(on, "k");
+  const leave = (options: LockOptions) => {
+    const leaving = new AbortController();
+    const left = wait({ ...options, signal: leaving.signal });
+    return async () => {
+      leaving.abort(new Error("enough"));
+      assertInstanceOf(await outcomeOf(left), Error);
+    };
+  };
+  const withdraw = leave({});
+  // These two share a request, which is replaced as the second wants another lease.
+  const replaceIt = leave({ localTurns: 9 });
+  const served = wait({ localTurns: 9, ttl: TTL / 2 });
+  await settle();
+  await withdraw();
+  await replaceIt();
+  await holder.release();
+  await (await held(served)).release();
+  assertEquals(requests.length, 3);
+  // The next primary does not know how they ended.
+  for (const { key, owner } of requests) {
+    await on.tryAcquire({ key, owner, ttlMs: TTL * 1_000 });
+    const notification = { type: "notified", owner, serverTime: 7 } as const;
+    listener().onNotified({ ...notification, leftMs: TTL * 1_000 });
+    await settle();
+    assert(!(await inspectLock(on, "k")).held, owner);
+  }
+});
+
+test("a lost notification costs a second and a half at most", async () => {
+  const { clock, on, queue, wait } = start();
+  let lost = 0;
+  intercept(queue, () => lost++ === 0);
+  const holder = await acquireLock(on, "k");
+  const waiting = wait();
+  await settle();
+  await holder.release();
+  assertEquals([lost, await outcomeOf(waiting)], [1, undefined]);
+  await clock.advance(LOST_MS);
+  await held(waiting);
+});
+
+test("a waiter with a short waitMs gets its lock despite a lost notification", async () => {
+  const { clock, on, queue, wait } = start();
+  intercept(queue, () => true);
+  const holder = await acquireLock(on, "k");
+  const waiting = wait({ waitMs: 400 });
+  await settle();
+  await holder.release();
+  await clock.advance(399);
+  await (await held(waiting)).release();
+});
+
+test("a notification that overtakes the reply to the request counts", async () => {
+  const { clock, on, queue, wait } = start();
+  const holder = await acquireLock(on, "k");
+  let answer = () => {};
+  replace(queue, "enqueue", (enqueue) => async (requests) => {
+    const answers = await enqueue(requests);
+    await new Promise<void>((go) => answer = go);
+    return answers;
+  });
+  const waiting = wait();
+  await settle();
+  await clock.advance(800);
+  await holder.release();
+  const lock = await held(waiting);
+  // It may have begun with the question, as far as this process can tell.
+  assert(lock.remainingMs <= TTL * 1_000 - 800, `${lock.remainingMs} ms`);
+  answer();
+  await settle();
+  lock.assertHeld();
+  assertEquals(await lock.release(), true);
+  assertEquals((await inspectLock(on, "k")).held, false);
+});
+
+test("a process subscribes before it joins the queue", async () => {
+  const { clock, on, queue, wait } = start();
+  replace(queue, "subscribe", (subscribe) => async (listener) => {
+    await new Promise<void>((go) => void clock.setTimer(go, 5));
+    await subscribe(listener);
+  });
+  const holder = await acquireLock(on, "k");
+  const waiting = wait();
+  await clock.advance(2);
+  // It could be granted now, and not be told.
+  await holder.release();
+  await clock.advance(5);
+  await held(waiting);
+});
+
+test("a holder that waited is told immediately of a release by force", async () => {
+  const { on, wait } = start();
+  const holder = await acquireLock(on, "k");
+  const waiting = wait();
+  await settle();
+  await holder.release();
+  const lock = await held(waiting);
+  const { signal } = lock;
+  const next = wait();
+  await settle();
+  assert(await forceRelease(on, "k"));
+  assertEquals([signal.aborted, signal.reason.reason], [true, "deleted"]);
+  await held(next);
+});
+
+test("a subscription that was lost while a lock was held ends after its release", async () => {
+  const { clock, on, queue, wait } = start();
+  let isOpen = false;
+  let isLost = false;
+  Object.defineProperties(queue, {
+    isOpen: { get: () => isOpen },
+    isSubscribed: { get: () => isOpen && !isLost },
+  });
+  queue.subscribe = () => Promise.resolve(void (isOpen = true));
+  queue.unsubscribe = () => void (isOpen = false);
+  let lock = await acquireLock(on, "k", { ttl: TTL });
+  // Somebody waits often.
+  for (let i = 0; i < 3; i++) {
+    const waiting = wait();
+    await clock.advance(1);
+    await lock.release();
+    await clock.advance(LOST_MS);
+    lock = await held(waiting);
+  }
+  isLost = true;
+  await clock.advance(2_000);
+  isLost = false;
+  assert(isOpen);
+  await lock.release();
+  await clock.advance(2_000);
+  assert(!isOpen, "it is still subscribed");
+});
+
+test("a notification that comes during the release does not overtake it", async () => {
+  const { clock, on, queue, wait } = start();
+  let notify = () => {};
+  intercept(queue, (deliver) => (notify = deliver, true));
+  const holder = await acquireLock(on, "k", { ttl: TTL });
+  const waiting = wait();
+  await settle();
+  await holder.release();
+  await clock.advance(LOST_MS);
+  const lock = await held(waiting);
+  // Another waiter keeps the process subscribed.
+  await acquireLock(on, "other", { ttl: TTL });
+  const other = acquireLock(on, "other", { waitMs: 100, throwOnFail: false });
+  // As by another connection of a pool.
+  replace(queue, "release", (release) => async (...args) => {
+    await settle();
+    return await release(...args);
+  });
+  const releasing = lock.release();
+  notify();
+  assertEquals(await releasing, true);
+  await Promise.all([other, clock.advance(200)]);
+});
+
+/** Lets the subscription of `queue` end, as that of a real server does. */
+function letUnsubscribe(queue: ServerQueue): () => boolean {
+  queue.unsubscribe = () => void Object.assign(queue, { isSubscribed: false });
+  return () => queue.isSubscribed;
+}
+
+test("a request that is over is also released under a later subscription", async () => {
+  const { clock, on, queue, wait } = start();
+  const listener = intercept(queue, () => false);
+  const isOpen = letUnsubscribe(queue);
+  const requests: QueueRequest[] = [];
+  replace(queue, "enqueue", (enqueue) => (asked) => {
+    requests.push(...asked);
+    return enqueue(asked);
+  });
+  await acquireLock(on, "k", { ttl: TTL });
+  wait({ waitMs: 100 });
+  await clock.advance(3_000);
+  assert(!isOpen());
+  const waiting = wait();
+  await settle();
+  // The next primary does not know how the first has ended.
+  const [{ owner }] = requests;
+  const discarded: string[] = [];
+  on.discard = (claim) => void discarded.push(claim.owner);
+  const notification = { type: "notified", owner, serverTime: 7 } as const;
+  listener().onNotified({ ...notification, leftMs: TTL * 1_000 });
+  assertEquals(discarded, [owner]);
+  await forceRelease(on, "k");
+  await (await held(waiting)).release();
+});
+
+test("a release does not look at all other locks that were waited for", async () => {
+  const { clock, on, queue } = start();
+  const isOpen = letUnsubscribe(queue);
+  const keys = Array.from({ length: 200 }, (_, i) => `k${i}`);
+  const holders = await Promise.all(keys.map((key) => acquireLock(on, key)));
+  const all = keys.map((key) => acquireLock(on, key, { waitMs: 9_000 }));
+  await settle();
+  await Promise.all(holders.map((lock) => lock.release()));
+  const locks = await Promise.all(all);
+  let looks = 0;
+  replace(clock, "now", (now) => () => (looks++, now()));
+  await Promise.all(locks.map((lock) => lock.release()));
+  assert(looks < 25 * keys.length, `${looks} looks at the clock`);
+  assert(!isOpen(), "it is still subscribed");
+});
+
+for (const blockedMs of [1_000, 10_000]) {
+  test(`a waiter that was notified gets its lock after being blocked for ${blockedMs} ms`, async () => {
+    const { clock, on, holding } = withSlowRequests(10);
+    const holder = await holding;
+    // Of so short a lease, too much may have passed to take the notification's word.
+    const waiting = acquireLock(on, "taken", { ttl: 5, waitMs: 1_000 });
+    await clock.advance(100);
+    await holder.release();
+    await settle();
+    clock.stall(blockedMs);
+    const [lock] = await Promise.all([waiting, clock.advance(100)]);
+    assert(await lock.release());
+  });
+}
+
+test("a waiter that was notified continues if the server hangs and then goes down", async () => {
+  const { clock, on, holding } = withSlowRequests(10);
+  const queue = on.queue!;
+  const { enqueue, subscribe, inbox } = queue;
+  let listener: QueueListener | undefined;
+  queue.subscribe = (it) => subscribe(listener = it);
+  const holder = await holding;
+  const waiting = acquireLock(on, "taken", { ttl: 5, waitMs: 20_000 });
+  const outage = async () => {
+    await clock.advance(1_000);
+    queue.enqueue = () => new Promise(() => {});
+    await holder.release();
+    await clock.advance(2_500);
+    const silence = new LockBackendError("taken", "no answer from the server");
+    queue.enqueue = () => Promise.reject(silence);
+    Object.assign(queue, { inbox: undefined });
+    listener!.onDisconnected(silence);
+    await clock.advance(500);
+    Object.assign(queue, { inbox, enqueue });
+    listener!.onResync();
+    await clock.advance(3_000);
+  };
+  const [lock] = await Promise.all([waiting, outage()]);
+  assert(await lock.release());
+});

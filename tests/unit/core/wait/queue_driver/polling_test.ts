@@ -1,0 +1,167 @@
+/** Waiters that can't be notified poll, with few commands. */
+import { assert, assertEquals, assertInstanceOf } from "@std/assert";
+
+import {
+  acquireLock,
+  LockNotAcquiredError,
+  releaseAll,
+  type ServerQueue,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { Subscription } from "../../../../../src/backends/shared/subscription.ts";
+import { claimOf } from "../../../../support/direct.ts";
+import { FakeClock, settle } from "../../../../support/fake_clock.ts";
+import { withJitter } from "../../../../support/jitter.ts";
+import { test } from "../../../../support/test.ts";
+import { held, ignore, PATIENT, start } from "../fixtures.ts";
+
+test("waiters without a subscription poll, and subscribe as soon as they can", async () => {
+  const { clock, on, queue: real, wait } = start();
+  let attempts = 0;
+  let isAllowed = false;
+  const asked: { at: number; owner: string }[] = [];
+  const queue: ServerQueue = {
+    get inbox() {
+      return isAllowed ? real.inbox : undefined;
+    },
+    get isSubscribed() {
+      return isAllowed && real.isSubscribed;
+    },
+    subscribe(listener) {
+      attempts++;
+      return isAllowed ? real.subscribe(listener) : Promise.resolve();
+    },
+    enqueue(requests) {
+      asked.push({ at: clock.now(), owner: requests[0].owner });
+      return real.enqueue(requests);
+    },
+    release: (hold, next) => real.release(hold, next),
+    withdraw: (request) => real.withdraw(request),
+  };
+  Object.defineProperty(on, "queue", { value: queue });
+  const holder = await acquireLock(on, "k", { ttl: 600 });
+  const waiting = wait({ waitMs: Infinity });
+  await clock.advance(2_000);
+  assert(asked.length > 10, `${asked.length} questions`);
+  assert(attempts > 1, "it does not try to subscribe again");
+  await holder.release();
+  await clock.advance(250);
+  const lock = await held(waiting);
+
+  const next = wait({ waitMs: Infinity });
+  await clock.advance(1_000);
+  isAllowed = true;
+  await clock.advance(1_000);
+  const before = asked.length;
+  await clock.advance(6_000);
+  assert(asked.length - before <= 6, `${asked.length - before} questions`);
+  await lock.release();
+  await held(next);
+});
+
+/** A server whose client can't subscribe, and how often it was asked. */
+function polled() {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const queue = on.queue!;
+  const { enqueue } = queue;
+  const asked = { commands: 0, requests: 0 };
+  const subscription = new Subscription({}, () => undefined);
+  Object.assign(queue, { inbox: undefined });
+  queue.subscribe = (listener) => subscription.subscribe(listener);
+  queue.enqueue = (requests) => {
+    asked.commands++;
+    asked.requests += requests.length;
+    return enqueue.call(queue, requests);
+  };
+  return { clock, on, asked };
+}
+
+withJitter(
+  "a new waiter that polls does not make all others poll",
+  async () => {
+    const { clock, on, asked } = polled();
+    await acquireLock(on, "k", { ttl: 60 });
+    const many = 300;
+    for (let i = 0; i < many; i++) {
+      acquireLock(on, "k", { ...PATIENT, permits: 2 }).catch(ignore);
+      await settle();
+    }
+    assert(asked.requests < 40 * many, `${asked.requests} as they came`);
+    await clock.advance(1_000);
+    asked.requests = 0;
+    await clock.advance(2_000);
+    assert(asked.requests < 8 * many, `${asked.requests} in two seconds`);
+    await releaseAll(on);
+  },
+);
+
+withJitter("waiters for different keys poll together", async () => {
+  const { clock, on, asked } = polled();
+  for (let i = 0; i < 100; i++) {
+    await acquireLock(on, `k${i}`, { ttl: 60 });
+    acquireLock(on, `k${i}`, PATIENT).catch(ignore);
+  }
+  await clock.advance(1_000);
+  asked.commands = 0;
+  await clock.advance(1_000);
+  assert(asked.commands > 0 && asked.commands < 60, `${asked.commands}`);
+  await releaseAll(on);
+});
+
+withJitter(
+  "waiters that poll learn immediately of a release in their process",
+  async () => {
+    const { on } = polled();
+    let served = 0;
+    const options = { ...PATIENT, permits: 2 };
+    const all = Array.from(
+      { length: 100 },
+      () => withLock(on, "k", () => settle().then(() => served++), options),
+    );
+    // No time goes by, so nobody's pause ends.
+    for (let turns = 0; turns < 500 && served < all.length; turns++) {
+      await settle();
+    }
+    assertEquals(served, all.length);
+    await Promise.all(all);
+  },
+);
+
+withJitter(
+  "a waiter far back in the queue polls once more before it gives up",
+  async () => {
+    const { clock, on } = polled();
+    const holder = await acquireLock(on, "k", { ttl: 60 });
+    // Those of another process, which go away.
+    const others = Array.from(
+      { length: 50 },
+      () => ({ ...claimOf("k"), fencing: false }),
+    );
+    await on.queue!.enqueue(others);
+    const waiting = acquireLock(on, "k", { waitMs: 400, throwOnFail: false });
+    await settle();
+    // It goes along with this one, too early to learn anything.
+    acquireLock(on, "k", { waitMs: 1, permits: 2 }).catch(ignore);
+    await clock.advance(10);
+    for (const request of others) on.queue!.withdraw(request);
+    await holder.release();
+    await clock.advance(400);
+    assertEquals(await (await waiting)?.release(), true);
+  },
+);
+
+withJitter(
+  "one poll without a reply does not make a taken lock a failure",
+  async () => {
+    const { clock, on } = polled();
+    await acquireLock(on, "k", { ttl: 60 });
+    let outcome: unknown;
+    acquireLock(on, "k", { waitMs: 1_000 }).catch((error) => outcome = error);
+    await clock.advance(500);
+    on.queue!.enqueue = () => new Promise(() => {});
+    await clock.advance(500);
+    assertInstanceOf(outcome, LockNotAcquiredError);
+  },
+);

@@ -1,0 +1,67 @@
+/** A queued request is repeated in time, and trusts no notification that may be out of date. */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { driverOf } from "../../../../src/core/wait/queue_driver.ts";
+import {
+  goesAlong,
+  leaseOf,
+  pauseMs,
+  type QueueEntry,
+} from "../../../../src/core/wait/queue_entry.ts";
+import { FakeClock } from "../../../support/fake_clock.ts";
+import { test } from "../../../support/test.ts";
+
+test("a waiter polls often enough to find its grant before that expires", () => {
+  for (const ttlMs of [50, 300, 1_000, 2_000]) {
+    const entry = { isNotifiable: false, position: 10, unmoved: 30, ttlMs };
+    const ms = pauseMs(entry as QueueEntry, { random: () => 1 });
+    assert(ms < ttlMs, `${ms} ms, with a lease of ${ttlMs} ms`);
+  }
+});
+
+test("a request that the server had dropped trusts no notification, whatever its time is", () => {
+  const askedAt = { now: 1_000, wall: 1_000 };
+  const entry = { answered: { askedAt, serverTime: 5_000 } } as QueueEntry;
+  // It may be of a grant that has expired, before the clock of the server was set back.
+  const notification = { leftMs: 800, serverTime: 5_020 };
+  assert(leaseOf(entry, notification, 1_060));
+  assert(!leaseOf({ ...entry, wasDropped: true }, notification, 1_060));
+});
+
+test("a request that got no reply for a whole lease trusts no notification", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const queue = on.queue!;
+  await acquireLock(on, "k", { ttl: 600 });
+  const waiting = acquireLock(on, "k", {
+    ttl: 10,
+    waitMs: 30_000,
+    throwOnFail: false,
+  });
+  await clock.advance(100);
+  const enqueue = queue.enqueue.bind(queue);
+  let owner = "";
+  // The answer that it was dropped is among the lost ones.
+  queue.enqueue = ([request]) => {
+    owner = request.owner;
+    return Promise.reject(new LockBackendError("k", "Command timed out"));
+  };
+  await clock.advance(11_000);
+  queue.enqueue = enqueue;
+  await clock.advance(500);
+  driverOf(on, queue).onNotified({
+    ...{ type: "notified", owner, leftMs: 10_000 },
+    ...{ serverTime: clock.now(), fencingToken: undefined },
+  });
+  await clock.advance(20_000);
+  assert(await waiting === null);
+});
+
+test("a request without a reply is not repeated just because others ask", () => {
+  const entry = { isNotifiable: true, answered: {}, nextAskAt: 100 };
+  assertEquals(goesAlong(entry as never, 0), true);
+  const asking = Promise.resolve();
+  assertEquals(goesAlong({ ...entry, asking } as never, 0), false);
+});

@@ -1,0 +1,106 @@
+/** `lead()` continues after transient failures, and steps down when it is cancelled. */
+import { assert, assertEquals, assertInstanceOf } from "@std/assert";
+
+import { lead, LockBackendError, LockLostError } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { FakeClock } from "../support/fake_clock.ts";
+import { test } from "../support/test.ts";
+
+test("lead() continues if its first grant comes too late", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const leading = lead(on, "k", () => "led", { ttl: 1 }).catch(String);
+  clock.stall(2_000);
+  await clock.advance(3_000);
+  assertEquals(await leading, "led");
+});
+
+test("lead() says so if every grant comes too late", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const tryAcquire = on.tryAcquire.bind(on);
+  on.tryAcquire = (claim) => (clock.stall(2_000), tryAcquire(claim));
+  let outcome: unknown;
+  lead(on, "k", () => {}, { ttl: 1 }).catch((error) => outcome = error);
+  await clock.advance(20_000);
+  assertInstanceOf(outcome, LockBackendError);
+});
+
+test("lead() continues if its server refuses writes and then goes down", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const { tryAcquire, queue } = on;
+  const { enqueue } = queue!;
+  let calls = 0;
+  on.tryAcquire = queue!.enqueue = () => {
+    const reply = calls++ === 0 ? "READONLY" : undefined;
+    return Promise.reject<never>(
+      new LockBackendError("k", "failed", undefined, reply),
+    );
+  };
+  const leading = lead(on, "k", () => "led").catch(String);
+  await clock.advance(3_000);
+  on.tryAcquire = tryAcquire;
+  queue!.enqueue = enqueue;
+  await clock.advance(10_000);
+  assertEquals(await leading, "led");
+});
+
+test("lead() outlasts a server that becomes full, but not one that is full from the start", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const { tryAcquire, queue } = on;
+  const { enqueue } = queue!;
+  const full = new LockBackendError("k", "failed", undefined, "OOM");
+  let terms = 0;
+  const leading = lead(on, "k", () => {
+    if (++terms > 1) return "led";
+    on.tryAcquire = queue!.enqueue = () => Promise.reject<never>(full);
+    throw new LockLostError("k", "taken");
+  }).catch(String);
+  await clock.advance(5_000);
+  assertEquals(await lead(on, "k", () => {}).catch((error) => error), full);
+  on.tryAcquire = tryAcquire;
+  queue!.enqueue = enqueue;
+  await clock.advance(5_000);
+  assertEquals(await leading, "led");
+});
+
+test("lead() pauses if its function throws LockLostError while the lock is held", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const begunAt: number[] = [];
+  const leading = lead(on, "k", () => {
+    if (begunAt.push(clock.now()) < 3) throw new LockLostError("k", "taken");
+  });
+  await clock.advance(5_000);
+  await leading;
+  assertEquals(begunAt, [0, 1_000, 2_000]);
+});
+
+test("lead() steps down without a pause", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const end = new AbortController();
+  const leading = lead(on, "k", ({ signal }) => {
+    end.abort();
+    signal.throwIfAborted();
+  }, { signal: end.signal }).then(() => clock.now());
+  await clock.advance(5_000);
+  assertEquals(await leading, 0);
+});
+
+test("a leader that has acquired its lock again steps down", async () => {
+  for (const abortsFirst of [false, true]) {
+    const shutdown = new AbortController();
+    const on = memory({ clock: new FakeClock() });
+    const wasTold = await lead(on, "k", async (lock) => {
+      await lock.release();
+      if (abortsFirst) shutdown.abort();
+      assert(await lock.acquire());
+      shutdown.abort();
+      return lock.signal.aborted;
+    }, { signal: shutdown.signal });
+    assertEquals(wasTold, true);
+  }
+});

@@ -1,0 +1,136 @@
+/** `withLock()` starts its function only while the lock is held, and reports a loss afterwards. */
+import { assertEquals, assertInstanceOf, assertRejects } from "@std/assert";
+
+import {
+  type Backend,
+  LockLostError,
+  once,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../src/core/util/clock.ts";
+import { FakeClock, settle } from "../support/fake_clock.ts";
+import { test } from "../support/test.ts";
+
+test("a function does not start if its lock expired while another blocked the process", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  let hasBegun = false;
+  await Promise.all([
+    withLock(on, "a", () => clock.stall(2_000)),
+    assertRejects(
+      () => withLock(on, "b", () => hasBegun = true, { ttl: 1 }),
+      LockLostError,
+    ),
+  ]);
+  assertEquals(hasBegun, false);
+});
+
+for (
+  const [what, release, reason] of [
+    ["fails", () => Promise.reject(new Error("ENETUNREACH")), "unreachable"],
+    ["is sent twice", () => Promise.resolve("unclear"), "unreachable"],
+    ["finds no lock", () => Promise.resolve("absent"), "expired"],
+  ] as const
+) {
+  test(`withLock() reports a loss if the machine has slept, and its release ${what}`, async () => {
+    const clock = new FakeClock();
+    const on = memory({ clock });
+    Object.assign(on, { release, inquire: () => new Promise(() => {}) });
+    const running = withLock(on, "k", () => clock.suspend(60_000));
+    const error = await assertRejects(() => running, LockLostError);
+    assertEquals(error.reason, reason);
+  });
+}
+
+test("withLock() reports no loss if only the clock was set", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  assertEquals(await withLock(on, "k", () => (clock.stepWall(60_000), 7)), 7);
+});
+
+test("after a sleep, a slow reply to the release is a loss, and is reported once", async () => {
+  for (const answerMs of [3_990, 6_000]) {
+    const clock = new FakeClock();
+    const events: string[] = [];
+    const on = memory({ clock, onEvent: ({ type }) => events.push(type) });
+    const release = () => pause(clock, answerMs).then(() => "absent");
+    const inquire = () => new Promise(() => {});
+    Object.assign(on, { release, inquire, isLocal: false });
+    const running = withLock(on, "k", () => clock.suspend(60_000), { ttl: 4 });
+    await Promise.all([
+      assertRejects(() => running, LockLostError),
+      clock.advance(7_000),
+    ]);
+    assertEquals(events, ["acquired", "lost"]);
+  }
+});
+
+for (const hasSlept of [true, false]) {
+  const what = hasSlept
+    ? "does not begin after a sleep"
+    : "begins after a set clock";
+  /** Lets the time jump; in a sleep the lease runs out. */
+  const jump = async (clock: FakeClock, on: Backend) => {
+    if (hasSlept) await on.forceRelease!("k");
+    clock.suspend(60_000);
+  };
+  // No timer fires: those of a user's test may be fake.
+  const end = (running: Promise<unknown>) =>
+    running.catch((error) => assertInstanceOf(error, LockLostError));
+
+  test(`withLock() ${what} between its request and the grant`, async () => {
+    const clock = new FakeClock();
+    const on = memory({ clock });
+    const tryAcquire = on.tryAcquire.bind(on);
+    on.tryAcquire = (claim) => tryAcquire(claim).finally(() => jump(clock, on));
+    let runs = 0;
+    await end(withLock(on, "k", () => runs++));
+    assertEquals(runs, hasSlept ? 0 : 1);
+  });
+
+  test(`once() ${what} while it looks for a result`, async () => {
+    const clock = new FakeClock();
+    const on = memory({ clock });
+    on.results!.read = () => jump(clock, on).then(() => undefined);
+    let runs = 0;
+    await end(once(on, "k", () => runs++));
+    assertEquals(runs, hasSlept ? 0 : 1);
+  });
+}
+
+test("withLock() does not wait a whole lease to learn whether it may begin", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const tryAcquire = on.tryAcquire.bind(on);
+  on.tryAcquire = (claim) =>
+    tryAcquire(claim).finally(() => clock.suspend(1e6));
+  Object.assign(on, { inquire: () => new Promise(() => {}), isLocal: false });
+  const running = withLock(on, "k", () => {}, { ttl: 600 }).catch((it) => it);
+  await clock.advance(6_000);
+  assertEquals(
+    (await Promise.race([running, settle()]))?.reason,
+    "unreachable",
+  );
+});
+
+test("withLock() asks again for its first key if the clock is set while it asks for the second", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const tryAcquireAll = on.tryAcquireAll!.bind(on);
+  on.tryAcquireAll = (...args) =>
+    tryAcquireAll(...args).finally(() => clock.suspend(60_000));
+  const inquire = on.inquire!.bind(on);
+  let isSet = false;
+  on.inquire = async (claim) => {
+    if (claim.key === "b" && !isSet) {
+      isSet = true;
+      await pause(clock, 50);
+      clock.suspend(60_000);
+    } else await pause(clock, 10);
+    return await inquire(claim);
+  };
+  const running = withLock(on, ["a", "b"], (lock) => lock.isAcquired());
+  await clock.advance(1_000);
+  assertEquals([isSet, await running], [true, true]);
+});

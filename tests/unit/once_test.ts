@@ -1,0 +1,445 @@
+/**
+ * `once()` respects each caller's `waitMs` and `signal` during an outage, and shares no result of a
+ * lost lock.
+ */
+import { assertEquals, assertInstanceOf, assertRejects } from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  forceRelease,
+  forgetResult,
+  inspectLock,
+  LockBackendError,
+  LockLostError,
+  once,
+  type OnceOptions,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { drawId } from "../../src/core/backend/results.ts";
+import { pause } from "../../src/core/util/clock.ts";
+import { FakeClock, settle } from "../support/fake_clock.ts";
+import { test } from "../support/test.ts";
+import { never } from "./fixtures.ts";
+
+/** A server whose reads fail with `reply` after `healthyReads`, until it is promoted. */
+function scene(healthyReads: number, reply: string | undefined) {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const results = on.results!;
+  const { read } = results;
+  results.read = (key) =>
+    healthyReads-- > 0
+      ? read.call(results, key)
+      : Promise.reject(new LockBackendError(key, "failed", undefined, reply));
+  const call = (options: OnceOptions = {}) => {
+    const ending = once(on, "k", () => "ran", options)
+      .catch((error) => error.reply ?? error.name);
+    return () => Promise.race([ending, settle().then(() => "waits")]);
+  };
+  return { clock, on, call, promote: () => results.read = read };
+}
+
+test("a caller does not wait for longer because the first one does", async () => {
+  const { clock, call, promote } = scene(0, "READONLY");
+  const [first, second] = [call(), call({ waitMs: 200 })];
+  await clock.advance(5_300);
+  assertEquals([await first(), await second()], ["waits", "READONLY"]);
+  promote();
+  await clock.advance(300);
+  assertEquals(await first(), "ran");
+});
+
+test("a caller does not give up because the first one does", async () => {
+  const { clock, call, promote } = scene(0, "READONLY");
+  const [first, second] = [call({ waitMs: 200 }), call()];
+  await clock.advance(1_000);
+  promote();
+  await clock.advance(300);
+  assertEquals([await first(), await second()], ["READONLY", "ran"]);
+});
+
+test("a call whose attempt fails after its waitMs makes no other", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  let attempts = 0;
+  on.tryAcquire = on.tryAcquireShared = async ({ key }) => {
+    attempts++;
+    await pause(clock, 1_000);
+    throw new LockBackendError(key, "failed", undefined, "LOADING");
+  };
+  const end = call({ waitMs: 500 });
+  await clock.advance(3_000);
+  assertEquals([await end(), attempts], ["LOADING", 1]);
+});
+
+test("the error of a run reaches all callers, also after the first one's waitMs", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const fail = () => Promise.reject(new LockBackendError("other", "failed"));
+  const first = once(on, "k", fail, { waitMs: 0 }).catch(() => {});
+  const second = call();
+  await clock.advance(100);
+  await first;
+  assertEquals(await second(), "LockBackendError");
+});
+
+test("waitMs and signal end a call whose server fails between the grant and the run", async () => {
+  const abort = new AbortController();
+  const limited = scene(1, undefined);
+  const aborted = scene(1, undefined);
+  const ends = [
+    limited.call({ waitMs: 500 }),
+    aborted.call({ signal: abort.signal }),
+  ];
+  await limited.clock.advance(1_000);
+  abort.abort();
+  await aborted.clock.advance(1_000);
+  assertEquals(
+    await Promise.all(ends.map((end) => end())),
+    ["LockBackendError", "AbortError"],
+  );
+});
+
+/** The result of a run in another process, which is not to be remembered. */
+const theirs = () => ({
+  id: drawId(),
+  text: '"theirs"',
+  keepMs: 0,
+  spareMs: 60_000,
+  before: undefined,
+});
+
+/** Another process runs the function, while two callers here wait: the first for 1 s. */
+async function whileRunning() {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const lock = await acquireLock(on, "k");
+  const ends = [call({ waitMs: 1_000 }), call()];
+  await clock.advance(900);
+  const results = on.results!;
+  const { read } = results;
+  const finish = async () => {
+    await results.write(lock, theirs());
+    await lock.release();
+    results.read = read;
+  };
+  return { clock, results, read, finish, ends };
+}
+
+test("a run that ends while one caller gives up is not repeated for the next", async () => {
+  const { clock, results, read, finish, ends } = await whileRunning();
+  results.read = (key) => pause(clock, 50).then(() => read.call(results, key));
+  await clock.advance(120);
+  await finish();
+  await clock.advance(500);
+  assertEquals(
+    await Promise.all(ends.map((end) => end())),
+    ["LockNotAcquiredError", "theirs"],
+  );
+});
+
+test("a caller that has waited continues through an outage after the first gave up", async () => {
+  const { clock, results, finish, ends } = await whileRunning();
+  results.read = (key) => Promise.reject(new LockBackendError(key, "cut"));
+  await clock.advance(8_000);
+  await finish();
+  await clock.advance(500);
+  assertEquals(await ends[1](), "theirs");
+});
+
+test("a caller that comes after a run gets no result from callers that have all given up", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const lock = await acquireLock(on, "k");
+  void call({ waitMs: 1_000 });
+  void call({ waitMs: 3_000 });
+  await clock.advance(900);
+  const results = on.results!;
+  const { read } = results;
+  results.read = (key) =>
+    Promise.reject(new LockBackendError(key, "failed", undefined, "LOADING"));
+  await clock.advance(200);
+  await results.write(lock, theirs());
+  await lock.release();
+  await clock.advance(1_000);
+  const late = call();
+  await clock.advance(2_000);
+  results.read = read;
+  await clock.advance(500);
+  assertEquals(await late(), "ran");
+});
+
+test("a run that has lost its lock is not shared with later callers", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  void once(on, "k", never, { maxHoldMs: 1_000 });
+  await clock.advance(60_000);
+  const end = call();
+  await clock.advance(100);
+  assertEquals(await end(), "ran");
+});
+
+test("a result is not stored if its lock was lost", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const stopped = once(on, "k", async ({ signal }) => {
+    await new Promise((done) => signal.addEventListener("abort", done));
+    return "half of it";
+  }, { maxHoldMs: 1_000, keep: 600 }).catch((error) => error.name);
+  await clock.advance(1_000);
+  assertEquals(await stopped, "LockLostError");
+  assertEquals(await call({ keep: 600 })(), "ran");
+});
+
+test("a refresh that has lost its lock does not block the next refresh", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const options = { keep: 1, stale: Infinity, maxHoldMs: 1_000 };
+  await once(on, "k", () => "old", options);
+  await clock.advance(2_000);
+  await once(on, "k", never, options);
+  await clock.advance(60_000);
+  call(options);
+  await clock.advance(100);
+  assertEquals(await call(options)(), "ran");
+});
+
+test("a result that can't be stored ends the call, though its lock is renewed", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  on.results!.write = ({ key }) =>
+    Promise.reject(new LockBackendError(key, "cut"));
+  const end = call({ ttl: 6 });
+  await clock.advance(29_000);
+  assertEquals(await end(), "waits");
+  await clock.advance(2_000);
+  assertEquals(await end(), "LockBackendError");
+  assertEquals((await inspectLock(on, "k")).held, false);
+});
+
+test("a caller after forgetResult() does not share a read from before it", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  await once(on, "k", () => "old", { keep: 60 });
+  const results = on.results!;
+  const { read } = results;
+  results.read = async (key) => {
+    const stored = await read.call(results, key);
+    await pause(clock, 50);
+    return stored;
+  };
+  const before = call();
+  await settle();
+  const after = forgetResult(on, "k").then(() => call());
+  await clock.advance(500);
+  assertEquals([await before(), await (await after)()], ["old", "ran"]);
+});
+
+test("callers after forgetResult() still share the run that is in flight", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const fail = () =>
+    pause(clock, 100).then(() => Promise.reject(new RangeError()));
+  const first = once(on, "k", fail).catch(() => {});
+  await settle();
+  await forgetResult(on, "k");
+  const second = call();
+  await clock.advance(200);
+  await first;
+  assertEquals(await second(), "RangeError");
+});
+
+test("releaseAll() ends a call that waits for its server", async () => {
+  const { clock, on, call } = scene(0, "READONLY");
+  const end = call();
+  await clock.advance(1_000);
+  await releaseAll(on);
+  await clock.advance(300);
+  assertEquals(await end(), "LockBackendError");
+});
+
+test("a caller whose result is slow to arrive loses no lock", async () => {
+  const clock = new FakeClock();
+  const events: string[] = [];
+  const on = memory({ clock, onEvent: ({ type }) => events.push(type) });
+  const lock = await acquireLock(on, "k");
+  const waiting = once(on, "k", () => "ran", { graceMs: 5_000 });
+  await settle();
+  const results = on.results!;
+  const { read } = results;
+  results.read = (key) =>
+    pause(clock, 3_000).then(() => read.call(results, key));
+  on.extend = never;
+  await results.write(lock, theirs());
+  await lock.release();
+  await clock.advance(4_000);
+  assertEquals([await waiting, events.includes("lost")], ["theirs", false]);
+});
+
+test("a caller waits for a result with a lease that outlasts its replies", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const lock = await acquireLock(on, "k");
+  const { tryAcquire } = on;
+  on.tryAcquire = (claim) =>
+    pause(clock, 2_200).then(() => tryAcquire.call(on, claim));
+  const { enqueue } = on.queue!;
+  const leases: number[] = [];
+  on.queue!.enqueue = (requests) => {
+    leases.push(...requests.map(({ ttlMs }) => ttlMs));
+    return enqueue.call(on.queue, requests);
+  };
+  const end = call();
+  await clock.advance(5_000);
+  await on.results!.write(lock, theirs());
+  await lock.release();
+  await clock.advance(3_000);
+  assertEquals([await end(), leases[0] > 4_400], ["theirs", true]);
+});
+
+/** Has the server leave requests for locks without an answer for 3 s each. Returns the undo. */
+function silence(on: Backend, clock: FakeClock) {
+  const fail = () =>
+    pause(clock, 3_000).then(() => {
+      throw new LockBackendError("k", "timeout");
+    });
+  const { tryAcquire, tryAcquireShared } = on;
+  const { enqueue } = on.queue!;
+  on.tryAcquire = on.tryAcquireShared = on.queue!.enqueue = fail;
+  return () => {
+    Object.assign(on, { tryAcquire, tryAcquireShared });
+    on.queue!.enqueue = enqueue;
+  };
+}
+
+test("a caller continues if its client takes long to report a disconnect", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const comeBack = silence(on, clock);
+  const end = call();
+  await clock.advance(20_000);
+  comeBack();
+  await clock.advance(4_000);
+  assertEquals(await end(), "ran");
+});
+
+test("a caller continues through a slow disconnect after the run that it waited for has failed", async () => {
+  const { clock, on, call } = scene(Infinity, undefined);
+  const lock = await acquireLock(on, "k");
+  const end = call();
+  await clock.advance(100);
+  const results = on.results!;
+  const { read } = results;
+  results.read = (key) =>
+    pause(clock, 3_000).then(() => read.call(results, key));
+  await lock.release();
+  await clock.advance(100);
+  const comeBack = silence(on, clock);
+  await clock.advance(20_000);
+  comeBack();
+  await clock.advance(8_000);
+  assertEquals(await end(), "ran");
+});
+
+test("waitMs, signal and releaseAll() end a caller whose requests time out", async () => {
+  const abort = new AbortController();
+  const scenes = [{ waitMs: 9_000 }, { signal: abort.signal }, {}].map(
+    (options) => {
+      const { clock, on, call } = scene(Infinity, undefined);
+      silence(on, clock);
+      return { clock, on, end: call(options) };
+    },
+  );
+  for (const { clock } of scenes) await clock.advance(8_000);
+  abort.abort();
+  const released = releaseAll(scenes[2].on);
+  for (const { clock } of scenes) await clock.advance(6_000);
+  await released;
+  assertEquals(
+    await Promise.all(scenes.map(({ end }) => end())),
+    ["LockBackendError", "AbortError", "LockBackendError"],
+  );
+});
+
+test("a late reply to a waiter does not undo a later one", async () => {
+  const { clock, on } = scene(Infinity, undefined);
+  await acquireLock(on, "other");
+  const { enqueue } = on.queue!;
+  on.queue!.enqueue = async (requests) => {
+    on.queue!.enqueue = never;
+    const answers = await enqueue.call(on.queue, requests);
+    await pause(clock, 3_000);
+    return answers;
+  };
+  void acquireLock(on, "other", { waitMs: 25_000 }).catch(() => {});
+  await clock.advance(2_900);
+  await acquireLock(on, "free");
+  on.queue!.enqueue = enqueue;
+  const comeBack = silence(on, clock);
+  await clock.advance(200);
+  const waiting = acquireLock(on, "k", { waitMs: 20_000 })
+    .then(() => "held", (error) => error.name);
+  await clock.advance(3_500);
+  comeBack();
+  await clock.advance(8_000);
+  assertEquals(await waiting, "held");
+});
+
+test("an abort ends a caller though its reason looks like a disconnect", async () => {
+  for (const healthyReads of [Infinity, 1]) {
+    const { clock, on, call } = scene(healthyReads, undefined);
+    if (healthyReads > 1) await acquireLock(on, "k");
+    const abort = new AbortController();
+    const end = call({ signal: abort.signal });
+    await clock.advance(100);
+    abort.abort(new LockBackendError("other", "cut"));
+    await clock.advance(1_000);
+    assertEquals(await end(), "LockBackendError");
+  }
+});
+
+test("once() runs nothing if its lock expires while it looks for a result", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  on.results!.read = () => (clock.stall(2_000), Promise.resolve(undefined));
+  let hasBegun = false;
+  await assertRejects(
+    () => once(on, "k", () => hasBegun = true, { ttl: 1 }),
+    LockLostError,
+  );
+  assertEquals(hasBegun, false);
+});
+
+test("once() gives up on a server that has not replied since the call started", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  await acquireLock(on, "other");
+  on.results!.read = () =>
+    Promise.reject(new LockBackendError("k", "no answer"));
+  let outcome: unknown;
+  once(on, "k", () => 1).catch((error) => outcome = error);
+  await clock.advance(6_000);
+  assertInstanceOf(outcome, LockBackendError);
+});
+
+test("a refresh that fails because another lock is taken is reported", async () => {
+  const clock = new FakeClock();
+  const told: string[] = [];
+  const on = memory({ clock, onEvent: ({ type }) => told.push(type) });
+  const options = { keep: 1, stale: 60 };
+  await once(on, "k", () => 1, options);
+  await acquireLock(on, "inner");
+  await clock.advance(2_000);
+  await once(on, "k", () => withLock(on, "inner", () => 2), options);
+  await settle();
+  assertEquals(told.at(-1), "refresh-failed");
+});
+
+test("once() does not let callers wait for a run that has lost its second hold", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const first = assertRejects(() =>
+    once(on, "k", async (lock) => {
+      await lock.release();
+      await lock.acquire();
+      await forceRelease(on, "k");
+      await pause(clock, 5_000);
+    }, { ttl: 1 })
+  );
+  await clock.advance(2_000);
+  const second = once(on, "k", () => "ran", { ttl: 1 });
+  await clock.advance(4_000);
+  await first;
+  assertEquals(await second, "ran");
+});

@@ -1,0 +1,164 @@
+/** The status page explains the state of a lock in sentences. */
+import { assertEquals } from "@std/assert";
+
+import { learn, type SeenRow } from "../../../../src/page/browser/holds.ts";
+import {
+  culpritOf,
+  effects,
+  time,
+  why,
+} from "../../../../src/page/browser/words.ts";
+import { test } from "../../../support/test.ts";
+
+const MIN = 60_000;
+
+/** A lock that `a` has held for 5 minutes, and `b` has waited for since 4. */
+function row(more: Partial<SeenRow> = {}): SeenRow {
+  return {
+    ...{ key: "lock:a", held: true, kind: "exclusive", id: "1", label: "a" },
+    ...{ heldMs: 5 * MIN, remainingMs: 30_000, ageMs: 0, at: 0, waiting: 1 },
+    line: [{ label: "b", waitedMs: 4 * MIN }],
+    ...more,
+  };
+}
+
+/** What the page says after it was told of each of `rows`. */
+function sentence(...rows: SeenRow[]): string {
+  let known;
+  for (const row of rows) known = learn(known, row);
+  const last = rows.at(-1)!;
+  return why(last, known!.holds, last.at).join("");
+}
+
+test("a duration has one unit, and loses less than half of its value", () => {
+  const of = [0, 999, 1_000, 119_000, 2 * MIN, 119 * MIN, 2_880 * MIN];
+  const words = ["under 1 s", "under 1 s", "1 s", "119 s", "2 min", "119 min"];
+  assertEquals(of.map(time), [...words, "2 days"]);
+});
+
+test("the page says whether a lock ends by itself", () => {
+  const start =
+    "The first waiter has waited 4 min. a has held the lock for 5 min";
+  assertEquals(
+    sentence(row()),
+    `${start}. The lease expires in 30 s unless it is renewed.`,
+  );
+  assertEquals(
+    sentence(row({ remainingMs: 20_000 }), row({ at: 2_000 })),
+    `${start}. The lease is still being renewed, so it will not expire.`,
+  );
+  assertEquals(
+    sentence(
+      row({ remainingMs: 20_000 }),
+      row({ at: 2_000 }),
+      row({ at: 22_000, remainingMs: 10_000 }),
+    ),
+    `${start}. A renewal is overdue, and the lease expires in 10 s.`,
+  );
+  const { remainingMs: _, ...endless } = row();
+  assertEquals(sentence(endless), `${start}. The lock never expires.`);
+});
+
+test("a lock that was extended manually is not said to be renewed", () => {
+  const kept = { leaseMs: 30_000, autoExtend: true, remainingMs: 60 * MIN };
+  const [hold] = learn(undefined, row(kept)).holds;
+  assertEquals([hold.isRenewed, hold.isOverdue], [false, false]);
+});
+
+test("the page says who else holds a lock, and when nobody does", () => {
+  const holders = ["a", "c", "d"].map((label) => (
+    { id: label, label, heldMs: 5 * MIN, remainingMs: 30_000 }
+  ));
+  assertEquals(
+    sentence(row({ holders })),
+    "The first waiter has waited 4 min. a and 2 more have held the lock for 5 min. " +
+      "The lease expires in 30 s unless it is renewed.",
+  );
+  assertEquals(
+    sentence(row({ held: false })),
+    "The first waiter has waited 4 min. Nobody holds the lock now.",
+  );
+});
+
+test("the page says that the queue moves if somebody got the lock lately", () => {
+  assertEquals(
+    sentence(row({ heldMs: 20_000 })),
+    "The first waiter has waited 4 min. a acquired the lock 20 s ago, so the queue is moving.",
+  );
+  // Whoever held it before the first waiter came says nothing about the queue.
+  const line = [{ label: "b", waitedMs: 15_000 }];
+  assertEquals(
+    sentence(row({ heldMs: 20_000, line })),
+    "The first waiter has waited 15 s. a has held the lock for 20 s. " +
+      "The lease expires in 30 s unless it is renewed.",
+  );
+});
+
+/** What a release of the first hold of `row` does. */
+function effectsOf(row: SeenRow): string[] {
+  const { holds } = learn(undefined, row);
+  return effects(row, holds, holds[0]);
+}
+
+test("the page explains the effects of releasing a lock", () => {
+  const stays = "can keep writing at the same time as the next holder. " +
+    "Stop that process first if you can.";
+  assertEquals(effectsOf(row()), [
+    "The next waiter, b, will acquire the lock immediately.",
+    `Releasing the lock does not stop a, which may take a while to notice and ${stays}`,
+  ]);
+  const { label: _, ...foreign } = row({ isForeign: true, line: [] });
+  assertEquals(
+    effectsOf(foreign),
+    [
+      "The next caller can acquire the lock.",
+      `Releasing the lock does not stop another program, which may never notice and ${stays}`,
+    ],
+  );
+  const holders = ["a", "c"].map((id) => ({ id, label: id, remainingMs: 9 }));
+  const line = [{ kind: "exclusive", waitedMs: 1 } as const];
+  const [next] = effectsOf(row({ kind: "shared", holders, line }));
+  assertEquals(
+    next,
+    "The next waiter will acquire the lock after the other holders release it.",
+  );
+  const others = [{ kind: "permits", label: "d", waitedMs: 1 } as const];
+  assertEquals(
+    effectsOf(row({ kind: "permits", holders, line: others }))[0],
+    "The next waiter, d, will acquire the lock immediately.",
+  );
+});
+
+test("a lock whose holder waits for another one is not the problem", () => {
+  const first = row({ waitsFor: "lock:b" });
+  const second = row({
+    key: "lock:b",
+    line: [{ label: "a", waitedMs: 3 * MIN }],
+  });
+  const calm = row({ key: "lock:c", waiting: 0, line: [] });
+  const culprit = culpritOf([calm, first, second], 0);
+  assertEquals(culprit, { row: second, isDeadlock: false });
+  assertEquals(culpritOf([calm], 0), undefined);
+});
+
+test("holders that wait for each other are reported as a deadlock", () => {
+  const first = row({ waitsFor: "lock:b" });
+  const second = row({ key: "lock:b", label: "b", waitsFor: "lock:a" });
+  assertEquals(culpritOf([first, second], 0)?.isDeadlock, true);
+  const { holds } = learn(undefined, first);
+  assertEquals(
+    why(first, holds, 0, true)[2].includes("waiting for lock:b, whose holder"),
+    true,
+  );
+});
+
+test("the tab remembers who held a lock, and since when it saw them", () => {
+  const { heldMs: _, ...first } = row();
+  const { heldMs: __, ...second } = row({ id: "2", label: "c", at: 3_000 });
+  const known = learn(learn(undefined, first), second);
+  const [{ name, isExact }] = known.holds;
+  // It saw the lock without this hold.
+  assertEquals({ name, isExact }, { name: "c", isExact: true });
+  const [past] = known.past;
+  assertEquals([past.name, past.isExact, past.until], ["a", false, 3_000]);
+});

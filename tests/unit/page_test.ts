@@ -1,0 +1,210 @@
+/**
+ * The status page shows locks, reports failures, and releases a lock only for an authorised
+ * request.
+ */
+import { assert, assertEquals, assertThrows } from "@std/assert";
+
+import { acquireLock, listLocks, type LockTarget } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { lockPage, type LockPageOptions } from "@dreamer/utils/lock/page";
+import { PostgresBackend } from "../../src/backends/postgres/backend.ts";
+import type { View } from "../../src/page/view.ts";
+import { installFakeTime } from "../support/fake_time.ts";
+import { test } from "../support/test.ts";
+
+const URL = "http://locks.example/admin/locks";
+const KEY = "lock:report:7";
+
+async function viewOf(
+  on: LockTarget,
+  query = "",
+  options?: LockPageOptions,
+): Promise<View> {
+  const answer = await lockPage(on, options)(
+    new Request(`${URL}?part=data&${query}`),
+  );
+  assertEquals(answer.status, 200);
+  return await answer.json();
+}
+
+test("the page tells who holds a lock, and never its owner", async () => {
+  const here = memory();
+  await using lock = await acquireLock(here, KEY, { label: "<b>web-3</b>" });
+  const { owner } = (await here.inspect!(KEY)) as { owner: string };
+  const { rows, total, canRelease } = await viewOf(here);
+  assertEquals([total, canRelease], [1, false]);
+  assertEquals([rows[0].key, rows[0].label], [KEY, "<b>web-3</b>"]);
+  assert(!JSON.stringify(rows).includes(owner.slice(0, 12)));
+  lock.assertHeld();
+});
+
+test("the page finds keys and labels, and shows nothing but its pattern", async () => {
+  const here = memory();
+  const label = "web-3 pays";
+  await using _a = await acquireLock(here, "lock:order:17:paid", { label });
+  await using _b = await acquireLock(here, "lock:order:18");
+  await using _c = await acquireLock(here, "secret:17");
+  const found = async (query: string) =>
+    (await viewOf(here, query)).rows.map(({ key }) => key);
+  assertEquals((await found("")).length, 2);
+  for (const text of ["17", "WEB-3", "order*paid", "web*pays"]) {
+    assertEquals(await found(`q=${text}`), ["lock:order:17:paid"]);
+  }
+  assertEquals(await found("q=paid*order"), []);
+  const { rows } = await viewOf(here, "lock=secret:17&q=none");
+  assertEquals(rows.map(({ key, held }) => [key, held]), [[
+    "secret:17",
+    false,
+  ]]);
+});
+
+test("the data of the page names the pattern that was searched", async () => {
+  assertEquals((await viewOf(memory())).pattern, "lock:*");
+  const options = { pattern: "job:*" };
+  assertEquals((await viewOf(memory(), "", options)).pattern, "job:*");
+});
+
+/** Tries to release the lock of `KEY`; gives the status, and whether it is held. */
+async function tryRelease(
+  headers: Record<string, string>,
+  options: LockPageOptions = { canRelease: () => true },
+  method = "POST",
+): Promise<[number, boolean]> {
+  const here = memory();
+  const lock = await acquireLock(here, KEY);
+  const { id } = (await viewOf(here)).rows[0];
+  const query = new URLSearchParams({ part: "release", key: KEY, id: id! });
+  const request = new Request(`${URL}?${query}`, { method, headers });
+  const { status } = await lockPage(here, options)(request);
+  return [status, !await lock.release()];
+}
+
+const OWN = { "x-lock-page": "1" };
+
+test("the page releases a lock only if canRelease allows it", async () => {
+  assertEquals(await tryRelease(OWN), [200, true]);
+  const origin = "http://locks.example";
+  assertEquals(await tryRelease({ ...OWN, origin }), [200, true]);
+  const site = "same-origin";
+  assertEquals(await tryRelease({ ...OWN, "sec-fetch-site": site }), [
+    ...[200, true] as const,
+  ]);
+  assertEquals(await tryRelease(OWN, {}), [403, false]);
+  const canRelease = () => Promise.resolve(false);
+  assertEquals(await tryRelease(OWN, { canRelease }), [403, false]);
+});
+
+test("no request of another site releases a lock", async () => {
+  const foreign: Record<string, string>[] = [
+    {},
+    { origin: "http://evil.example" },
+    { ...OWN, origin: "http://evil.example" },
+    { ...OWN, origin: "null" },
+    { ...OWN, "sec-fetch-site": "cross-site" },
+    { ...OWN, "sec-fetch-site": "same-site" },
+  ];
+  for (const headers of foreign) {
+    assertEquals(await tryRelease(headers), [403, false]);
+  }
+  assertEquals(await tryRelease(OWN, undefined, "GET"), [405, false]);
+});
+
+test("the page does not release the lock of the next holder", async () => {
+  const here = memory();
+  const page = lockPage(here, { canRelease: () => true });
+  const first = await acquireLock(here, KEY);
+  const { id } = (await viewOf(here)).rows[0];
+  await first.release();
+  await using next = await acquireLock(here, KEY);
+  const query = new URLSearchParams({ part: "release", key: KEY, id: id! });
+  const request = new Request(`${URL}?${query}`, {
+    method: "POST",
+    headers: OWN,
+  });
+  assertEquals((await page(request)).status, 409);
+  next.assertHeld();
+  assertEquals((await here.inspect!(KEY)).owner !== undefined, true);
+});
+
+test("nothing but the page's own script and style may run", async () => {
+  const page = lockPage(memory());
+  const answer = await page(new Request(URL));
+  const policy = answer.headers.get("content-security-policy")!;
+  assert(policy.includes("default-src 'none'; script-src 'self';"));
+  assert(!policy.includes("unsafe"));
+  const html = await answer.text();
+  assertEquals(html.match(/(src|href)="(?!\?part=|data:,)/g), null);
+  assertEquals(html.match(/ on\w+=|<style| style=/g), null);
+});
+
+test("a nonce of the app is on what the page loads", async () => {
+  const page = lockPage(memory(), { nonce: () => "cmFuZG9t" });
+  const answer = await page(new Request(URL));
+  const policy = answer.headers.get("content-security-policy")!;
+  assert(policy.includes("script-src 'nonce-cmFuZG9t'"));
+  const html = await answer.text();
+  assert(html.includes('<script nonce="cmFuZG9t" src="?part=script"'));
+  assert(html.includes('<link nonce="cmFuZG9t" rel="stylesheet"'));
+  const bad = lockPage(memory(), { nonce: () => '"><script>' });
+  assertEquals((await bad(new Request(URL))).status, 503);
+});
+
+test("script, style and page have less than 20 kB", async () => {
+  const page = lockPage(memory());
+  let size = 0;
+  for (const part of ["", "?part=script", "?part=style"]) {
+    const answer = await page(new Request(URL + part));
+    size += (await answer.arrayBuffer()).byteLength;
+  }
+  assert(size < 20_000, `${size} bytes`);
+});
+
+test("lockPage() names a bad argument", () => {
+  const bad: [unknown, string][] = [
+    [{ patern: "x" }, 'unknown option "patern"'],
+    [{ pattern: "" }, "pattern must not be empty"],
+    [{ pattern: 7 }, "pattern must be a string, got 7"],
+    [{ canRelease: true }, "canRelease must be a function, got a boolean"],
+    [{ nonce: "abc" }, "nonce must be a function, got a string"],
+  ];
+  for (const [options, message] of bad) {
+    const set = () => lockPage(memory(), options as LockPageOptions);
+    assertThrows(set, Error, message);
+  }
+});
+
+test("the page says why there is no reply", async () => {
+  const here = memory();
+  here.scan = () => {
+    throw new Error("the server is down");
+  };
+  const answer = await lockPage(here)(new Request(`${URL}?part=data`));
+  assertEquals(answer.status, 503);
+  assertEquals(await answer.json(), { error: "the server is down" });
+});
+
+test("a search that has failed is made again, and not mistaken for one that found nothing", async () => {
+  const here = memory();
+  await using _ = await acquireLock(here, KEY);
+  const { scan } = here;
+  here.scan = () => {
+    throw new Error("no answer");
+  };
+  const page = lockPage(here);
+  const ask = () => page(new Request(`${URL}?part=data`));
+  assertEquals((await ask()).status, 503);
+  here.scan = scan;
+  assertEquals((await (await ask()).json()).total, 1);
+});
+
+test("listLocks() and the page report an unresponsive PostgreSQL", async () => {
+  const silence = () => new Promise<never>(() => {});
+  const on = new PostgresBackend({ call: silence, run: silence });
+  const request = new Request("http://127.0.0.1/?part=data");
+  const ends: string[] = [];
+  using clock = installFakeTime();
+  listLocks(on, "*").next().catch((error) => ends.push(error.code));
+  void lockPage(on)(request).then(({ status }) => ends.push(`${status}`));
+  await clock.tickAsync(7_000);
+  assertEquals(ends.sort(), ["503", "LOCK_BACKEND"]);
+});
