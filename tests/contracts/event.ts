@@ -1,6 +1,6 @@
 /**
- * What an observer is told, wherever a lock lives: each transition once, in
- * order, as it happens, and never who the owner is.
+ * The contract of `onEvent` on any backend: an observer receives each transition once and in
+ * order, and no event reveals the lock's owner.
  */
 import {
   assert,
@@ -28,7 +28,7 @@ export interface World extends AsyncDisposable {
   on: Backend;
   /** Lets `ms` go by, timers included. */
   pass(ms: number): Promise<void>;
-  /** While true, no command gets an answer: each fails at once. */
+  /** While true, every command fails immediately. */
   fail(isDown: boolean): void | Promise<void>;
 }
 
@@ -113,14 +113,14 @@ export function eventContract(
     }
   }
 
-  tells("acquired and released, once each", async ({
+  tells("`acquired` and `released` are each emitted once", async ({
     on,
     key,
     label,
     told,
     pass,
   }) => {
-    const lock = await acquireLock(on, key, { ttl: 10, label });
+    const lock = await acquireLock(on, key, { ttl: 60, label });
     assertEquals(told.types, ["acquired"]);
     assertEquals(told.only("acquired").fencingToken, undefined);
     await pass(30);
@@ -131,51 +131,60 @@ export function eventContract(
     assert(heldMs >= 29, `held for ${heldMs} ms`);
   });
 
-  tells("the fencing token", async ({ on, key, label, told }) => {
-    const lock = await acquireLock(on, key, { label, fencing: true });
-    assertEquals(told.only("acquired").fencingToken, lock.fencingToken);
-    assert(lock.fencingToken! > 0);
-    await lock.release();
-  });
+  tells(
+    "`acquired` has the fencing token",
+    async ({ on, key, label, told }) => {
+      const lock = await acquireLock(on, key, { label, fencing: true });
+      assertEquals(told.only("acquired").fencingToken, lock.fencingToken);
+      assert(lock.fencingToken! > 0);
+      await lock.release();
+    },
+  );
 
   for (const throwOnFail of [true, false]) {
     const as = throwOnFail ? "an error" : "null";
-    tells(`refused, where it is ${as}`, async ({ on, key, label, told }) => {
-      const lock = await acquireLock(on, key, { ttl: 30, label });
-      const options = { throwOnFail, label };
-      await acquireLock(on, key, options).catch(() => {});
-      assertEquals(told.types, ["acquired", "refused"]);
-      await withLock(on, key, () => {}, options).catch(() => {});
-      assertEquals(told.types, ["acquired", "refused", "refused"]);
-      for (const { type, ...rest } of told.events) {
-        if (type !== "refused" || !("retryAfterMs" in rest)) continue;
-        const { retryAfterMs = 1 } = rest;
-        assert(retryAfterMs > 0 && retryAfterMs <= 30_000);
-      }
-      await lock.release();
-    });
+    tells(
+      `a refusal that gives ${as} is emitted`,
+      async ({ on, key, label, told }) => {
+        const lock = await acquireLock(on, key, { ttl: 30, label });
+        const options = { throwOnFail, label };
+        await acquireLock(on, key, options).catch(() => {});
+        assertEquals(told.types, ["acquired", "refused"]);
+        await withLock(on, key, () => {}, options).catch(() => {});
+        assertEquals(told.types, ["acquired", "refused", "refused"]);
+        for (const { type, ...rest } of told.events) {
+          if (type !== "refused" || !("retryAfterMs" in rest)) continue;
+          const { retryAfterMs = 1 } = rest;
+          assert(retryAfterMs > 0 && retryAfterMs <= 30_000);
+        }
+        await lock.release();
+      },
+    );
   }
 
-  tells("withLock(): acquired before fn, released after", async ({
-    on,
-    key,
-    label,
-    told,
-  }) => {
-    await withLock(on, key, () => {
-      assertEquals(told.types, ["acquired"]);
-    }, { label });
-    assertEquals(told.types, ["acquired", "released"]);
-    const bad = new Error("fn failed");
-    await withLock(on, key, () => Promise.reject(bad), { label })
-      .catch((error) => assertStrictEquals(error, bad));
-    assertEquals(told.types.slice(2), ["acquired", "released"]);
-    // Released by fn: not once more by us.
-    await withLock(on, key, (lock) => lock.release(), { label });
-    assertEquals(told.types.slice(4), ["acquired", "released"]);
-  });
+  tells(
+    "withLock() emits `acquired` before fn and `released` after it",
+    async ({
+      on,
+      key,
+      label,
+      told,
+    }) => {
+      await withLock(on, key, () => {
+        assertEquals(told.types, ["acquired"]);
+      }, { label });
+      assertEquals(told.types, ["acquired", "released"]);
+      const bad = new Error("fn failed");
+      await withLock(on, key, () => Promise.reject(bad), { label })
+        .catch((error) => assertStrictEquals(error, bad));
+      assertEquals(told.types.slice(2), ["acquired", "released"]);
+      // Released by fn: not once more by us.
+      await withLock(on, key, (lock) => lock.release(), { label });
+      assertEquals(told.types.slice(4), ["acquired", "released"]);
+    },
+  );
 
-  tells("`await using`: released at the end of the block", async ({
+  tells("`await using` emits `released` at the end of the block", async ({
     on,
     key,
     label,
@@ -188,7 +197,7 @@ export function eventContract(
     assertEquals(told.types, ["acquired", "released"]);
   });
 
-  tells("a release and the next hold in the order of the server", async ({
+  tells("`released` comes before the next holder's `acquired`", async ({
     on,
     key,
     label,
@@ -210,7 +219,7 @@ export function eventContract(
     }
   });
 
-  tells("extended, by hand", async ({ on, key, label, told }) => {
+  tells("extend() emits `extended`", async ({ on, key, label, told }) => {
     const lock = await acquireLock(on, key, { ttl: 30, label });
     await lock.extend(40);
     assertEquals(told.only("extended").ttlMs, 40_000);
@@ -219,7 +228,7 @@ export function eventContract(
     await lock.release();
   });
 
-  tellsOverTime("extended, in the background, with nobody looking", async ({
+  tellsOverTime("each renewal emits `extended`", async ({
     on,
     key,
     label,
@@ -236,8 +245,8 @@ export function eventContract(
   });
 
   for (const looks of [false, true]) {
-    const how = looks ? "with everybody looking" : "with nobody looking";
-    tellsOverTime(`lost as expired, when it is, ${how}`, async ({
+    const how = looks ? "if the handle is polled" : "if the handle is idle";
+    tellsOverTime(`an expiry is emitted on time, ${how}`, async ({
       on,
       key,
       label,
@@ -273,13 +282,13 @@ export function eventContract(
       assert((await on.tryAcquire(claim)).granted);
     };
 
-    tells(`lost as ${reason}, by extend()`, async ({
+    tells(`extend() emits the loss of a ${reason} lock`, async ({
       on,
       key,
       label,
       told,
     }) => {
-      const lock = await acquireLock(on, key, { ttl: 10, label });
+      const lock = await acquireLock(on, key, { ttl: 60, label });
       await others(on, lock);
       const error = await assertRejects(() => lock.extend(), LockLostError);
       assertStrictEquals(told.only("lost").error, error);
@@ -288,7 +297,7 @@ export function eventContract(
       assertEquals(told.types, ["acquired", "lost"]);
     });
 
-    tellsOverTime(`lost as ${reason}, by a renewal`, async ({
+    tellsOverTime(`a renewal emits the loss of a ${reason} lock`, async ({
       on,
       key,
       label,
@@ -308,7 +317,7 @@ export function eventContract(
     });
   }
 
-  tellsOverTime("lost as max-hold, however often it was renewed", async ({
+  tellsOverTime("maxHoldMs emits `lost`, despite renewals", async ({
     on,
     key,
     label,
@@ -330,7 +339,7 @@ export function eventContract(
     assertEquals(told.types.at(-1), "lost");
   });
 
-  tellsOverTime("extend-failed for each try, then lost as unreachable", async ({
+  tellsOverTime("failed renewals emit `extend-failed`, then `lost`", async ({
     on,
     key,
     label,
@@ -357,64 +366,74 @@ export function eventContract(
     await lock.release();
   });
 
-  tells("extend-failed, by hand; the lock is held on", async ({
-    on,
-    key,
-    label,
-    told,
-    fail,
-  }) => {
-    const lock = await acquireLock(on, key, { ttl: 20, label });
-    await fail(true);
-    const error = await assertRejects(() => lock.extend(), LockBackendError);
-    assertStrictEquals(told.only("extend-failed").error, error);
-    assert(lock.isAcquired());
-    await fail(false);
-    assertEquals(await lock.release(), true);
-    assertEquals(told.types, ["acquired", "extend-failed", "released"]);
-  });
-
-  tells("release-failed, then released by the next try", async ({
-    on,
-    key,
-    label,
-    told,
-    fail,
-  }) => {
-    const lock = await acquireLock(on, key, { ttl: 20, label });
-    await fail(true);
-    const error = await assertRejects(() => lock.release(), LockBackendError);
-    assertStrictEquals(told.only("release-failed").error, error);
-    await fail(false);
-    assertEquals(await lock.release(), true);
-    assertEquals(told.types, ["acquired", "release-failed", "released"]);
-  });
-
-  tells("release-failed once, where fn's outcome wins", async ({
-    on,
-    key,
-    label,
-    told,
-    pass,
-    fail,
-  }) => {
-    const options = { ttl: 20, label };
-    const value = await withLock(on, key, async () => {
+  tells(
+    "a failed extend() emits `extend-failed`, and the lock stays held",
+    async ({
+      on,
+      key,
+      label,
+      told,
+      fail,
+    }) => {
+      const lock = await acquireLock(on, key, { ttl: 60, label });
       await fail(true);
-      return "done";
-    }, options);
-    assertEquals(value, "done");
-    assertInstanceOf(told.only("release-failed").error, LockBackendError);
-    await fail(false);
-    // It is tried again in the background, which is no affair of the observer.
-    const free = { key, owner: "somebody-else", ttlMs: 1_000 };
-    while (!(await on.tryAcquire(free)).granted) await pass(10);
-    await on.release(free);
-    assertEquals(told.types, ["acquired", "release-failed"]);
-  });
+      const error = await assertRejects(() => lock.extend(), LockBackendError);
+      assertStrictEquals(told.only("extend-failed").error, error);
+      assert(lock.isAcquired());
+      await fail(false);
+      assertEquals(await lock.release(), true);
+      assertEquals(told.types, ["acquired", "extend-failed", "released"]);
+    },
+  );
+
+  tells(
+    "a failed release() emits `release-failed`, and its retry `released`",
+    async ({
+      on,
+      key,
+      label,
+      told,
+      fail,
+    }) => {
+      const lock = await acquireLock(on, key, { ttl: 60, label });
+      await fail(true);
+      const error = await assertRejects(() => lock.release(), LockBackendError);
+      assertStrictEquals(told.only("release-failed").error, error);
+      await fail(false);
+      assertEquals(await lock.release(), true);
+      assertEquals(told.types, ["acquired", "release-failed", "released"]);
+    },
+  );
+
+  tells(
+    "withLock() emits `release-failed` once, and returns fn's result",
+    async ({
+      on,
+      key,
+      label,
+      told,
+      pass,
+      fail,
+    }) => {
+      // Longer than the test may take, so that only a release can free the key.
+      const options = { ttl: 120, label };
+      const value = await withLock(on, key, async () => {
+        await fail(true);
+        return "done";
+      }, options);
+      assertEquals(value, "done");
+      assertInstanceOf(told.only("release-failed").error, LockBackendError);
+      await fail(false);
+      // It is tried again in the background, which is no affair of the observer.
+      const free = { key, owner: "somebody-else", ttlMs: 60_000 };
+      while (!(await on.tryAcquire(free)).granted) await pass(10);
+      await on.release(free);
+      assertEquals(told.types, ["acquired", "release-failed"]);
+    },
+  );
 
   tellsOverTime(
-    "nothing after a release",
+    "no event follows a release",
     async ({ on, key, label, told, pass }) => {
       const locks: DistributedLock[] = [];
       for (const autoExtend of [true, false]) {
@@ -439,7 +458,7 @@ export function eventContract(
   );
 
   tellsOverTime(
-    "nothing of a lock that was handed over, but by who has it",
+    "after a handover, only the resumed handle emits events",
     async ({
       on,
       key,

@@ -1,7 +1,4 @@
-/**
- * What `once()` does, wherever results are stored: one suite for callers of one
- * process and of two.
- */
+/** The contract of `once()` on any backend, for callers in one process and in two. */
 import {
   assert,
   assertEquals,
@@ -81,7 +78,7 @@ export function onceContract(
       });
       // What is there for those who waited would expire by itself.
       await forgetResult(world.here.on, key);
-    }, { allowTimers: "who waited is subscribed for a second more" });
+    }, { allowTimers: "a waiter stays subscribed for a second" });
   }
 
   runs(
@@ -135,7 +132,7 @@ export function onceContract(
   );
 
   runs(
-    "with `stale` the old result is there at once, while one caller renews it",
+    "`stale` returns the old result immediately, while one caller refreshes it",
     async ({ here, there, key }) => {
       let count = 0;
       const work = task(() => ++count);
@@ -185,7 +182,7 @@ export function onceContract(
   });
 
   runs(
-    "an error of fn is for the callers of its process, and not stored",
+    "an error of fn reaches the callers in its process, and is not stored",
     async ({
       here,
       there,
@@ -211,7 +208,7 @@ export function onceContract(
   );
 
   runs(
-    "what is no JSON value is an error that names it, and frees the lock",
+    "a result that is not JSON is rejected with its path, and the lock is released",
     async ({
       here,
       there,

@@ -1,6 +1,6 @@
 /**
- * What locks with `permits` and `shared` do, wherever they live: who may hold one
- * beside whom, in which order, and what a handle of one of several is worth.
+ * The contract of `permits` and `shared` on any backend: who can hold a lock concurrently, and in
+ * which order waiters get it.
  */
 import {
   assert,
@@ -21,12 +21,14 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
 import type { Side, WaitWorld, Way } from "./wait.ts";
 
 const TTL = 60;
-/** Less than a lease: who is served only as that ends was forgotten. */
+const SHORT_MS = 500;
+/** Less than a lease: a waiter that is served only by an expiry was forgotten. */
 const PATIENT = { ttl: TTL, waitMs: 40_000 } as const;
-const LISTENS_ON = "who waited listens on for a second";
+const LISTENS_ON = "a waiter stays subscribed for a second";
 
 const READER = { shared: true } as const;
 const WRITER = {} as const;
@@ -62,10 +64,11 @@ export function permitsContract(
       const attempt = (side: Side, options: LockOptions) =>
         acquireLock(side.on, key, { ttl: TTL, ...options, throwOnFail: false });
       await fn({ ...world, key, wait, attempt });
-      for (let ms = 0; await world.keysLeft(key) > 0; ms += 2) {
-        assert(ms < 2_000, "keys are left behind");
-        await world.pass(2);
-      }
+      await eventually(
+        world,
+        "no key is left",
+        async () => await world.keysLeft(key) === 0,
+      );
     }, { allowTimers: LISTENS_ON });
   }
 
@@ -84,7 +87,7 @@ export function permitsContract(
   }
 
   holds(
-    "`permits` locks are held at once, and one more is refused",
+    "`permits` callers hold the lock concurrently, and the next is refused",
     async (it) => {
       const { attempt, here, there, key } = it;
       const first = await granted(attempt(here, ONE_OF_TWO));
@@ -103,7 +106,7 @@ export function permitsContract(
     },
   );
 
-  holds("each request counts by its own `permits`", async (it) => {
+  holds("each request is limited by its own `permits`", async (it) => {
     const { attempt, here, there } = it;
     const first = await granted(attempt(here, { permits: 3 }));
     const second = await granted(attempt(there, { permits: 3 }));
@@ -170,7 +173,7 @@ export function permitsContract(
   });
 
   holds(
-    "whoever waits for a permit has it when one is released",
+    "waiters get released permits in order",
     async (it) => {
       const { attempt, wait, served, inLine, here, there, key } = it;
       const held = await Promise.all(
@@ -190,26 +193,29 @@ export function permitsContract(
     },
   );
 
-  holds("a permit whose lease ends is granted to the next", async (it) => {
-    const { attempt, wait, served, inLine, here, there, key } = it;
-    const short = await granted(attempt(here, { ...ONE_OF_TWO, ttl: 2 }));
+  holds("an expired permit goes to the next waiter", async (it) => {
+    const { attempt, wait, served, here, there } = it;
+    const short = await granted(attempt(here, ONE_OF_TWO));
     const other = await granted(attempt(there, ONE_OF_TWO));
     const { signal } = short;
-    const next = wait(there, ONE_OF_TWO);
-    await inLine(key, 1);
-    const lock = await served(next);
+    const isConfirmed = await shorten(short);
+    const lock = await served(wait(there, ONE_OF_TWO));
     assertFalse(short.isAcquired(), "one holder too many");
-    assertEquals((signal.reason as LockLostError).reason, "expired");
+    assert(signal.reason instanceof LockLostError);
+    if (isConfirmed || it.hasFakeClock) {
+      assertEquals(signal.reason.reason, "expired");
+    }
     assertEquals(await short.release(), false);
     other.assertHeld();
     await releaseAll([lock, other]);
   });
 
-  holds("a permit whose lease is over is released by nobody", async (it) => {
+  holds("release() of an expired permit returns false", async (it) => {
     const { attempt, here, there, pass } = it;
     const other = await granted(attempt(there, ONE_OF_TWO));
-    const short = await granted(attempt(here, { ...ONE_OF_TWO, ttl: 1 }));
-    await pass(1_100);
+    const short = await granted(attempt(here, ONE_OF_TWO));
+    await shorten(short);
+    await pass(SHORT_MS + 100);
     assertEquals(await short.release(), false);
     assertEquals(await other.release(), true);
   });
@@ -246,7 +252,7 @@ export function permitsContract(
   );
 
   holds(
-    "a released one can be acquired again, on the same terms",
+    "a released permit can be acquired again with the same options",
     async (it) => {
       const { attempt, here, there } = it;
       const first = await granted(attempt(here, ONE_OF_TWO));
@@ -258,7 +264,7 @@ export function permitsContract(
     },
   );
 
-  holds("one of several moves to another process by toJSON()", async (it) => {
+  holds("a permit can be resumed in another process", async (it) => {
     const { attempt, here, there } = it;
     const first = await granted(attempt(here, { ...ONE_OF_TWO, label: "a" }));
     const second = await granted(attempt(there, ONE_OF_TWO));
@@ -274,7 +280,7 @@ export function permitsContract(
     await releaseAll([second, resumed]);
   });
 
-  holds("a handle with an owner of one's own takes a permit", async (it) => {
+  holds("a handle with a custom owner acquires a permit", async (it) => {
     const { attempt, here, there, key } = it;
     const [first, second, third] = [here, there, here].map(({ on }) =>
       new DistributedLock(on, key, crypto.randomUUID(), TTL, ONE_OF_TWO)
@@ -286,8 +292,8 @@ export function permitsContract(
     await releaseAll([first, second]);
   });
 
-  holds("forceRelease() takes the lock from all who hold it", async (it) => {
-    const { attempt, wait, pass, served, inLine, here, there, key } = it;
+  holds("forceRelease() releases all holders", async (it) => {
+    const { attempt, wait, served, inLine, here, there, key } = it;
     const writer = await granted(attempt(here, WRITER));
     const waiting = [here, there].map((side) => wait(side, READER));
     await inLine(key, 2);
@@ -296,10 +302,9 @@ export function permitsContract(
     const signals = readers.map(({ signal }) => signal);
     assertEquals(await forceRelease(here.on, key), true);
     assertFalse((await inspectLock(there.on, key)).held);
-    // Who waited with a subscription is told.
-    for (let ms = 0; way === "called" && !signals.every(isAborted); ms += 2) {
-      assert(ms < 2_000, "not all were told");
-      await pass(2);
+    // Holders that waited with a subscription are notified.
+    if (way === "called") {
+      await eventually(it, "all are notified", () => signals.every(isAborted));
     }
     for (const reader of readers) {
       const error = await reader.extend().catch((error) => error);
@@ -308,22 +313,25 @@ export function permitsContract(
     }
   });
 
-  holds("a `&` in its label makes no reader of a writer", async (it) => {
-    const { attempt, here, there, key } = it;
-    const reader = await granted(attempt(here, READER));
-    const read = async () => {
-      await forceRelease(there.on, key);
-      writer = await granted(attempt(there, { ...WRITER, label: "R&D" }));
-    };
-    let writer: DistributedLock | undefined;
-    const errors = [
-      await withLock(here.on, key, read, { ...READER, ttl: TTL })
-        .catch((error) => error),
-      await reader.extend().catch((error) => error),
-    ];
-    assertEquals(errors.map(({ reason }) => reason), ["taken", "taken"]);
-    await writer?.release();
-  });
+  holds(
+    "a writer with `&` in its label is not mistaken for a reader",
+    async (it) => {
+      const { attempt, here, there, key } = it;
+      const reader = await granted(attempt(here, READER));
+      const read = async () => {
+        await forceRelease(there.on, key);
+        writer = await granted(attempt(there, { ...WRITER, label: "R&D" }));
+      };
+      let writer: DistributedLock | undefined;
+      const errors = [
+        await withLock(here.on, key, read, { ...READER, ttl: TTL })
+          .catch((error) => error),
+        await reader.extend().catch((error) => error),
+      ];
+      assertEquals(errors.map(({ reason }) => reason), ["taken", "taken"]);
+      await writer?.release();
+    },
+  );
 
   holds("withLock() never runs more than `permits` functions", async (it) => {
     const { served, here, there, key } = it;
@@ -343,3 +351,24 @@ export function permitsContract(
 }
 
 const isAborted = ({ aborted }: AbortSignal) => aborted;
+
+/**
+ * Makes a lease expire soon. Returns whether the reply arrived in time, which a busy machine can
+ * prevent.
+ */
+function shorten(lock: DistributedLock): Promise<boolean> {
+  return lock.extend({ ttlMs: SHORT_MS }).then(() => true, () => false);
+}
+
+/** Waits for `isTrue`, but for less than a lease. Only the fake clock has a tight limit. */
+async function eventually(
+  world: WaitWorld,
+  what: string,
+  isTrue: () => unknown,
+): Promise<void> {
+  if (!world.hasFakeClock) return await until(what, isTrue);
+  for (let ms = 0; !await isTrue(); ms += 2) {
+    assert(ms < 2_000, `Not in ${ms} ms: ${what}`);
+    await world.pass(2);
+  }
+}

@@ -1,4 +1,4 @@
-/** Backends with different values of `keyPrefix` share a database, and nothing in it. */
+/** `keyPrefix` on PostgreSQL: backends with different prefixes share a database, but no locks. */
 import {
   assert,
   assertEquals,
@@ -31,7 +31,10 @@ import {
   postgres,
   type PostgresOptions,
 } from "@dreamer/utils/lock/postgres";
-import { type OpenPostgres, pgKind } from "../support/postgres_clients.ts";
+import {
+  type OpenPostgres,
+  runtimePostgresClients,
+} from "../support/postgres_clients.ts";
 import {
   type PostgresServer,
   startPostgres,
@@ -39,11 +42,12 @@ import {
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
+const [kind] = runtimePostgresClients;
 let server: PostgresServer;
 let db: OpenPostgres;
 before(async () => {
   server = await startPostgres();
-  db = await pgKind.open(server.url);
+  db = await kind.open(server.url);
 });
 after(async () => {
   await db.close();
@@ -122,7 +126,7 @@ test(
     assertEquals((await waiter).key, "q");
     assert(await (await waiter).release());
     const unprefixed = "SELECT FROM dreamer_lock.locks WHERE key = 'q'";
-    assertEquals(await db.query(unprefixed), []);
+    assertEquals((await db.query(unprefixed)).length, 0);
   },
   { allowTimers: "a waiter listens for another second" },
 );
@@ -170,7 +174,7 @@ test("errors, events and the status page show keys without the prefix", async ()
   });
   assertEquals([...keys], ["lock:shown"]);
 
-  const closed = await pgKind.open(server.url);
+  const closed = await kind.open(server.url);
   await closed.close();
   await assertRejects(
     () => inspectLock(postgres(closed.client, { keyPrefix: "shop:" }), "k"),

@@ -1,11 +1,11 @@
-/** The contract in memory, and what can be seen only there. */
+/** `memory()` keeps the contract of a lock, and behaves like a Redis server. */
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, listLocks } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { lockContract } from "../contracts/lock.ts";
 import { FakeClock } from "../support/fake_clock.ts";
 import { test } from "../support/test.ts";
-import { lockContract } from "../contracts/lock.ts";
 
 const noKeys = () => Promise.resolve(0);
 
@@ -22,7 +22,7 @@ lockContract("memory", () => {
   });
 }, { hasFakeClock: true });
 
-test("memory() reads what is between brackets as Redis does", async () => {
+test("memory() matches brackets in a pattern as Redis does", async () => {
   const on = memory();
   const names = [..."abdz5]-"];
   for (const name of names) await acquireLock(on, `l:${name}`);
@@ -39,13 +39,13 @@ test("memory() reads what is between brackets as Redis does", async () => {
   assertEquals(await found("l:[^a-d]"), "-5]z");
 });
 
-test("memory() makes a world of its own each time", async () => {
+test("each memory() has its own locks", async () => {
   const [here, there] = [memory(), memory()];
   await acquireLock(here, "k");
   await acquireLock(there, "k");
 });
 
-test("memory() forgets locks that nobody asks for again", async () => {
+test("memory() forgets expired locks that nobody uses again", async () => {
   const clock = new FakeClock();
   // What it keeps is in Maps, and shows nowhere else.
   const maps = new Set<Map<unknown, unknown>>();
@@ -69,7 +69,7 @@ test("memory() forgets locks that nobody asks for again", async () => {
   assert(most > 0 && most < 5_000, `${most} are kept`);
 });
 
-test("memory() lowers no fence, and renews nothing to less", async () => {
+test("memory() never lowers a fencing token, and a renewal never shortens a lease", async () => {
   const on = memory({ clock: new FakeClock(0) });
   const claim = { key: "k", owner: "o", ttlMs: 1_000 };
   await on.tryAcquire({ ...claim, ttlMs: 60_000 });
@@ -83,7 +83,7 @@ test("memory() lowers no fence, and renews nothing to less", async () => {
   assertEquals((await on.inspect!("k")).leftMs, 1_000);
 });
 
-test("memory() shortens nothing by an attempt that finds its own lock", async () => {
+test("memory() does not shorten a lease when its owner repeats the attempt", async () => {
   const on = memory({ clock: new FakeClock() });
   const claim = { key: "k", owner: "o", ttlMs: 60_000 };
   for (const [ttlMs, leftMs] of [[60_000, 60_000], [1_000, 60_000]]) {
@@ -92,17 +92,6 @@ test("memory() shortens nothing by an attempt that finds its own lock", async ()
   }
   await on.tryAcquire({ ...claim, ttlMs: 90_000 });
   assertEquals((await on.inspect!("k")).leftMs, 90_000);
-});
-
-test("listLocks() tells of none twice, though a scan may", async () => {
-  const on = memory();
-  await acquireLock(on, "k");
-  on.scan = async function* () {
-    yield* ["k", "free", "k"];
-  };
-  const keys: string[] = [];
-  for await (const { key } of listLocks(on, "*")) keys.push(key);
-  assertEquals(keys, ["k"]);
 });
 
 test("memory() adds exactly to a lease, also if the process is held up meanwhile", async () => {

@@ -1,4 +1,4 @@
-/** `once()` in memory and through every client, and what can be seen only there. */
+/** `once()` and `forgetResult()`, in memory, on Redis and on PostgreSQL. */
 import { assertEquals, assertInstanceOf, assertRejects } from "@std/assert";
 
 import {
@@ -9,12 +9,13 @@ import {
   type RefreshFailedEvent,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { twoOnRedis } from "../contracts/feature_worlds.ts";
+import { onceContract } from "../contracts/once.ts";
 import { runtimeClients } from "../support/clients.ts";
 import { FakeClock } from "../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { onceContract } from "../contracts/once.ts";
-import { twoClients } from "../contracts/wait_worlds.ts";
+import { postgresWorlds } from "./postgres_worlds.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -32,13 +33,11 @@ onceContract("memory", () => {
   });
 });
 
-for (const { name, open } of runtimeClients) {
-  onceContract(name, () =>
-    twoClients(
-      () => open(server.url),
-      (_, ...args) => server.command(...args),
-    ));
+for (const kind of runtimeClients) {
+  onceContract(kind.name, () => twoOnRedis(kind, server));
 }
+
+for (const { name, open } of postgresWorlds()) onceContract(name, open);
 
 test("a result is remembered for no longer than `keep` says", async () => {
   const clock = new FakeClock();
@@ -52,7 +51,7 @@ test("a result is remembered for no longer than `keep` says", async () => {
   assertEquals(await run(), 2);
 });
 
-test("a stale result outlasts a failure, of which an observer is told", async () => {
+test("a failed refresh keeps the stale result, and emits `refresh-failed`", async () => {
   const clock = new FakeClock();
   const errors: unknown[] = [];
   const onEvent = (event: LockEvent | RefreshFailedEvent) => {
@@ -79,7 +78,7 @@ test("a stale result outlasts a failure, of which an observer is told", async ()
   assertInstanceOf(errors[1], TypeError);
 });
 
-test("a result that may be old for ever is renewed after `keep` seconds", async () => {
+test("with `stale: Infinity`, a result is refreshed after `keep` seconds", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   let runs = 0;
@@ -99,10 +98,10 @@ test("a result that may be old for ever is renewed after `keep` seconds", async 
 test("what once() leaves on a server expires", async () => {
   const [{ open }] = runtimeClients;
   await using it = await open(server.url);
-  await once(it.client, "expires", () => "result", { ttl: 5 });
+  await once(it.client, "expires", () => "result", { ttl: 30 });
   const key = "{expires}:result";
   const leftMs = Number(await server.command("PTTL", key));
-  assertEquals(leftMs > 0 && leftMs <= 15_000, true, `${leftMs} ms`);
+  assertEquals(leftMs > 0 && leftMs <= 40_000, true, `${leftMs} ms`);
 });
 
 test("once() over a quorum is refused, with what to use instead", async () => {
@@ -116,4 +115,16 @@ test("once() over a quorum is refused, with what to use instead", async () => {
     'Cannot run "k" once: `on` must be one server, and no quorum, ' +
       `got ${quorum.name}`,
   );
+});
+
+test("a signal cancels once() while the server is unresponsive", async () => {
+  await using frozen = await startRedis();
+  await using it = await runtimeClients[0].open(frozen.url);
+  frozen.freeze();
+  const shutdown = new AbortController();
+  const options = { waitMs: 60_000, signal: shutdown.signal };
+  const result = once(it.client, "report", () => 1, options);
+  shutdown.abort(new Error("SIGTERM"));
+  await assertRejects(() => result, Error, "SIGTERM");
+  frozen.thaw();
 });

@@ -1,4 +1,4 @@
-/** The status page, mounted as `docs/page.md` says. */
+/** `lockPage()`, mounted in each framework as `docs/page.md` describes. */
 import { assertEquals, assertStringIncludes } from "@std/assert";
 import express from "express";
 import { Hono } from "hono";
@@ -50,7 +50,7 @@ async function listen(listener: RequestListener): Promise<[Ask, () => void]> {
   ];
 }
 
-test("the page in Hono", () =>
+test("the status page works in Hono", () =>
   isServed((page) => {
     const app = new Hono();
     app.all(PATH, (c) => page(c.req.raw));
@@ -59,7 +59,7 @@ test("the page in Hono", () =>
     return Promise.resolve([ask, () => {}]);
   }));
 
-test("the page in Express", () =>
+test("the status page works in Express", () =>
   isServed((page) => {
     const app = express();
     app.use(PATH, toNode(page));
@@ -77,9 +77,10 @@ test("the page in Express without toNode() says what is missing", async () => {
   assertStringIncludes(await answer.text(), "toNode()");
 });
 
-test("the page in node:http", () => isServed((page) => listen(toNode(page))));
+test("the status page works in node:http", () =>
+  isServed((page) => listen(toNode(page))));
 
-test("the page in node:http answers a path that is no URL", async () => {
+test("toNode() responds with 400 to an invalid path", async () => {
   const served = await servePage(lockPage(memory()));
   // Not by fetch(): that of Bun mends the path.
   const socket = connect(Number(new URL(served.url).port), "127.0.0.1");
@@ -90,7 +91,7 @@ test("the page in node:http answers a path that is no URL", async () => {
   assertStringIncludes(String(answer), "HTTP/1.1 400");
 });
 
-test("the page as a route of Next.js, which exports a function for each method", () =>
+test("the status page works as a route of Next.js", () =>
   isServed((page) => {
     const route = { GET: page, POST: page };
     const ask: Ask = (query, method = "GET") => {
@@ -110,7 +111,7 @@ const { Bun } = globalThis as unknown as {
   };
 };
 if (Bun !== undefined) {
-  test("the page in Bun.serve()", () =>
+  test("the status page works in Bun.serve()", () =>
     isServed((page) => {
       const options = { port: 0, hostname: "127.0.0.1" };
       const server = Bun.serve({ fetch: page, ...options });

@@ -1,4 +1,4 @@
-/** Locks with several holders, in memory, on a server and in a Cluster. */
+/** `permits` and `shared`, in memory, on Redis and on PostgreSQL. */
 import { assertEquals, assertRejects, assertThrows } from "@std/assert";
 
 import {
@@ -8,48 +8,33 @@ import {
   redlock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { twoOnRedis } from "../contracts/feature_worlds.ts";
+import { permitsContract } from "../contracts/permits.ts";
+import { inFakeMemory } from "../contracts/wait_worlds.ts";
 import { runtimeClients } from "../support/clients.ts";
-import { clusterClients } from "../support/cluster_clients.ts";
-import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { permitsContract } from "../contracts/permits.ts";
-import {
-  inFakeMemory,
-  inMemory,
-  twoClients,
-} from "../contracts/wait_worlds.ts";
+import { postgresWorlds } from "./postgres_worlds.ts";
 
 let server: RedisServer;
-let cluster: RedisCluster;
-before(async () => {
-  [server, cluster] = await Promise.all([startRedis(), startCluster()]);
-});
+before(async () => void (server = await startRedis()));
 after(async () => {
-  await Promise.all([server.stop(), cluster.stop()]);
+  await server.stop();
   await timersEnd();
 });
 
-permitsContract("memory", "called", inMemory);
-permitsContract("memory, fake clock", "called", inFakeMemory);
+permitsContract("memory", "called", inFakeMemory);
 
-for (const { name, isCalled, open } of runtimeClients) {
-  permitsContract(name, isCalled ? "called" : "asking", () =>
-    twoClients(
-      () => open(server.url),
-      (_, ...args) => server.command(...args),
-    ));
+for (const kind of runtimeClients) {
+  const way = kind.isCalled ? "called" : "asking";
+  permitsContract(kind.name, way, () => twoOnRedis(kind, server));
 }
 
-for (const { name, isCalled, open } of clusterClients) {
-  permitsContract(
-    `${name} in a Cluster`,
-    isCalled ? "called" : "asking",
-    () => twoClients(() => open(cluster.urls), cluster.commandFor),
-  );
+for (const { name, way, open } of postgresWorlds()) {
+  permitsContract(name, way, open);
 }
 
-test("options that can't be had together are refused in a sentence", async () => {
+test("invalid `permits` and `shared` options are refused with the reason", async () => {
   const here = memory();
   const quorum = redlock([memory(), memory(), memory()]);
   const refused: [

@@ -1,10 +1,9 @@
-/** A lock that is acquired in one process and goes on in another. */
+/** `toJSON()` and `DistributedLock.resume()`, which hand a held lock over to another process. */
 import {
   assert,
   assertEquals,
   assertFalse,
   assertRejects,
-  assertStrictEquals,
   assertStringIncludes,
   assertThrows,
 } from "@std/assert";
@@ -13,127 +12,61 @@ import {
   acquireLock,
   DistributedLock,
   inspectLock,
-  type IoredisClient,
   LockBackendError,
   LockError,
-  type LockEvent,
   type LockJSON,
   LockLostError,
-  type LockOptions,
   type LockTarget,
-  redis,
   withLock,
 } from "@dreamer/utils/lock";
-import { type ClientKind, clients } from "../support/clients.ts";
-import { type Script, spawnScript } from "../support/process.ts";
+import { memory } from "@dreamer/utils/lock/memory";
+import { runtimeClients } from "../support/clients.ts";
+import { FakeClock } from "../support/fake_clock.ts";
 import { startProxy } from "../support/proxy.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd, timersLeft } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
-const GIVER = new URL("../support/programs/giver.ts", import.meta.url);
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
-after(() => server.stop());
-
-/** Starts the process that acquires `key`, to give it away later. */
-function spawnGiver(kind: ClientKind, key: string, options: LockOptions) {
-  return spawnScript(GIVER, [
-    ...[kind.name, server.url, key],
-    JSON.stringify(options),
-  ]);
-}
-
-/** Has the lock given away: its text, and what the giver says of it then. */
-async function take(giver: Script) {
-  giver.send("give");
-  const { message, after } = await giver.next("gave");
-  return { message: String(message), after };
-}
+after(async () => {
+  await server.stop();
+  await timersEnd();
+});
 
 const exists = (key: string) => server.command("EXISTS", key);
 const leftMs = async (key: string) => Number(await server.command("PTTL", key));
-const isAborted = (signal: AbortSignal) => () => signal.aborted;
 
-const patient: [name: string, fn: () => Promise<void>][] = [];
+for (const kind of runtimeClients) {
+  if (!["ioredis", "redis", "bun"].includes(kind.name)) continue;
+  /** One test, with its own client and key. */
+  const it = (
+    sentence: string,
+    fn: (on: LockTarget, key: string) => Promise<void>,
+  ) =>
+    test(`${kind.name}: ${sentence}`, async () => {
+      await using opened = await kind.open(server.url);
+      await fn(opened.client, `resume:${kind.name}:${sentence}`);
+    });
 
-for (const kind of clients) {
-  if (kind.name !== "ioredis" && kind.name !== "redis") continue;
-  type Story = (on: LockTarget, key: string) => Promise<void>;
-  const live = (sentence: string, fn: Story) => async () => {
-    await using opened = await kind.open(server.url);
-    await fn(opened.client, `hand over:${kind.name}:${sentence}`);
-  };
-
-  /** One test with a client of its own, and a key. */
-  const it = (sentence: string, fn: Story) =>
-    test(`${kind.name}: ${sentence}`, live(sentence, fn));
-  /** The same for one that lets time go by: all of those do it side by side. */
-  const itOverTime = (sentence: string, fn: Story) =>
-    patient.push([`${kind.name}: ${sentence}`, live(sentence, fn)]);
-
-  itOverTime(
-    "a lock outlives the process that gave it away",
+  it(
+    "after toJSON(), a handle neither renews nor releases its lock",
     async (on, key) => {
-      await using giver = spawnGiver(kind, key, {
-        ttl: 10,
-        autoExtend: true,
-        fencing: true,
-        label: "giver",
-      });
-      const { fencingToken } = await giver.next("held");
-      const { message, after } = await take(giver);
-      assertEquals(after, {
-        isAcquired: false,
-        remainingMs: 0,
-        aborted: true,
-        standing: "LOCK_NOT_HELD",
-        freed: false,
-      });
-      const events: LockEvent[] = [];
-      const here = redis(on as IoredisClient, {
-        onEvent: (event) => events.push(event),
-      });
-      const lock = await DistributedLock.resume(here, message);
-      const { signal } = lock;
-      giver.kill();
-      assertEquals((await giver.exited).signal, "SIGKILL");
-      assertEquals(lock.key, key);
-      assertStrictEquals(lock.fencingToken, fencingToken);
-      // A renewal is due after a third of a lease.
-      await until("more than a lease", () => events.length >= 4);
-      const types = [...new Set(events.map(({ type }) => type))];
-      assertEquals(types, ["extended"]);
-      assertEquals(events[0].label, "giver");
-      lock.assertHeld();
-      assertFalse(signal.aborted);
-      const { held, label } = await inspectLock(on, key);
-      assertEquals([held, label], [true, "giver"]);
-      const refused = await acquireLock(on, key, { throwOnFail: false });
-      assertStrictEquals(refused, null);
-      assertEquals(await lock.release(), true);
-      assertEquals(await exists(key), 0);
-      const next = await acquireLock(on, key, { fencing: true });
-      assert(next.fencingToken! > Number(fencingToken), "tokens only grow");
-      await next.release();
+      await timersEnd();
+      const given = await acquireLock(on, key, { ttl: 60, autoExtend: true });
+      assert(timersLeft() > 0, "not about to be renewed");
+      JSON.stringify(given);
+      assertEquals(timersLeft(), 0, "still about to be renewed");
+      assertFalse(given.isAcquired());
+      assertEquals(await given.release(), false);
+      await given[Symbol.asyncDispose]();
+      assertEquals(await exists(key), 1, "freed");
+      assert(await leftMs(key) > 0, "it never expires");
     },
   );
 
-  it("what was given away is neither renewed nor released", async (on, key) => {
-    await timersEnd();
-    const given = await acquireLock(on, key, { ttl: 2, autoExtend: true });
-    assert(timersLeft() > 0, "not about to be renewed");
-    JSON.stringify(given);
-    assertEquals(timersLeft(), 0, "still about to be renewed");
-    assertFalse(given.isAcquired());
-    assertEquals(await given.release(), false);
-    await given[Symbol.asyncDispose]();
-    assertEquals(await exists(key), 1, "freed");
-    await until("it expires", async () => await exists(key) === 0);
-  });
-
-  it("what was given away can be resumed once", async (on, key) => {
-    const lock = await acquireLock(on, key, { ttl: 5, label: "it" });
+  it("a lock can be resumed only once", async (on, key) => {
+    const lock = await acquireLock(on, key, { ttl: 60, label: "it" });
     const message = JSON.stringify(lock);
     const outcomes = await Promise.allSettled(
       [1, 2, 3].map(() => DistributedLock.resume(on, message)),
@@ -149,7 +82,7 @@ for (const kind of clients) {
   });
 
   it(
-    "withLock() rejects if its lock was given away to nobody",
+    "withLock() rejects if nobody resumes the lock that it handed over",
     async (on, key) => {
       let signal: AbortSignal | undefined;
       const error = await assertRejects(
@@ -167,39 +100,12 @@ for (const kind of clients) {
     },
   );
 
-  itOverTime(
-    "withLock() is done if its lock was resumed, however long it takes",
+  it(
+    "resume() reads the remaining lease from the server",
     async (on, key) => {
-      for (const how of ["meanwhile", "afterwards"]) {
-        const resume = async (message: string) => {
-          const lock = await DistributedLock.resume(on, message);
-          assertEquals(await lock.release(), true);
-        };
-        let resumed: Promise<void> | undefined;
-        const value = await withLock(on, key, async (lock) => {
-          const endsAt = performance.now() + 6_100;
-          const message = JSON.stringify(lock);
-          if (how === "meanwhile") {
-            await resume(message);
-            await until("the lease is over", () => performance.now() > endsAt);
-          } else {
-            const pause = new Promise((done) => setTimeout(done, 100));
-            resumed = pause.then(() => resume(message));
-          }
-          return how;
-        }, { ttl: 6 });
-        assertEquals(value, how);
-        await resumed;
-      }
-    },
-  );
-
-  itOverTime(
-    "the server is asked for what is left of the lease",
-    async (on, key) => {
-      const lock = await acquireLock(on, key, { ttl: 5 });
+      const lock = await acquireLock(on, key, { ttl: 60 });
       const message = JSON.stringify(lock);
-      await until("some of it is gone", async () => await leftMs(key) < 4_400);
+      await server.command("PEXPIRE", key, 30_000);
       const atMost = await leftMs(key);
       const resumed = await DistributedLock.resume(on, message);
       const { remainingMs } = resumed;
@@ -207,36 +113,14 @@ for (const kind of clients) {
       assert(await leftMs(key) <= atMost, "it was not to be renewed");
       // As long as it was acquired for.
       await resumed.extend();
-      assert(resumed.remainingMs > atMost - 52);
+      assert(resumed.remainingMs > atMost);
       assertEquals(await resumed.release(), true);
       assertEquals(await exists(key), 0);
     },
   );
 
-  itOverTime("what is left of maxHoldMs goes along", async (on, key) => {
-    const maxHoldMs = 12_000;
-    const options = { ttl: 10, autoExtend: true, maxHoldMs };
-    await using giver = spawnGiver(kind, key, options);
-    await giver.next("held");
-    const heldSince = performance.now();
-    await until("no renewal is due", async () => await leftMs(key) < 8_000);
-    await until("it was renewed", async () => await leftMs(key) > 8_500);
-    const heldMs = performance.now() - heldSince;
-    const { message } = await take(giver);
-    const { maxHoldMs: leftToHoldMs }: LockJSON = JSON.parse(message);
-    assert(leftToHoldMs! > 0 && leftToHoldMs! <= maxHoldMs - heldMs);
-    const resumedAt = performance.now();
-    const lock = await DistributedLock.resume(on, message);
-    const { signal } = lock;
-    await until("its time is up", isAborted(signal));
-    assertEquals(signal.reason.reason, "max-hold");
-    assert(performance.now() - resumedAt >= leftToHoldMs!, "too soon");
-    await lock.release();
-    assertEquals(await exists(key), 0);
-  });
-
-  it("it can be given away again, and back", async (on, key) => {
-    let lock = await acquireLock(on, key, { ttl: 5, fencing: true });
+  it("a resumed lock can be handed over again", async (on, key) => {
+    let lock = await acquireLock(on, key, { ttl: 60, fencing: true });
     const { fencingToken } = lock;
     for (let turn = 0; turn < 3; turn++) {
       const given = lock;
@@ -248,7 +132,7 @@ for (const kind of clients) {
     assertEquals(await lock.release(), true);
   });
 
-  itOverTime("what is not ours any more can't be resumed", async (on, key) => {
+  it("a lost lock can't be resumed", async (on, key) => {
     const resumeAfter = async (what: () => Promise<unknown>) => {
       const lock = await acquireLock(on, key);
       const message = JSON.stringify(lock);
@@ -279,11 +163,11 @@ for (const kind of clients) {
     assertEquals(await next!.release(), true);
   });
 
-  it("only what is held can be given away", async (on, key) => {
+  it("toJSON() throws unless the lock is held", async (on, key) => {
     const never = new DistributedLock(on, key, "never", 5);
-    const released = await acquireLock(on, key, { ttl: 5 });
+    const released = await acquireLock(on, key, { ttl: 60 });
     await released.release();
-    const given = await acquireLock(on, key, { ttl: 5 });
+    const given = await acquireLock(on, key, { ttl: 60 });
     JSON.stringify(given);
     for (
       const [lock, why] of [
@@ -298,15 +182,16 @@ for (const kind of clients) {
     }
     await server.command("DEL", key);
 
-    const late = await acquireLock(on, key, { ttl: 2 });
-    await until("it expires", () => !late.isAcquired());
+    const clock = new FakeClock();
+    const late = await acquireLock(memory({ clock }), key, { ttl: 60 });
+    await clock.advance(60_000);
     assertEquals(
       assertThrows(() => late.toJSON(), LockLostError).reason,
       "expired",
     );
     await late.release();
 
-    const robbed = await acquireLock(on, key, { ttl: 5 });
+    const robbed = await acquireLock(on, key, { ttl: 60 });
     await server.command("SET", key, "somebody else");
     await assertRejects(() => robbed.extend(), LockLostError);
     assertEquals(
@@ -358,20 +243,22 @@ for (const kind of clients) {
     assertEquals(proxy.requests.slice(sent), []);
   });
 
-  test(`${kind.name}: a dead server is no lost lock`, async () => {
-    await using mortal = await startRedis();
-    await using opened = await kind.open(mortal.url, { offline: "fail" });
-    const on = opened.client;
-    const lock = await acquireLock(on, "dead", { ttl: 5, autoExtend: true });
-    const message = JSON.stringify(lock);
-    await mortal.kill();
-    const error = await assertRejects(
-      () => DistributedLock.resume(on, message),
-      LockBackendError,
-    );
-    assertEquals([error.key, error.reply], ["dead", undefined]);
-    assertEquals(error.message.includes(lock.owner), false, "a secret");
-  }, { allowTimers: "it may be resumed, unheard: that is cleaned up after" });
+  test(
+    `${kind.name}: resume() reports a dead server as a backend error`,
+    async () => {
+      await using mortal = await startRedis();
+      await using opened = await kind.open(mortal.url, { offline: "fail" });
+      const on = opened.client;
+      const lock = await acquireLock(on, "dead", { ttl: 60, autoExtend: true });
+      const message = JSON.stringify(lock);
+      await mortal.kill();
+      const error = await assertRejects(
+        () => DistributedLock.resume(on, message),
+        LockBackendError,
+      );
+      assertEquals([error.key, error.reply], ["dead", undefined]);
+      assertEquals(error.message.includes(lock.owner), false, "a secret");
+    },
+    { allowTimers: "a request without a reply is cleaned up" },
+  );
 }
-
-test.sideBySide(patient);

@@ -1,4 +1,4 @@
-/** The first process of `hand_over_test.ts`: gives its lock away when told to. */
+/** A process that acquires a lock, and hands it over on request. */
 import { acquireLock, LockError, type LockOptions } from "@dreamer/utils/lock";
 import { args, lines, say } from "../child.ts";
 import { allClients } from "../clients.ts";

@@ -1,4 +1,4 @@
-/** The second process of `event_memory_test.ts`: its observer always throws. */
+/** A process whose observer always throws. */
 import { subscribe } from "node:diagnostics_channel";
 import process from "node:process";
 

@@ -1,10 +1,10 @@
-/** `once()` among several processes, one of which may die. */
-import { assertEquals, assertRejects } from "@std/assert";
-
-import { inspectLock, once } from "@dreamer/utils/lock";
+/** `once()` across several processes, one of which may be killed or paused. */
+import { assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
+
+import { inspectLock } from "@dreamer/utils/lock";
 import { spawnScript } from "../support/process.ts";
-import { redisMissing, startRedis } from "../support/redis_server.ts";
+import { startRedis } from "../support/redis_server.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
@@ -35,12 +35,7 @@ async function open(key: string, count: number, callers: number, ttl: number) {
   };
 }
 
-function run(name: string, fn: () => Promise<void>): void {
-  const missing = redisMissing();
-  missing ? test.unavailable(name, missing) : test(name, fn);
-}
-
-run("500 callers in five processes share one run", async () => {
+test("500 callers in five processes share one run", async () => {
   await using it = await open("shared", 5, 100, 30);
   const { scripts } = it;
   for (const script of scripts) script.send("call");
@@ -57,7 +52,7 @@ run("500 callers in five processes share one run", async () => {
   }
 });
 
-run("where the process dies that runs it, another one does", async () => {
+test("another process runs fn if the first one is killed", async () => {
   await using it = await open("dies", 2, 10, 2);
   const [first, second] = it.scripts;
   first.send("call");
@@ -71,7 +66,7 @@ run("where the process dies that runs it, another one does", async () => {
   assertEquals(different, [JSON.stringify({ by: second.pid, runs: 1 })]);
 });
 
-run("a process that is stopped keeps no other from the result", async () => {
+test("a paused waiter does not keep the others from the result", async () => {
   await using it = await open("stopped", 3, 10, 60);
   const [first, second, third] = it.scripts;
   first.send("call");
@@ -86,18 +81,4 @@ run("a process that is stopped keeps no other from the result", async () => {
   assertEquals((await third.next("served")).different, [result]);
   second.kill("SIGCONT");
   assertEquals((await second.next("served")).different, [result]);
-});
-
-run("it ends with its signal, also if the server hangs", async () => {
-  await using server = await startRedis();
-  const client = new Redis(server.url);
-  await client.ping();
-  server.freeze();
-  const shutdown = new AbortController();
-  const options = { waitMs: 60_000, signal: shutdown.signal };
-  const result = once(client, "report", () => 1, options);
-  shutdown.abort(new Error("SIGTERM"));
-  await assertRejects(() => result, Error, "SIGTERM");
-  server.thaw();
-  client.disconnect();
 });

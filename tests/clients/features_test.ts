@@ -1,0 +1,69 @@
+/**
+ * The features through clients and client settings that `tests/features/` leaves out of the quick
+ * tier.
+ */
+import { assertEquals } from "@std/assert";
+import { Buffer } from "node:buffer";
+import { createClient } from "redis";
+
+import { acquireLock, lead } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { eventContract } from "../contracts/event.ts";
+import { cutFromRedis, twoOnRedis } from "../contracts/feature_worlds.ts";
+import { leadContract } from "../contracts/lead.ts";
+import { onceContract } from "../contracts/once.ts";
+import { permitsContract } from "../contracts/permits.ts";
+import { severalKeysContract } from "../contracts/several_keys.ts";
+import { allClients, sameAsTheLast } from "../support/clients.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(async () => {
+  await server.stop();
+  await timersEnd();
+});
+
+for (const kind of allClients) {
+  const { name, isCalled, open } = kind;
+  if (name !== "ioredis5" && name !== "upstash") continue;
+  const two = () => twoOnRedis(kind, server);
+  severalKeysContract(name, () => open(server.url), () => server);
+  permitsContract(name, isCalled ? "called" : "asking", two);
+  onceContract(name, two);
+  leadContract(name, two);
+  eventContract(name, (onEvent) => cutFromRedis(kind, server, onEvent));
+}
+
+test("node-redis: lead() ignores the error of a command that lock.signal aborted", async () => {
+  const client = createClient({ ...sameAsTheLast, url: server.url });
+  await client.connect();
+  try {
+    const end = new AbortController();
+    const led = lead(memory(), "k", async ({ signal }) => {
+      end.abort();
+      return await client.withAbortSignal(signal).ping();
+    }, { signal: end.signal });
+    assertEquals(await led, undefined);
+  } finally {
+    client.destroy();
+  }
+});
+
+test("node-redis: several keys have the right tokens when replies are buffers", async () => {
+  const client = createClient({
+    url: server.url,
+    // Of what type each reply is: bulk strings, by their sign.
+    commandOptions: { typeMapping: { 36: Buffer } },
+  });
+  await client.connect();
+  const keys = ["bytes:a", "bytes:b"];
+  for (const fencing of [false, true]) {
+    const lock = await acquireLock(client, keys, { fencing });
+    const tokens = [...lock.fencingTokens.values()];
+    assertEquals(tokens.map(Number.isSafeInteger), fencing ? [true, true] : []);
+    await lock.release();
+  }
+  client.destroy();
+});

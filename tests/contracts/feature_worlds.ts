@@ -1,0 +1,49 @@
+/** Where the contracts of the features run on a single Redis server. */
+
+import { type Backend, type LockEvent, redis } from "@dreamer/utils/lock";
+import type { ClientKind } from "../support/clients.ts";
+import { startProxy } from "../support/proxy.ts";
+import type { RedisServer } from "../support/redis_server.ts";
+import { until } from "../support/until.ts";
+import type { World as EventWorld } from "./event.ts";
+import type { WaitWorld } from "./wait.ts";
+import { twoClients } from "./wait_worlds.ts";
+
+/** Two clients of one kind, like those of two processes. */
+export function twoOnRedis(
+  { open }: ClientKind,
+  server: RedisServer,
+): Promise<WaitWorld & AsyncDisposable> {
+  return twoClients(
+    () => open(server.url),
+    (_, ...args) => server.command(...args),
+  );
+}
+
+/** One client whose connection can be cut. */
+export async function cutFromRedis(
+  { open }: ClientKind,
+  server: RedisServer,
+  onEvent: (event: LockEvent) => void,
+): Promise<EventWorld> {
+  const proxy = await startProxy(server.port);
+  const { client, close } = await open(proxy.url, { offline: "fail" });
+  const on = redis(client as Exclude<typeof client, Backend>, { onEvent });
+  const replies = () =>
+    on.inquire({ key: "k", owner: "o" }).then(() => true, () => false);
+  return {
+    on,
+    pass: (ms: number) => new Promise<void>((done) => setTimeout(done, ms)),
+    async fail(isDown: boolean) {
+      proxy.refuse(isDown);
+      if (isDown) proxy.cut();
+      // The client has to notice, either way.
+      const what = isDown ? "cut" : "connected again";
+      await until(what, async () => await replies() !== isDown);
+    },
+    async [Symbol.asyncDispose]() {
+      await close();
+      await proxy.stop();
+    },
+  };
+}

@@ -1,0 +1,53 @@
+/** The contract of `lead()` on any backend: there is one leader, and another follows it. */
+import { assertEquals } from "@std/assert";
+
+import { inspectLock, lead, type LockTarget } from "@dreamer/utils/lock";
+import { aborted } from "../support/aborted.ts";
+import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+import type { WaitWorld } from "./wait.ts";
+
+/** Runs the suite in the world that `open` opens. */
+export function leadContract(
+  name: string,
+  open: () => Promise<WaitWorld & AsyncDisposable>,
+): void {
+  test(
+    `${name}: one of all candidates leads, and the next one follows`,
+    async () => {
+      await using world = await open();
+      const key = `lead:${name}`;
+      const terms: string[] = [];
+      let leaders = 0;
+      const stand = (on: LockTarget, label: string) => {
+        const end = new AbortController();
+        const ended = lead(on, key, async ({ signal }) => {
+          terms.push(label);
+          assertEquals(++leaders, 1, "two leaders");
+          await aborted(signal);
+          // Nobody else may start while the leader winds down.
+          await world.pass(20);
+          leaders--;
+          signal.throwIfAborted();
+        }, { ttl: 60, label, signal: end.signal });
+        return { ended, stop: () => end.abort(new Error("SIGTERM")) };
+      };
+      const a = stand(world.here.on, "a");
+      await until("a leads", () => terms.length === 1);
+      const b = stand(world.there.on, "b");
+      await until(
+        "b waits",
+        async () => (await inspectLock(world.here.on, key)).waiting === 1,
+      );
+      a.stop();
+      assertEquals(await a.ended, undefined);
+      await until("b leads", () => terms.length === 2);
+      assertEquals((await inspectLock(world.here.on, key)).label, "b");
+      b.stop();
+      assertEquals(await b.ended, undefined);
+      assertEquals(terms, ["a", "b"]);
+      assertEquals((await inspectLock(world.here.on, key)).held, false);
+    },
+    { allowTimers: "a waiter stays subscribed for a second" },
+  );
+}

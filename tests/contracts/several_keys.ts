@@ -1,0 +1,157 @@
+/** The contract of a lock on several keys: a caller gets all of them or none. */
+import { assert, assertEquals, assertFalse, assertRejects } from "@std/assert";
+
+import {
+  acquireLock,
+  forceRelease,
+  LockLostError,
+  LockNotAcquiredError,
+  type LockTarget,
+  withLock,
+} from "@dreamer/utils/lock";
+import type { RedisServer } from "../support/redis_server.ts";
+import { test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+let serial = 0;
+
+/**
+ * Runs the suite through the client that `open` opens, once for each test.
+ *
+ * @param server Returns the client's Redis server, if it has one. No key may be left there.
+ */
+export function severalKeysContract(
+  name: string,
+  open: () => Promise<{ client: LockTarget } & AsyncDisposable>,
+  server?: () => RedisServer,
+): void {
+  function holds(
+    sentence: string,
+    fn: (
+      on: LockTarget,
+      keys: readonly [string, string, string],
+    ) => Promise<void>,
+  ): void {
+    test(`${name}: ${sentence}`, async () => {
+      const prefix = `several:${++serial}:`;
+      {
+        await using it = await open();
+        await fn(it.client, [`${prefix}a`, `${prefix}b`, `${prefix}c`]);
+      }
+      if (server === undefined) return;
+      await timersEnd();
+      const left = await server().command("KEYS", `*${prefix}*`) as string[];
+      assertEquals(
+        left.filter((key) => !key.endsWith(":fence")),
+        [],
+        "keys left behind",
+      );
+    });
+  }
+
+  holds(
+    "several keys are sorted, deduplicated, acquired and released together",
+    async (on, keys) => {
+      const [a, b, c] = keys;
+      const startedAt = performance.now();
+      const lock = await acquireLock(on, [c, a, b, a]);
+      assertEquals(lock.keys, [a, b, c]);
+      assertEquals(lock.key, a);
+      assert(lock.isAcquired());
+      assert(lock.remainingMs > 29_000 - (performance.now() - startedAt));
+      for (const key of keys) {
+        assertEquals(await acquireLock(on, key, { throwOnFail: false }), null);
+      }
+      assertEquals(await lock.release(), true);
+      assertEquals(await lock.release(), false);
+      await (await acquireLock(on, keys)).release();
+    },
+  );
+
+  holds(
+    "no key is acquired if one of several is taken",
+    async (on, [a, b, c]) => {
+      const other = await acquireLock(on, b);
+      const refusal = await assertRejects(
+        () => acquireLock(on, [a, b, c]),
+        LockNotAcquiredError,
+      );
+      assertEquals(refusal.key, b);
+      assertEquals(await acquireLock(on, [c, b], { throwOnFail: false }), null);
+      await assertRejects(
+        () => acquireLock(on, [a, b, c], { waitMs: 40 }),
+        LockNotAcquiredError,
+      );
+      // A busy machine may still give back what it took.
+      const free = await acquireLock(on, [c, a], { waitMs: 20_000 });
+      await free.release();
+      await other.release();
+    },
+  );
+
+  holds(
+    "losing one of several keys loses the whole lock",
+    async (on, [a, b]) => {
+      const lock = await acquireLock(on, [a, b], { ttl: 30 });
+      const { signal } = lock;
+      assertFalse(signal.aborted);
+      if (server === undefined) await forceRelease(on, b);
+      else await server().command("DEL", b);
+      const loss = await assertRejects(() => lock.extend(), LockLostError);
+      assertEquals(loss.key, b);
+      assert(signal.aborted && signal.reason === loss);
+      assertFalse(lock.isAcquired());
+      assertEquals(lock.remainingMs, 0);
+      assertEquals(await lock.release(), false);
+    },
+  );
+
+  holds(
+    "a waiter gets several keys when all are free",
+    async (on, [a, b, c]) => {
+      const first = await acquireLock(on, [a, b]);
+      const second = await acquireLock(on, c);
+      const both = withLock(on, [c, b, a], (lock) => lock.isAcquired(), {
+        waitMs: Infinity,
+      });
+      await second.release();
+      await first.release();
+      assertEquals(await both, true);
+    },
+  );
+
+  holds(
+    "a cancelled wait releases the keys that it has acquired",
+    async (on, [a, b]) => {
+      const other = await acquireLock(on, b);
+      const abort = new AbortController();
+      const waiting = acquireLock(on, [a, b], {
+        waitMs: Infinity,
+        signal: abort.signal,
+      }).catch((reason) => reason);
+      await until(
+        "the first of both is had",
+        async () => {
+          const lock = await acquireLock(on, a, { throwOnFail: false });
+          await lock?.release();
+          return lock === null;
+        },
+      );
+      abort.abort("enough");
+      assertEquals(await waiting, "enough");
+      await until("it is given back", async () => {
+        const lock = await acquireLock(on, a, { throwOnFail: false });
+        await lock?.release();
+        return lock !== null;
+      });
+      await other.release();
+    },
+  );
+
+  holds("several keys accept a polyfilled signal", async (on, keys) => {
+    const polyfill = Object.assign(new EventTarget(), { aborted: false });
+    const signal = polyfill as unknown as AbortSignal;
+    const lock = await acquireLock(on, keys, { signal, waitMs: 40_000 });
+    assertEquals(await lock.release(), true);
+  });
+}

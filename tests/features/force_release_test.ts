@@ -1,0 +1,67 @@
+/** `forceRelease()` on Redis, with unusual owners and with many holders. */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+import { Redis } from "ioredis";
+import { Buffer } from "node:buffer";
+
+import {
+  acquireLock,
+  forceRelease,
+  LockBackendError,
+  redis,
+} from "@dreamer/utils/lock";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
+
+let server: RedisServer;
+let client: Redis;
+let other: Redis;
+
+before(async () => {
+  server = await startRedis();
+  [client, other] = [new Redis(server.url), new Redis(server.url)];
+});
+
+after(async () => {
+  client.disconnect();
+  other.disconnect();
+  await timersEnd();
+  await server.stop();
+});
+
+test("forceRelease() says so if it can't release a lock whose value is not text", async () => {
+  await client.set("raw", Buffer.from([0xff, 0xfe]), "PX", 60_000);
+  await assertRejects(
+    () => forceRelease(client, "raw"),
+    LockBackendError,
+    "not text",
+  );
+  assertEquals(await client.del("raw"), 1);
+});
+
+test("forceRelease() does not mistake a released owner with U+FFFD for binary data", async () => {
+  await client.set("replaced", "host \ufffd", "PX", 60_000);
+  const on = redis(async ([name, ...args]: string[]) => {
+    const reply = await client.call(name, ...args);
+    // Its holder releases it as soon as it was seen.
+    if (String(reply).includes("\ufffd")) await client.del("replaced");
+    return reply;
+  });
+  assertEquals(await forceRelease(on, "replaced"), true);
+});
+
+test("forceRelease() releases many holders at the same time", async () => {
+  const holders = await Promise.all(
+    Array.from(
+      { length: 20 },
+      () => acquireLock(other, "many", { shared: true }),
+    ),
+  );
+  let [open, mostOpen] = [0, 0];
+  const on = redis(([name, ...args]: string[]) => {
+    mostOpen = Math.max(mostOpen, ++open);
+    return client.call(name, ...args).finally(() => open--);
+  });
+  assertEquals(await forceRelease(on, "many"), true);
+  assert(mostOpen > 1, "one round trip for each");
+  for (const lock of holders) assertEquals(await lock.release(), false);
+});

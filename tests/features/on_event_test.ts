@@ -1,0 +1,297 @@
+/** `onEvent`: which events an observer receives, and when. */
+import {
+  assert,
+  assertEquals,
+  assertInstanceOf,
+  assertRejects,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  type Backend,
+  DistributedLock,
+  LockBackendError,
+  type LockEvent,
+  LockLostError,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory, type MemoryOptions } from "@dreamer/utils/lock/memory";
+import { eventContract } from "../contracts/event.ts";
+import { cutFromRedis } from "../contracts/feature_worlds.ts";
+import { cutFromPostgres } from "../contracts/postgres_worlds.ts";
+import { runtimeClients } from "../support/clients.ts";
+import { FakeClock, settle } from "../support/fake_clock.ts";
+import { runtimePostgresClients } from "../support/postgres_clients.ts";
+import {
+  type PostgresServer,
+  startPostgres,
+} from "../support/postgres_server.ts";
+import { spawnScript } from "../support/process.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
+
+let redis: RedisServer;
+let postgres: PostgresServer;
+before(async () => {
+  [redis, postgres] = await Promise.all([startRedis(), startPostgres()]);
+});
+after(async () => {
+  await Promise.all([redis.stop(), postgres.stop()]);
+  await timersEnd();
+});
+
+for (const kind of runtimeClients) {
+  // The newest version of each client is enough, and wrappers add nothing.
+  if (!/^(ioredis|redis|upstash|bun)$/.test(kind.name)) continue;
+  eventContract(kind.name, (onEvent) => cutFromRedis(kind, redis, onEvent));
+}
+
+for (const kind of runtimePostgresClients) {
+  eventContract(
+    kind.name,
+    (onEvent) => cutFromPostgres(kind, postgres.port, onEvent),
+  );
+}
+
+/** Memory that can be out of reach. */
+function breakable(options: MemoryOptions) {
+  const on = memory(options);
+  let isDown = false;
+  const guarded = <Args extends unknown[], Answer>(
+    ask: (...args: Args) => Promise<Answer>,
+  ) =>
+  (...args: Args): Promise<Answer> => {
+    if (!isDown) return ask.apply(on, args);
+    const cause = new Error("connection is closed");
+    return Promise.reject(new LockBackendError("?", "no answer", cause));
+  };
+  on.extend = guarded(on.extend);
+  on.release = guarded(on.release);
+  // What is tried again until it succeeds, is tried with the server there.
+  on.discard = (claim) => {
+    const again = () => void on.release(claim).catch(() => setTimeout(again));
+    again();
+  };
+  return { on, fail: (down: boolean) => void (isDown = down) };
+}
+
+eventContract("memory", (onEvent) => {
+  const clock = new FakeClock();
+  return Promise.resolve({
+    ...breakable({ onEvent, clock }),
+    pass: (ms: number) => clock.advance(ms),
+    [Symbol.asyncDispose]() {
+      assertEquals(clock.pending, 0, "timers left behind");
+      return Promise.resolve();
+    },
+  });
+}, { hasFakeClock: true });
+
+/** Memory on a clock of our own, and what was told of its locks. */
+function open() {
+  const clock = new FakeClock();
+  const events: LockEvent[] = [];
+  const on: Backend = memory({ clock, onEvent: (event) => events.push(event) });
+  const types = () => events.map((event) => event.type);
+  return { clock, on, events, types };
+}
+
+/** From now on `name` answers only once it is let. */
+function held(on: Backend, name: "extend" | "inquire" | "tryAcquire") {
+  const ask = on[name] as (what: unknown) => Promise<unknown>;
+  let answer = () => {};
+  const gate = new Promise<void>((done) => answer = done);
+  // What is asked is done at once; it is the reply that takes its time.
+  Object.assign(on, {
+    [name]: async (what: unknown) => {
+      const answered = await ask.call(on, what);
+      await gate;
+      return answered;
+    },
+  });
+  return () => answer();
+}
+
+test("a lock that is released while in doubt has no more renewals or events", async () => {
+  const { clock, on, types } = open();
+  const options = { ttl: 30, autoExtend: true };
+  const lock = await acquireLock(on, "k", options);
+  const inquired = held(on, "inquire");
+  const extended = held(on, "extend");
+  // A renewal is on its way when somebody sets the wall clock …
+  await clock.advance(10_000);
+  clock.stepWall(3_600_000);
+  assertEquals(lock.isAcquired(), false);
+  // … and the lock is released before either has been answered.
+  await lock.release();
+  assertEquals(types(), ["acquired", "released"]);
+  extended();
+  inquired();
+  await settle();
+  assertEquals(types(), ["acquired", "released"]);
+  assertEquals(clock.pending, 0, "renewed on and on");
+});
+
+test("a lock that is lost while in doubt has no more renewals or events", async () => {
+  const { clock, on, types } = open();
+  const lock = await acquireLock(on, "k", { ttl: 30, autoExtend: true });
+  held(on, "inquire");
+  const extended = held(on, "extend");
+  await clock.advance(10_000);
+  clock.stepWall(3_600_000);
+  assertEquals(lock.isAcquired(), false);
+  await clock.advance(30_000);
+  assertEquals(types(), ["acquired", "lost"]);
+  extended();
+  await settle();
+  assertEquals(types(), ["acquired", "lost"]);
+  assertEquals(clock.pending, 0);
+});
+
+for (const [how, reason] of [["taken", "taken"], ["deleted", "deleted"]]) {
+  const others = async (on: Backend, { key, owner }: DistributedLock) => {
+    await on.release({ key, owner });
+    if (how === "deleted") return;
+    await on.tryAcquire({ key, owner: "somebody-else", ttlMs: 20_000 });
+  };
+
+  test(`withLock() that finds the lock ${how} at its end emits the loss`, async () => {
+    const { on, events, types } = open();
+    const error = await assertRejects(
+      () => withLock(on, "k", (lock) => others(on, lock)),
+      LockLostError,
+    );
+    assertEquals(types(), ["acquired", "lost"]);
+    assert(events[1].type === "lost");
+    assertEquals([events[1].reason, events[1].error], [reason, error]);
+  });
+
+  test(`release() that finds the lock ${how} emits the loss`, async () => {
+    const { on, events, types } = open();
+    const lock = await acquireLock(on, "k");
+    await others(on, lock);
+    assertEquals(await lock.release(), false);
+    assertEquals(types(), ["acquired", "lost"]);
+    assert(events[1].type === "lost");
+    assertEquals(events[1].reason, reason);
+  });
+}
+
+test("acquire() emits the same events as acquireLock()", async () => {
+  const { on, types } = open();
+  const lock = new DistributedLock(on, "k", "my-own-value", 10);
+  const rival = new DistributedLock(on, "k", "another-value", 10);
+  assertEquals(await lock.acquire(), true);
+  assertEquals(await rival.acquire(), false);
+  assertEquals(await lock.release(), true);
+  assertEquals(types(), ["acquired", "refused", "released"]);
+  // And as often as there is a new hold, not a new look.
+  await lock.acquire();
+  await lock.acquire();
+  assertEquals(types().slice(3), ["acquired"]);
+  await lock.release();
+});
+
+test("a grant that arrives after maxHoldMs emits `acquired`, then `lost`", async () => {
+  const { clock, on, events, types } = open();
+  const granted = held(on, "tryAcquire");
+  const acquiring = acquireLock(on, "k", { ttl: 30, maxHoldMs: 50 });
+  await clock.advance(100);
+  granted();
+  const lock = await acquiring;
+  assertEquals(types(), ["acquired", "lost"]);
+  assertInstanceOf(lock.signal.reason, LockLostError);
+  assert(events[1].type === "lost");
+  assertEquals(events[1].reason, "max-hold");
+  await lock.release();
+});
+
+test("a release that is repeated after a lost reply emits no `lost`", async () => {
+  const { on, types } = open();
+  const { release } = on;
+  const value = await withLock(on, "k", async (lock) => {
+    on.release = async (hold) => {
+      await release.call(on, hold);
+      throw new LockBackendError("k", "the answer was lost");
+    };
+    await assertRejects(() => lock.release(), LockBackendError);
+    on.release = release;
+    return "fn's value";
+  });
+  assertEquals(value, "fn's value");
+  assertEquals(types(), ["acquired", "release-failed", "released"]);
+});
+
+test("`extended` is emitted once for each third of a lease", async () => {
+  const { clock, on, events } = open();
+  const lock = await acquireLock(on, "k", { ttl: 30, autoExtend: true });
+  await clock.advance(65_000);
+  assertEquals(events.length - 1, 6);
+  await lock.release();
+});
+
+test("a lock that nobody observes sets no timer", async () => {
+  const clock = new FakeClock();
+  const lock = await acquireLock(memory({ clock }), "k", { ttl: 10 });
+  assertEquals(clock.pending, 0);
+  await lock.extend(20);
+  assertEquals(clock.pending, 0);
+  await lock.release();
+});
+
+test("an observed lock has one timer until it is released", async () => {
+  const { clock, on } = open();
+  const lock = await acquireLock(on, "k", { ttl: 10 });
+  assertEquals(clock.pending, 1);
+  await lock.extend(20);
+  assertEquals(clock.pending, 1);
+  lock.signal;
+  assertEquals(clock.pending, 1);
+  await lock.release();
+  assertEquals(clock.pending, 0);
+});
+
+test("`lost` is emitted in the millisecond of the loss", async () => {
+  const { clock, on, events } = open();
+  const { remainingMs } = await acquireLock(on, "k", { ttl: 10 });
+  await clock.advance(remainingMs - 1);
+  assertEquals(events.length, 1);
+  await clock.advance(1);
+  assertEquals(events.length, 2);
+  const [, lost] = events;
+  assertEquals(lost.type === "lost" && lost.heldMs, remainingMs);
+});
+
+test("after a stall, the first check emits `lost`, and nothing repeats it", async () => {
+  const { clock, on, types } = open();
+  const lock = await acquireLock(on, "k", { ttl: 10 });
+  clock.stall(60_000);
+  assertEquals(lock.isAcquired(), false);
+  assertEquals(types(), ["acquired", "lost"]);
+  assertEquals(clock.pending, 0);
+  await clock.advance(60_000);
+  assertEquals(types(), ["acquired", "lost"]);
+});
+
+for (const by of ["onEvent", "subscriber"]) {
+  const THROWER = new URL("../support/programs/thrower.ts", import.meta.url);
+
+  test(`${by} that throws breaks no lock and is an uncaught exception`, async () => {
+    await using script = spawnScript(THROWER, [by, "catch"]);
+    const { types, uncaught, result } = await script.next("done");
+    assertEquals(result, "fn's value");
+    assertEquals(types, [
+      ...["acquired", "extended", "released"],
+      ...["acquired", "refused", "lost"],
+    ]);
+    assertEquals(uncaught, (types as string[]).map((type) => `bad: ${type}`));
+    assertEquals(await script.exited, { code: 0, signal: null });
+  });
+
+  test(`${by} that throws ends a process that catches nothing`, async () => {
+    await using script = spawnScript(THROWER, [by]);
+    const { code } = await script.exited;
+    assertEquals(code !== 0, true);
+    assertEquals(script.stderr.includes("bad: acquired"), true);
+  });
+}

@@ -1,0 +1,34 @@
+/** `lead()` through an outage that outlasts a real lease. */
+
+import { lead } from "@dreamer/utils/lock";
+import { aborted } from "../support/aborted.ts";
+import { runtimeClients } from "../support/clients.ts";
+import { startRedis } from "../support/redis_server.ts";
+import { after, test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+after(timersEnd);
+
+test(
+  "a leader comes back after its server was away for longer than a lease",
+  async () => {
+    const [{ open }] = runtimeClients;
+    await using own = await startRedis();
+    await using it = await open(own.url);
+    const end = new AbortController();
+    let terms = 0;
+    const led = lead(it.client, "k", async ({ signal }) => {
+      terms++;
+      await aborted(signal);
+      signal.throwIfAborted();
+    }, { ttl: 1, signal: end.signal });
+    await until("it leads", () => terms === 1);
+    await own.kill();
+    await new Promise((done) => setTimeout(done, 3_000));
+    await own.restart();
+    await until("it leads again", () => terms === 2);
+    end.abort();
+    await led;
+  },
+  { allowTimers: "a waiter stays subscribed for a second" },
+);

@@ -1,0 +1,161 @@
+/** A resumed lock over real time: its renewals, its `maxHoldMs`, and the scope that it left. */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertStrictEquals,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  DistributedLock,
+  inspectLock,
+  type IoredisClient,
+  type LockEvent,
+  type LockJSON,
+  type LockOptions,
+  type LockTarget,
+  redis,
+  withLock,
+} from "@dreamer/utils/lock";
+import { type ClientKind, clients } from "../support/clients.ts";
+import { type Script, spawnScript } from "../support/process.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+const GIVER = new URL("../support/programs/giver.ts", import.meta.url);
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(() => server.stop());
+
+/** Starts the process that acquires `key`, to give it away later. */
+function spawnGiver(kind: ClientKind, key: string, options: LockOptions) {
+  return spawnScript(GIVER, [
+    ...[kind.name, server.url, key],
+    JSON.stringify(options),
+  ]);
+}
+
+/** Has the lock given away: its text, and what the giver says of it then. */
+async function take(giver: Script) {
+  giver.send("give");
+  const { message, after } = await giver.next("gave");
+  return { message: String(message), after };
+}
+
+const exists = (key: string) => server.command("EXISTS", key);
+const leftMs = async (key: string) => Number(await server.command("PTTL", key));
+
+const tests: [name: string, fn: () => Promise<void>][] = [];
+
+for (const kind of clients) {
+  if (kind.name !== "ioredis" && kind.name !== "redis") continue;
+  /** One test, with its own client and key. */
+  const it = (
+    sentence: string,
+    fn: (on: LockTarget, key: string) => Promise<void>,
+  ) =>
+    tests.push([`${kind.name}: ${sentence}`, async () => {
+      await using opened = await kind.open(server.url);
+      await fn(opened.client, `resume:${kind.name}:${sentence}`);
+    }]);
+
+  it(
+    "a resumed lock outlives the process that handed it over",
+    async (on, key) => {
+      await using giver = spawnGiver(kind, key, {
+        ttl: 10,
+        autoExtend: true,
+        fencing: true,
+        label: "giver",
+      });
+      const { fencingToken } = await giver.next("held");
+      const { message, after } = await take(giver);
+      assertEquals(after, {
+        isAcquired: false,
+        remainingMs: 0,
+        aborted: true,
+        standing: "LOCK_NOT_HELD",
+        freed: false,
+      });
+      const events: LockEvent[] = [];
+      const here = redis(on as IoredisClient, {
+        onEvent: (event) => events.push(event),
+      });
+      const lock = await DistributedLock.resume(here, message);
+      const { signal } = lock;
+      giver.kill();
+      assertEquals((await giver.exited).signal, "SIGKILL");
+      assertEquals(lock.key, key);
+      assertStrictEquals(lock.fencingToken, fencingToken);
+      // A renewal is due after a third of a lease.
+      await until("more than a lease", () => events.length >= 4);
+      const types = [...new Set(events.map(({ type }) => type))];
+      assertEquals(types, ["extended"]);
+      assertEquals(events[0].label, "giver");
+      lock.assertHeld();
+      assertFalse(signal.aborted);
+      const { held, label } = await inspectLock(on, key);
+      assertEquals([held, label], [true, "giver"]);
+      const refused = await acquireLock(on, key, { throwOnFail: false });
+      assertStrictEquals(refused, null);
+      assertEquals(await lock.release(), true);
+      assertEquals(await exists(key), 0);
+      const next = await acquireLock(on, key, { fencing: true });
+      assert(next.fencingToken! > Number(fencingToken), "tokens only grow");
+      await next.release();
+    },
+  );
+
+  it(
+    "withLock() resolves if its lock was resumed, however long fn runs",
+    async (on, key) => {
+      for (const how of ["meanwhile", "afterwards"]) {
+        const resume = async (message: string) => {
+          const lock = await DistributedLock.resume(on, message);
+          assertEquals(await lock.release(), true);
+        };
+        let resumed: Promise<void> | undefined;
+        const value = await withLock(on, key, async (lock) => {
+          const endsAt = performance.now() + 6_100;
+          const message = JSON.stringify(lock);
+          if (how === "meanwhile") {
+            await resume(message);
+            await until("the lease is over", () => performance.now() > endsAt);
+          } else {
+            const pause = new Promise((done) => setTimeout(done, 100));
+            resumed = pause.then(() => resume(message));
+          }
+          return how;
+        }, { ttl: 6 });
+        assertEquals(value, how);
+        await resumed;
+      }
+    },
+  );
+
+  it("a resumed lock inherits the rest of maxHoldMs", async (on, key) => {
+    const maxHoldMs = 12_000;
+    const options = { ttl: 10, autoExtend: true, maxHoldMs };
+    await using giver = spawnGiver(kind, key, options);
+    await giver.next("held");
+    const heldSince = performance.now();
+    await until("no renewal is due", async () => await leftMs(key) < 8_000);
+    await until("it was renewed", async () => await leftMs(key) > 8_500);
+    const heldMs = performance.now() - heldSince;
+    const { message } = await take(giver);
+    const { maxHoldMs: leftToHoldMs }: LockJSON = JSON.parse(message);
+    assert(leftToHoldMs! > 0 && leftToHoldMs! <= maxHoldMs - heldMs);
+    const resumedAt = performance.now();
+    const lock = await DistributedLock.resume(on, message);
+    const { signal } = lock;
+    await until("its time is up", () => signal.aborted);
+    assertEquals(signal.reason.reason, "max-hold");
+    assert(performance.now() - resumedAt >= leftToHoldMs!, "too soon");
+    await lock.release();
+    assertEquals(await exists(key), 0);
+  });
+}
+
+test.sideBySide(tests);
