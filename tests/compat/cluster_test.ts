@@ -1,11 +1,10 @@
-/** The older APIs on a client of a Cluster, which the originals take for one. */
+/** The APIs of other libraries work through a Cluster client. */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import { inspectLock } from "@dreamer/utils/lock";
 import { LockedError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Redlock } from "@dreamer/utils/lock/redlock";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
-
 import { clusterClients } from "../support/cluster_clients.ts";
 import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
@@ -80,6 +79,10 @@ test.sideBySide(
       const [mutex, other] = [here, there].map(({ client }) =>
         new RedisMutex({ client, retryOptions: { retries: 0 } })
       );
+      const one = await mutex.lock(names[0]);
+      await assertRejects(() => other.lock(names), LockedError);
+      await other.checkLock(names.slice(1));
+      await one.unlock();
       const held = await mutex.lock(names);
       await assertRejects(() => other.lock(names[2]), LockedError);
       await held.extend();

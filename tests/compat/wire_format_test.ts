@@ -1,6 +1,6 @@
 /**
- * Processes of version 0.1 share servers with later ones during a rolling upgrade:
- * what those wrote, sent and were told, recorded, and played to this version.
+ * Version 0.1 shares servers with later versions during a rolling upgrade. These tests replay its
+ * recorded data and commands against the current version.
  */
 import {
   assert,
@@ -20,13 +20,13 @@ import {
   redlock,
 } from "@dreamer/utils/lock";
 import { Debounce } from "@dreamer/utils/lock/upstash";
+import { areInLine } from "../support/line.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { areInLine } from "../support/line.ts";
 import { until } from "../support/until.ts";
 import { ENQUEUE, RELEASE, RELEASE_MEMBER } from "../support/wire_format_1.ts";
 
-const SUBSCRIBED = "who waited stays subscribed for a second";
+const SUBSCRIBED = "a waiter stays subscribed for a second";
 const PATIENT = { ttl: 20, waitMs: 40_000, throwOnFail: true } as const;
 
 let servers: RedisServer[];
@@ -206,7 +206,7 @@ for (
 }
 
 test(
-  "who is released by force is told so by either version",
+  "either version notifies a holder of a forced release",
   () =>
     withFormer(async (former) => {
       const owner = `3eb728f91df528dbdee90453b3453708@${former.inbox}`;
@@ -234,7 +234,7 @@ test(
   { allowTimers: SUBSCRIBED },
 );
 
-test("words of version 0.1 that mean nothing any more do no harm", async () => {
+test("obsolete notifications of version 0.1 do no harm", async () => {
   await server.command("SET", "reminded", "somebody", "PX", 20_000);
   const waiting = acquireLock(client, "reminded", PATIENT);
   await queued("reminded", 1);

@@ -1,4 +1,4 @@
-/** Where the faces of older APIs are tested: two clients, and no server. */
+/** Where the APIs of other libraries are tested: through two Redis clients, and in memory. */
 import type { LockTarget } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 
@@ -7,7 +7,7 @@ import type { RedisServer } from "../support/redis_server.ts";
 
 /** One place for locks, open. */
 export interface World extends AsyncDisposable {
-  /** What the face is given. */
+  /** What the API is given. */
   readonly on: LockTarget;
   /** Another way there: another client of the same server, or the same memory. */
   readonly other: LockTarget;

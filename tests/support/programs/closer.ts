@@ -1,10 +1,10 @@
-/** The second process of `redis_mutex_test.ts`: ends by itself once closed. */
+/** A process that closes its mutexes, and must then exit by itself. */
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { args, say } from "../child.ts";
 
-const [url] = args;
+const [url, unusedPort] = args;
 const nowhere = new RedisMutex({
-  client: { port: 1, maxRetriesPerRequest: 1 },
+  client: { port: Number(unusedPort), maxRetriesPerRequest: 1 },
 });
 const failed = await nowhere.lock("a").then(() => "held", ({ name }) => name);
 await nowhere.close();

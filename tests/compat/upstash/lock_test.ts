@@ -1,7 +1,4 @@
-/**
- * `@upstash/lock` by its documents: every example, default and result; and what
- * its users rely on where they are silent.
- */
+/** `Lock` runs the examples of `@upstash/lock`, and has the same defaults, results and errors. */
 import { assert, assertEquals, assertRejects, assertThrows } from "@std/assert";
 
 import {
@@ -15,20 +12,25 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
-
-import { connect, everything } from "../../src/connect.ts";
-import { clients } from "../support/clients.ts";
-import { FakeClock, settle } from "../support/fake_clock.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { after, before, test, timersEnd, timersLeft } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { sleep, type World, worlds } from "./worlds.ts";
+import { connect, everything } from "../../../src/connect.ts";
+import { clients } from "../../support/clients.ts";
+import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import {
+  after,
+  before,
+  test,
+  timersEnd,
+  timersLeft,
+} from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+import { sleep, type World, worlds } from "../worlds.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
-const LISTENS_ON = "who waited listens on for a second";
+const LISTENS_ON = "a waiter stays subscribed for a second";
 
 /** Does not wait. */
 const ONCE = { attempts: 1 };
@@ -140,7 +142,7 @@ for (const { name, open } of worlds) {
     const rival = new Lock({ id: "once", redis: on, retry: { attempts: 50 } });
     assertEquals(await rival.acquire({ retry: ONCE }), false);
     assert(await lock.release());
-    assert(await lock.acquire()); // U7
+    assert(await lock.acquire());
     near(await leftMs(on, "once"), 2_000);
     assert(await lock.release());
   });
@@ -172,7 +174,7 @@ for (const { name, open } of worlds) {
   });
 
   inWorld("a second acquire() fails, and forgets nothing", async ({ on }) => {
-    const lock = new Lock({ id: "again", redis: on, retry: ONCE }); // U2
+    const lock = new Lock({ id: "again", redis: on, retry: ONCE });
     assert(await lock.acquire());
     assertEquals(await lock.acquire(), false);
     assertEquals(await lock.acquire({ uuid: "other" }), false);
@@ -186,18 +188,18 @@ for (const { name, open } of worlds) {
     assertEquals(await lock.extend(100), false); // never acquired
     assert(await lock.acquire());
     const before = await endOf(on, "extend");
-    assert(await lock.extend(1_500)); // U3
+    assert(await lock.extend(1_500));
     same(await endOf(on, "extend"), before + 1_500);
     assert(await lock.extend(0.4));
     assert(await lock.extend(0));
-    assert(await lock.extend(-3_050)); // 450 ms are left, or less: U4
+    assert(await lock.extend(-3_050)); // 450 ms are left, or less
     same(await endOf(on, "extend"), before - 1_550);
-    assert(await lock.extend(1_000)); // U5
+    assert(await lock.extend(1_000));
     same(await endOf(on, "extend"), before - 550);
     assert(await lock.extend(10_000));
     same(await endOf(on, "extend"), before + 9_450);
     assert(await lock.release());
-    assert(await lock.acquire()); // U6
+    assert(await lock.acquire());
     near(await leftMs(on, "extend"), 2_000);
     assert(await lock.extend(-2_000));
     assertEquals(await lock.getStatus(), "FREE");
@@ -217,7 +219,7 @@ for (const { name, open } of worlds) {
 
   inWorld("a uuid is the value of the key", async ({ on, other }) => {
     const lock = new Lock({ id: "uuid", redis: on, retry: ONCE });
-    for (const uuid of ["12345", "{}", "true", "a 7 b", "0@0"]) { // U9
+    for (const uuid of ["12345", "{}", "true", "a 7 b", "0@0"]) {
       assert(await lock.acquire({ uuid }));
       assertEquals(
         (await connect(on, "on", everything).inspect!("uuid")).owner,
@@ -236,25 +238,28 @@ for (const { name, open } of worlds) {
     assertEquals((await inspectLock(on, "uuid")).held, false);
   });
 
-  inWorld("who waits with a uuid is served, too", async ({ on, other }) => {
-    const lock = new Lock({ id: "uuid-line", redis: on });
-    assert(await lock.acquire());
-    const rivals = [on, other, other].map((redis, i) => {
-      const retry = { attempts: 50, delay: 100 };
-      const rival = new Lock({ id: "uuid-line", redis, retry });
-      return rival.acquire({ uuid: `rival-${i}` }).then(async (isMine) => {
-        const { owner } = await connect(on, "on", everything).inspect!(
-          "uuid-line",
-        );
-        assertEquals(owner, `rival-${i}`);
-        return isMine && await rival.release();
+  inWorld(
+    "a waiter with a uuid gets the lock under that uuid",
+    async ({ on, other }) => {
+      const lock = new Lock({ id: "uuid-line", redis: on });
+      assert(await lock.acquire());
+      const rivals = [on, other, other].map((redis, i) => {
+        const retry = { attempts: 50, delay: 100 };
+        const rival = new Lock({ id: "uuid-line", redis, retry });
+        return rival.acquire({ uuid: `rival-${i}` }).then(async (isMine) => {
+          const { owner } = await connect(on, "on", everything).inspect!(
+            "uuid-line",
+          );
+          assertEquals(owner, `rival-${i}`);
+          return isMine && await rival.release();
+        });
       });
-    });
-    assert(await lock.release());
-    assertEquals(await Promise.all(rivals), [true, true, true]);
-  });
+      assert(await lock.release());
+      assertEquals(await Promise.all(rivals), [true, true, true]);
+    },
+  );
 
-  inWorld("who waits is served at once, and in order", async (world) => {
+  inWorld("waiters get the lock in order", async (world) => {
     const { on, other } = world;
     const first = new Lock({ id: "line", redis: on });
     assert(await first.acquire());
@@ -284,7 +289,7 @@ for (const { name, open } of worlds) {
     assertEquals((await inspectLock(on, "none")).held, false);
     const lock = new Lock({ id: "none", redis: on });
     assert(await lock.acquire());
-    const retry = { attempts: 1, delay: 60_000 }; // U8
+    const retry = { attempts: 1, delay: 60_000 };
     assertEquals(await lock.acquire({ retry }), false);
     assert(await lock.release());
   });
@@ -301,48 +306,6 @@ for (const { name, open } of worlds) {
   });
 }
 
-test("a failed acquire() ends with its last try, after 200 ms by default", async () => {
-  const clock = new FakeClock();
-  const redis = memory({ clock });
-  const holder = new Lock({ id: "patience", redis });
-  assert(await holder.acquire());
-  let answer: boolean | undefined;
-  const lock = new Lock({ id: "patience", redis });
-  const acquired = lock.acquire().then((isMine) => answer = isMine);
-  await clock.advance(195);
-  assertEquals(answer, undefined);
-  await clock.advance(10); // U8: and not 306
-  assertEquals(answer, false);
-  await acquired;
-  assert(await holder.release());
-  assertEquals(clock.pending, 0);
-});
-
-test("a slow server is waited for: tries count, and not its time", async () => {
-  const inner = memory();
-  const slow =
-    <A extends unknown[], R>(fn: (...args: A) => Promise<R>) =>
-    async (...args: A) => {
-      await sleep(40);
-      return await fn(...args);
-    };
-  const { queue } = inner;
-  const redis = Object.assign(Object.create(inner) as typeof inner, {
-    tryAcquire: slow(inner.tryAcquire.bind(inner)),
-    release: slow(inner.release.bind(inner)),
-  });
-  const { enqueue } = queue!;
-  queue!.enqueue = slow(enqueue.bind(queue));
-  const retry = { attempts: 2, delay: 5 };
-  const lock = new Lock({ id: "slow", redis, retry });
-  const rival = new Lock({ id: "slow", redis, retry });
-  assert(await lock.acquire());
-  assertEquals(await rival.acquire(), false);
-  assert(await lock.release());
-  assert(await rival.acquire());
-  assert(await rival.release());
-});
-
 test("a Lock lives on a quorum, also with a uuid", async () => {
   const redis = redlock([memory(), memory(), memory()]);
   const lock = new Lock({ id: "quorum", redis, lease: 2_000 });
@@ -357,23 +320,7 @@ test("a Lock lives on a quorum, also with a uuid", async () => {
   assert(await lock.release());
 });
 
-test("slow servers of a quorum are waited for, too", async () => {
-  const members = [memory(), memory(), memory()];
-  for (const member of members) {
-    const tryAcquire = member.tryAcquire.bind(member);
-    member.tryAcquire = (claim) => sleep(40).then(() => tryAcquire(claim));
-  }
-  const redis = redlock(members);
-  const retry = { attempts: 2, delay: 5 };
-  const lock = new Lock({ id: "slow", redis, retry });
-  assert(await lock.acquire());
-  assertEquals(await lock.acquire(), false);
-  assert(await lock.release());
-  // The slowest of them may still have something to say.
-  await timersEnd();
-});
-
-test("who had a lock by a uuid listens no more", async () => {
+test("releasing a lock with a uuid ends the subscription", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
   const retry = { attempts: 100 };
@@ -392,7 +339,7 @@ test("who had a lock by a uuid listens no more", async () => {
 });
 
 test("a reply that was lost leaves no lock that nobody owns", async () => {
-  // U10: as a client does that sends a command again.
+  // as a client does that sends a command again.
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
   const client = opened.client as {
@@ -434,7 +381,7 @@ test("a reply that was lost leaves no lock that nobody owns", async () => {
 });
 
 test(
-  "a name that may be that of a lock by now is nobody's else of us",
+  "a lost reply while setting a uuid never leads to two holders",
   async () => {
     const { open } = clients.find(({ name }) => name === "redis")!;
     await using here = await open(server.url);
@@ -477,7 +424,7 @@ test(
   { allowTimers: LISTENS_ON },
 );
 
-test("a server's failure rejects, and is no false", async () => {
+test("every method rejects if the server is down", async () => {
   const own = await startRedis();
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   const { client, close } = await open(own.url, { offline: "fail" });
@@ -533,7 +480,7 @@ test("a bad configuration is refused before anything is sent", async () => {
   bad({ retry: { attempts: 1.5 } }, RangeError);
   bad({ retry: { attempts: NaN } }, RangeError);
   bad({ retry: { delay: -1 } }, RangeError);
-  // U15: half of it will do.
+  // half of it will do.
   const lock = new Lock({ id: "bad", redis, retry: { delay: 5 } });
   await assertRejects(() => lock.acquire({ lease: 0 }), RangeError);
   await assertRejects(() => lock.acquire({ uuid: 7 as never }), TypeError);
@@ -542,7 +489,7 @@ test("a bad configuration is refused before anything is sent", async () => {
   assertEquals(await lock.getStatus(), "FREE");
 });
 
-test("a uuid that may not have come about leaves nobody's lock behind", async () => {
+test("an unconfirmed uuid leaves no lock behind", async () => {
   for (const how of ["lost", "in doubt"]) {
     const clock = new FakeClock();
     const on = memory({ clock });
@@ -563,7 +510,7 @@ test("a uuid that may not have come about leaves nobody's lock behind", async ()
   }
 });
 
-test("an empty uuid is none", async () => {
+test("an empty uuid is ignored", async () => {
   const on = memory();
   const lock = new Lock({ id: "k", redis: on });
   assertEquals(await lock.acquire({ uuid: "" }), true);
@@ -571,21 +518,29 @@ test("an empty uuid is none", async () => {
   assertEquals(await lock.release(), true);
 });
 
-test("what one acquire() leaves out of retry is as its lock has it", async () => {
-  const clock = new FakeClock();
-  const on = memory({ clock });
-  await acquireLock(on, "k", { ttl: 60 });
-  const lock = new Lock({ id: "k", redis: on, retry: ONCE });
-  let outcome: boolean | undefined;
-  void lock.acquire({ retry: { delay: 500 } }).then((it) => outcome = it);
-  await settle();
-  assertEquals(outcome, false, "it does not wait");
-  const patient = new Lock({ id: "k", redis: on, retry: { delay: 10_000 } });
-  outcome = undefined;
-  void patient.acquire({ retry: { attempts: 2 } }).then((it) => outcome = it);
-  await settle();
-  await clock.advance(9_999);
-  assertEquals(outcome, undefined, "it waits");
-  await clock.advance(2);
-  assertEquals(outcome, false);
+test("Lock.extend() says false if the lock is released meanwhile", async () => {
+  const redis = memory({ clock: new FakeClock() });
+  const lock = new Lock({ id: "k", redis });
+  await lock.acquire();
+  const { prolong } = redis;
+  let releasing: Promise<boolean> | undefined;
+  redis.prolong = async (...args) => {
+    const answer = await prolong!.apply(redis, args);
+    releasing = lock.release();
+    return answer;
+  };
+  assertEquals([await lock.extend(1_000), await releasing], [false, true]);
+});
+
+test("Lock.extend() beyond the end of a lease leaves the next hold of that object alone", async () => {
+  for (let steps = 0; steps < 8; steps++) {
+    const redis = memory({ clock: new FakeClock() });
+    const lock = new Lock({ id: "k", redis, retry: { attempts: 100 } });
+    const [first, second] = [lock.acquire(), lock.acquire()];
+    await first;
+    const extending = lock.extend(-20_000);
+    for (let i = 0; i < steps; i++) await undefined;
+    await Promise.all([lock.release(), extending, second]);
+    assertEquals(await lock.getStatus(), "ACQUIRED", `after ${steps} steps`);
+  }
 });

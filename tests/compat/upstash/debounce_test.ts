@@ -1,27 +1,23 @@
-/**
- * `Debounce` of `@upstash/lock` by its document, which promises one run a wait;
- * what it is made of is in `src/compat/upstash/debounce.ts`.
- */
+/** `Debounce` runs its callback once per wait, as `@upstash/lock` documents. */
 import { assert, assertEquals, assertRejects, assertThrows } from "@std/assert";
 
 import {
   acquireLock,
+  type Backend,
   LockBackendError,
   type LockTarget,
   redlock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
-
-import { connect, everything } from "../../src/connect.ts";
-import type { Backend } from "../../src/core/backend/backend.ts";
-import { clients } from "../support/clients.ts";
-import { FakeClock } from "../support/fake_clock.ts";
-import { type Script, spawnScript } from "../support/process.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { after, before, test } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { sleep, type World, worlds } from "./worlds.ts";
+import { connect, everything } from "../../../src/connect.ts";
+import { clients } from "../../support/clients.ts";
+import { FakeClock } from "../../support/fake_clock.ts";
+import { type Script, spawnScript } from "../../support/process.ts";
+import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { after, before, test } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+import { sleep, type World, worlds } from "../worlds.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -90,7 +86,7 @@ for (const { name, open } of worlds) {
   });
 
   inWorld(
-    "a question that was held up leaves the run to the next",
+    "a call whose request is delayed leaves the run to the next",
     async (world) => {
       const debouncer = connect(world.on, "on", everything).debouncer!;
       const key = "held up";
@@ -132,28 +128,34 @@ for (const { name, open } of worlds) {
     },
   );
 
-  inWorld("it never meets a lock of that id", async ({ on }) => {
-    const lock = new Lock({ id: "both", redis: on }); // U14
-    assert(await lock.acquire());
-    let ran = 0;
-    const callback = () => void ran++;
-    await new Debounce({ id: "both", redis: on, wait: 20, callback }).call();
-    assertEquals(ran, 1);
-    assertEquals(await lock.getStatus(), "ACQUIRED");
-    assert(await lock.release());
-    await using _ = await acquireLock(on, "both");
-  });
+  inWorld(
+    "a Debounce and a Lock with the same id are independent",
+    async ({ on }) => {
+      const lock = new Lock({ id: "both", redis: on });
+      assert(await lock.acquire());
+      let ran = 0;
+      const callback = () => void ran++;
+      await new Debounce({ id: "both", redis: on, wait: 20, callback }).call();
+      assertEquals(ran, 1);
+      assertEquals(await lock.getStatus(), "ACQUIRED");
+      assert(await lock.release());
+      await using _ = await acquireLock(on, "both");
+    },
+  );
 
-  inWorld("told once and not heard, it is told the same", async ({ on }) => {
-    const { debouncer } = connect(on, "on", everything);
-    const one = await debouncer!.join("twice", 0);
-    const two = await debouncer!.join("twice", 0);
-    assert(two > one && Number.isSafeInteger(two));
-    const ask = (number: number) =>
-      debouncer!.ask({ key: "twice", number, waitMs: 0 });
-    assertEquals([await ask(two), await ask(two)], ["run", "run"]);
-    assertEquals(await ask(one), "done");
-  });
+  inWorld(
+    "a request that is repeated after a lost reply gets the same reply",
+    async ({ on }) => {
+      const { debouncer } = connect(on, "on", everything);
+      const one = await debouncer!.join("twice", 0);
+      const two = await debouncer!.join("twice", 0);
+      assert(two > one && Number.isSafeInteger(two));
+      const ask = (number: number) =>
+        debouncer!.ask({ key: "twice", number, waitMs: 0 });
+      assertEquals([await ask(two), await ask(two)], ["run", "run"]);
+      assertEquals(await ask(one), "done");
+    },
+  );
 
   inWorld("there are never two runs within one wait", async ({ on }) => {
     const { debouncer } = connect(on, "on", everything);
@@ -182,7 +184,7 @@ for (const { name, open } of worlds) {
     assertEquals(await ask(first), "done");
   });
 
-  inWorld("who is late by a while is taken for dead", async ({ on }) => {
+  inWorld("a caller that is very late is treated as dead", async ({ on }) => {
     const { debouncer } = connect(on, "on", everything);
     const key = `late on ${name}`;
     const waitMs = 60_000;
@@ -229,7 +231,7 @@ async function steadily(
   };
 }
 
-test("calls that keep coming run once in every wait", async () => { // U11
+test("calls that keep coming run once in every wait", async () => {
   for (const everyMs of [7, 100, 300, 499, 700, 999]) {
     const clock = new FakeClock();
     const { runs, done } = await steadily(
@@ -264,7 +266,7 @@ test("a burst of less than a wait is one run, of its last call", async () => {
   }
 });
 
-test("each call for itself runs", async () => {
+test("calls that are far apart each run", async () => {
   const clock = new FakeClock();
   const { runs } = await steadily(clock, memory({ clock }), 1_500, 6_000);
   assertEquals(runs.map(({ at }) => at), [1_000, 2_500, 4_000, 5_500]);
@@ -329,7 +331,7 @@ test("on a server calls that keep coming run, and leave no key", async () => {
   }
   const keys = await server.command("KEYS", "*") as string[];
   assertEquals(keys, ["{steady}:burst"]);
-  const leftMs = Number(await server.command("PTTL", keys[0])); // U13
+  const leftMs = Number(await server.command("PTTL", keys[0]));
   assert(leftMs > 0 && leftMs <= 4 * wait + 10_000, `${leftMs} ms`);
 });
 
@@ -360,7 +362,7 @@ test("a server's clock that is set back holds up no call for more than a wait", 
   }
 });
 
-test("what the server forgot runs all the same", async () => { // U12
+test("a call runs even if the server loses its data", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
   const ran: number[] = [];
@@ -377,7 +379,7 @@ test("what the server forgot runs all the same", async () => { // U12
 
 /** Starts a process that calls a debounced function. */
 function caller(id: string, waitMs: number): Script {
-  const file = new URL("../support/programs/debouncer.ts", import.meta.url);
+  const file = new URL("../../support/programs/debouncer.ts", import.meta.url);
   return spawnScript(file, [server.url, id, waitMs]);
 }
 
@@ -401,7 +403,7 @@ test("one of several processes runs, by the last arguments", async () => {
   assertEquals(ran.map(({ args }) => args), [[], [3]]);
 });
 
-test("who waits stands in for a process that died", async () => { // U12
+test("a waiting call runs in place of a dead process", async () => {
   await using a = caller("dead", 800);
   await using b = caller("dead", 800);
   await Promise.all([a.next("ready"), b.next("ready")]);

@@ -1,0 +1,429 @@
+/**
+ * `RedisMutex` runs the examples of `@trellisorg/distributed-lock`, and has the same defaults,
+ * results and errors.
+ */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertGreater,
+  assertInstanceOf,
+  assertLess,
+  assertRejects,
+  assertStringIncludes,
+  assertThrows,
+} from "@std/assert";
+import { Redis, type RedisOptions } from "ioredis";
+import { Redis as Redis5 } from "ioredis5";
+
+import { inspectLock, LockNotAcquiredError } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import {
+  DistributedLock,
+  LockBackendError,
+  LockedError,
+  LockError,
+  RedisMutex,
+  redisMutexLockAdapter,
+} from "@dreamer/utils/lock/redis-mutex";
+import { FakeClock } from "../../support/fake_clock.ts";
+import { freePort } from "../../support/ports.ts";
+import { sleep } from "../worlds.ts";
+import {
+  both,
+  NO_RETRIES,
+  type Options,
+  PATIENT,
+  test,
+  useServer,
+} from "./set_up.ts";
+
+useServer();
+
+const OPTIONS: Options = {
+  lockPrefix: "redis",
+  lockTimeout: 10_000,
+  fifo: true,
+};
+
+both("example: acquiring a lock", async ({ mutex, on }) => {
+  const lock = mutex(OPTIONS);
+  const resource = "my-resource";
+
+  // Acquire the lock
+  const { unlock } = await lock.lock(resource);
+
+  // Perform critical operations
+  const { held, remainingMs = 0 } = await inspectLock(
+    on,
+    "redis:lock-my-resource",
+  );
+  assert(held);
+  assert(remainingMs > 5_000 && remainingMs <= 10_000, `${remainingMs} ms`);
+
+  // Release the lock when done
+  assertEquals(await unlock(), undefined);
+  assertFalse((await inspectLock(on, "redis:lock-my-resource")).held);
+});
+
+both("example: using withLock", async ({ mutex, on }) => {
+  const lock = mutex(OPTIONS);
+  const resource = "my-resource";
+
+  // Acquire the lock and execute the function
+  const result = await lock.withLock(resource, async () => {
+    const { held } = await inspectLock(on, "redis:lock-my-resource");
+    return { held };
+  });
+  assertEquals(result, { held: true });
+  assertFalse((await inspectLock(on, "redis:lock-my-resource")).held);
+});
+
+both("example: checking lock availability", async ({ mutex }) => {
+  const lock = mutex(OPTIONS);
+  const resource = "my-resource";
+  const said: string[] = [];
+
+  const check = async () => {
+    try {
+      await lock.checkLock(resource);
+      said.push("Lock is available!");
+    } catch (error) {
+      said.push(`Lock is not available: ${error}`);
+    }
+  };
+  await check();
+  const { unlock } = await lock.lock(resource);
+  await check();
+  await unlock();
+  await check();
+  assertEquals(said, [
+    "Lock is available!",
+    "Lock is not available: LOCKED: One of my-resource is currently acquired " +
+    "by another process.",
+    "Lock is available!",
+  ]);
+});
+
+both("example: extending a lock", async ({ mutex, on }) => {
+  const lock = mutex(OPTIONS);
+  const resource = "my-resource";
+
+  // Acquire the lock
+  const { unlock, extend, expiration } = await lock.lock(resource);
+
+  // ... perform operations that require the lock ...
+  await sleep(60);
+
+  // Extend the lock's expiration
+  const extended = await extend();
+  assertGreater(extended.expiration, expiration);
+  const { remainingMs = 0 } = await inspectLock(on, "redis:lock-my-resource");
+  assertGreater(remainingMs, 9_500);
+  await unlock();
+  assertFalse((await inspectLock(on, "redis:lock-my-resource")).held);
+});
+
+both("example: FIFO ordering", async ({ mutex }) => {
+  const lock = mutex(OPTIONS);
+  const order: number[] = [];
+  const { unlock } = await lock.lock("my-resource");
+  const all = [1, 2, 3, 4].map((number) =>
+    lock.withLock("my-resource", async () => {
+      order.push(number);
+      await sleep(1);
+    })
+  );
+  await unlock();
+  await Promise.all(all);
+  assertEquals(order, [1, 2, 3, 4]);
+});
+
+both("example: multi-resource locking", async ({ mutex }) => {
+  const lock = mutex(OPTIONS);
+  const resources = ["resource1", "resource2", "resource3"];
+
+  // Acquire locks on all resources
+  const { unlock } = await lock.lock(resources);
+  for (const resource of resources) {
+    await assertRejects(() => lock.checkLock(resource), LockError);
+  }
+  await unlock();
+  await lock.checkLock(resources);
+});
+
+both("example: custom retry options", async ({ mutex }) => {
+  const lock = mutex({
+    lockPrefix: "redis",
+    lockTimeout: 10_000,
+    retryOptions: { retries: 5, factor: 2, minTimeout: 1000, randomize: true },
+  });
+  const { unlock } = await lock.lock("my-resource");
+  const second = lock.lock("my-resource");
+  await unlock();
+  await (await second).unlock();
+});
+
+both("example: custom lock timeout", async ({ mutex, on }) => {
+  const lock = mutex({ lockPrefix: "redis", lockTimeout: 5000 }); // 5 seconds
+  const asked = Date.now();
+  const { unlock, expiration } = await lock.lock("my-resource");
+  assertLess(expiration, Date.now() + 5_000);
+  assertGreater(expiration, asked + 4_500);
+  const { remainingMs = 0 } = await inspectLock(on, "redis:lock-my-resource");
+  assert(remainingMs > 2_500 && remainingMs <= 5_000, `${remainingMs} ms`);
+  await unlock();
+});
+
+both("example: custom lock prefix", async ({ mutex, on }) => {
+  const lock = mutex({ lockPrefix: "my-app-locks", lockTimeout: 10_000 });
+  const { unlock } = await lock.lock("my-resource");
+  assert((await inspectLock(on, "my-app-locks:lock-my-resource")).held);
+  await unlock();
+});
+
+both("example: the simple one", async ({ mutex }) => {
+  const said: unknown[] = [];
+  async function main() {
+    const lock = mutex(OPTIONS);
+    const resource = "my-resource";
+    try {
+      const { unlock } = await lock.lock(resource);
+      said.push("Lock acquired for resource:", resource);
+
+      // Simulate some work
+      await sleep(20);
+
+      await unlock();
+      said.push("Lock released for resource:", resource);
+    } catch (error) {
+      said.push("Error acquiring lock:", error);
+    }
+  }
+  await main();
+  assertEquals(said, [
+    ...["Lock acquired for resource:", "my-resource"],
+    ...["Lock released for resource:", "my-resource"],
+  ]);
+});
+
+both("the prefix is that of the original unless given", async (world) => {
+  const { unlock } = await world.mutex().lock("a");
+  const key = "@trellisorg/distributed-lock:lock-a";
+  const { remainingMs = 0 } = await inspectLock(world.on, key);
+  assert(remainingMs > 5_000 && remainingMs <= 10_000, `${remainingMs} ms`);
+  await unlock();
+});
+
+both("a lock that is taken is a LockError named LOCKED", async ({ mutex }) => {
+  const lock = mutex({ retryOptions: NO_RETRIES });
+  const { unlock } = await lock.lock("a");
+  for (
+    const attempt of [
+      () => lock.lock("a"),
+      () => lock.lock(["b", "a"]),
+      () => lock.withLock("a", () => "inside"),
+    ]
+  ) {
+    const error = await assertRejects(attempt, LockError);
+    assertEquals(error.name, "LOCKED");
+    assertInstanceOf(error, LockedError);
+    assertInstanceOf(error, LockNotAcquiredError);
+    assertStringIncludes(
+      error.message,
+      "currently acquired by another process",
+    );
+  }
+  await lock.checkLock("b");
+  await unlock();
+});
+
+both(
+  "withLock({ fencing }) passes a greater token each time",
+  async ({ mutex }) => {
+    const lock = mutex();
+    const draw = () =>
+      lock.withLock("a", (_, token) => token!, { fencing: true });
+    assertLess(await draw(), await draw());
+    assertEquals(await lock.withLock("a", (...given) => given.length), 1);
+    const several = lock.withLock(["a", "b"], () => {}, { fencing: true });
+    await assertRejects(() => several, RangeError, "for several resources");
+  },
+);
+
+both("once() runs a function once for all callers", async ({ mutex, on }) => {
+  const [here, there] = [mutex(OPTIONS), mutex(OPTIONS)];
+  let runs = 0;
+  const run = async () => {
+    assert((await inspectLock(on, "redis:lock-job")).held);
+    return { run: ++runs };
+  };
+  const options = { keepMs: 60_000 };
+  const results = await Promise.all([
+    here.once("job", run, options),
+    there.once("job", run, options),
+  ]);
+  assertEquals([...results, await there.once("job", run)], [
+    { run: 1 },
+    { run: 1 },
+    { run: 1 },
+  ]);
+  const failing = here.once(
+    "other",
+    () => Promise.reject(new Error("a fault")),
+  );
+  await assertRejects(() => failing, Error, "a fault");
+  const several = ["a", "b"] as unknown as string;
+  await assertRejects(() => here.once(several, run), TypeError, "a string");
+  await there.withLock("taken", async () => {
+    const retryOptions = { retries: 0 };
+    const refused = here.once("taken", run, { retryOptions });
+    await assertRejects(() => refused, LockedError, "One of taken is");
+  });
+});
+
+both(
+  "checkLock() distinguishes PARTIAL_LOCK from LOCKED",
+  async ({ mutex }) => {
+    const lock = mutex();
+    await lock.checkLock(["a", "b"]);
+    const one = await lock.lock("a");
+    const check = (resources: string | string[]) =>
+      assertRejects(() => lock.checkLock(resources), LockedError);
+    const name = async (resources: string | string[]) =>
+      (await check(resources)).name;
+    assertEquals(await name("a"), "LOCKED");
+    const { key, retryAfterMs } = await check(["a", "b"]);
+    assert(key.endsWith(":lock-a"));
+    assert(retryAfterMs! > 0 && retryAfterMs! <= 1_000, `${retryAfterMs} ms`);
+    assertEquals(await name(["a", "b"]), "PARTIAL_LOCK");
+    const other = await lock.lock("b");
+    assertEquals(await name(["a", "b"]), "LOCKED");
+    const error = await assertRejects(() => lock.checkLock(["a", "b"]));
+    assertStringIncludes(String(error), "One of a,b is currently acquired");
+    await one.unlock();
+    await other.unlock();
+  },
+);
+
+both("options of a call replace those of the mutex", async ({ mutex, on }) => {
+  const lock = mutex({ lockPrefix: "p", retryOptions: PATIENT });
+  const { unlock } = await lock.lock("a", { lockTimeout: 2_000 });
+  const { remainingMs = 0 } = await inspectLock(on, "p:lock-a");
+  assert(remainingMs > 0 && remainingMs <= 2_000, `${remainingMs} ms`);
+  const retryOptions = NO_RETRIES;
+  await assertRejects(() => lock.lock("a", { retryOptions }), LockedError);
+  await assertRejects(
+    () => lock.withLock("a", () => {}, { retryOptions }),
+    LockedError,
+  );
+  await unlock();
+});
+
+both("locks have the label of their mutex", async ({ mutex, on }) => {
+  const lock = mutex({ lockPrefix: "p", label: "web-1" });
+  const { unlock } = await lock.lock("a");
+  assertEquals((await inspectLock(on, "p:lock-a")).label, "web-1");
+  await unlock();
+});
+
+both("what fn throws is passed on as it is", async ({ mutex }) => {
+  const lock = mutex();
+  const refusal = new LockNotAcquiredError("elsewhere", "taken elsewhere");
+  const error = await assertRejects(() =>
+    lock.withLock("a", () => Promise.reject(refusal))
+  );
+  assertEquals(error, refusal);
+  await lock.checkLock("a");
+});
+
+test("the adapter makes a mutex, which is a DistributedLock", async () => {
+  const lock: DistributedLock = redisMutexLockAdapter({ client: memory() });
+  assertInstanceOf(lock, RedisMutex);
+  assertInstanceOf(lock, DistributedLock);
+  // Functions and options as users of the original have typed them.
+  const fn = (...args: unknown[]) => Promise.resolve(args.length);
+  assertEquals(await lock.withLock("a", fn), 1);
+  const client: RedisOptions = { host: "localhost", keyPrefix: "p:" };
+  new RedisMutex({ client, Redis });
+  new RedisMutex({ client: "redis://localhost", Redis: Redis5 });
+});
+
+test("an invalid argument is refused before anything is sent", async () => {
+  const client = { port: await freePort() }; // where nobody listens
+  const make = (options: object) => () =>
+    new RedisMutex({ client, ...options });
+  assertThrows(
+    make({ lockTimeout: 0 }),
+    RangeError,
+    "lockTimeout must be at least 1",
+  );
+  assertThrows(make({ lockTimeout: NaN }), RangeError);
+  assertThrows(make({ lockTimeout: Infinity }), RangeError);
+  assertThrows(make({ lockTimeout: "9" }), TypeError);
+  assertThrows(make({ fifo: 1 }), TypeError, "fifo");
+  assertThrows(make({ lockPrefix: 1 }), TypeError, "lockPrefix");
+  assertThrows(make({ retryOptions: 3 }), TypeError, "retryOptions");
+  assertThrows(make({ retryOptions: { retries: -1 } }), RangeError, "retries");
+  assertThrows(make({ retryOptions: { randomize: 1 } }), TypeError);
+  assertThrows(make({ automaticExtensionThreshold: -1 }), RangeError);
+  assertThrows(make({ Redis: {} }), TypeError, "Redis must be a class");
+  assertThrows(
+    make({ retryOptions: { minTimeout: 5, maxTimeout: 4 } }),
+    RangeError,
+    "minTimeout must be at most maxTimeout",
+  );
+  assertThrows(() => new RedisMutex(undefined!), TypeError);
+  const lock = make({})();
+  await assertRejects(() => lock.lock([]), RangeError, "at least one resource");
+  await assertRejects(() => lock.lock(""), RangeError);
+  await assertRejects(() => lock.lock(["a", 1 as never]), TypeError);
+  await assertRejects(() => lock.checkLock([]), RangeError);
+  await assertRejects(() => lock.lock("a", { lockTimeout: 0 }), RangeError);
+  await assertRejects(() => lock.lock("a", null!), TypeError);
+  await assertRejects(() => lock.withLock("a", undefined!), TypeError);
+  await assertRejects(
+    () => lock.withLock("a", () => {}, { automaticExtensionThreshold: -1 }),
+    RangeError,
+  );
+  await lock.close();
+});
+
+test("a server that fails is a LockError, and not LOCKED", async () => {
+  const client = {
+    port: await freePort(),
+    maxRetriesPerRequest: 0,
+    retryStrategy: () => null,
+  };
+  for (
+    const attempt of [
+      (lock: RedisMutex) => lock.lock("a", { retryOptions: NO_RETRIES }),
+      (lock: RedisMutex) => lock.withLock("a", () => {}),
+      (lock: RedisMutex) => lock.checkLock("a"),
+    ]
+  ) {
+    await using lock = new RedisMutex({ client });
+    const error = await assertRejects(() => attempt(lock), LockError);
+    assertInstanceOf(error, LockBackendError);
+    assertEquals(error.name, "LockBackendError");
+  }
+});
+
+test("a refusal says if this process holds the lock", async () => {
+  const retryOptions = { retries: 0 };
+  const mutex = new RedisMutex({ client: memory(), retryOptions });
+  await mutex.lock("a");
+  for (const call of [() => mutex.lock("a"), () => mutex.checkLock("a")]) {
+    assertEquals((await assertRejects(call, LockedError)).isHeldHere, true);
+  }
+  await mutex.close();
+});
+
+test("RedisMutex.once() tells all its callers which lock the function found taken", async () => {
+  const mutex = new RedisMutex({ client: memory({ clock: new FakeClock() }) });
+  const inner = () => mutex.lock("inner", { retryOptions: { retries: 0 } });
+  await inner();
+  const call = () =>
+    assertRejects(() => mutex.once("outer", inner), LockedError, "inner");
+  await Promise.all([call(), call()]);
+});

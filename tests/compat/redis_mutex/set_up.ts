@@ -1,0 +1,95 @@
+/** The server and the helpers that the tests of `RedisMutex` share. */
+import { Redis } from "ioredis";
+
+import type { LockTarget } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import {
+  RedisMutex,
+  type RedisMutexLockOptions,
+  type RetryOptions,
+} from "@dreamer/utils/lock/redis-mutex";
+import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import {
+  after,
+  before,
+  test as watchedTest,
+  timersEnd,
+} from "../../support/test.ts";
+import { until } from "../../support/until.ts";
+
+/** The server of the running test file. */
+export let server: RedisServer;
+
+/** Starts `server` before the tests of the calling file, and stops it after them. */
+export function useServer(): void {
+  before(async () => void (server = await startRedis()));
+  after(async () => {
+    await server.stop();
+    await timersEnd();
+  });
+}
+
+/** A test whose leftover timers are checked only at the end of its file. */
+export function test(name: string, fn: () => unknown): void {
+  const allowTimers = "a waiter stays subscribed for a second";
+  watchedTest(name, fn, { allowTimers });
+}
+
+export type Options = Partial<RedisMutexLockOptions>;
+
+/** Where an example runs. */
+export interface World {
+  /** A mutex as the example makes one; closed when the test ends. */
+  mutex(options?: Options): RedisMutex;
+  /** The same place, to look at from outside. */
+  on: LockTarget;
+}
+
+/** Fails immediately if the lock is taken. */
+export const NO_RETRIES: RetryOptions = { retries: 0 };
+/** Waits for longer than a test lasts. */
+export const PATIENT: RetryOptions = { forever: true, maxRetryTime: 15_000 };
+
+let serial = 0;
+/** Returns an unused name that sorts after the earlier ones. */
+export const newName = () => `resource-${String(++serial).padStart(4, "0")}`;
+
+/** One test over a connection of the mutex's own, and over `memory()`. */
+export function both(sentence: string, fn: (world: World) => unknown): void {
+  test(`ioredis: ${sentence}`, () => overIoredis(fn));
+  test(`memory: ${sentence}`, async () => {
+    const on = memory();
+    await fn({
+      on,
+      mutex: (options) => new RedisMutex({ client: on, ...options }),
+    });
+  });
+}
+
+export async function overIoredis(
+  fn: (world: World) => unknown,
+): Promise<void> {
+  const on = new Redis(server.url);
+  const opened: RedisMutex[] = [];
+  const client = { host: server.host, port: server.port };
+  try {
+    await fn({
+      on,
+      mutex: (options) => {
+        const mutex = new RedisMutex({ client, ...options });
+        opened.push(mutex);
+        return mutex;
+      },
+    });
+  } finally {
+    on.disconnect();
+    await Promise.all(opened.map((mutex) => mutex.close()));
+  }
+}
+
+/** Waits until `key` has `count` waiters. */
+export const queued = (key: string, count: number, at = server) =>
+  until(
+    `${count} are queued`,
+    async () => await at.command("ZCARD", `{${key}}:line`) === count,
+  );
