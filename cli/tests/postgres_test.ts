@@ -1,7 +1,12 @@
 /** Every command on PostgreSQL, and what is said where it can't be used. */
 import { assertEquals, assertMatch, assertStringIncludes } from "@std/assert";
 import { Buffer } from "node:buffer";
-import { createConnection, createServer } from "node:net";
+import {
+  type AddressInfo,
+  createConnection,
+  createServer,
+  type Socket,
+} from "node:net";
 import { execFileSync } from "node:child_process";
 import { chmodSync, chownSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
@@ -314,7 +319,7 @@ testFew([
     const full = refusalOfPooler(
       "no more connections allowed (max_client_conn)",
     );
-    const sockets = [];
+    const sockets: Socket[] = [];
     const pooler = createServer((socket) => {
       socket.on("error", () => {});
       if (sockets.push(socket) <= 3) {
@@ -327,8 +332,8 @@ testFew([
       socket.on("close", () => behind.destroy()).pipe(behind).pipe(socket);
     });
     await new Promise<void>((done) => pooler.listen(0, "127.0.0.1", done));
-    const LOCK_SERVER =
-      `postgres://lock@127.0.0.1:${pooler.address().port}/lock`;
+    const { port } = pooler.address() as AddressInfo;
+    const LOCK_SERVER = `postgres://lock@127.0.0.1:${port}/lock`;
     const args = ["run", "--wait", "30s", "pooled", "--", "true"];
     const { code, stderr } = await asked(args, { env: { LOCK_SERVER } });
     for (const socket of sockets) socket.destroy();

@@ -268,7 +268,7 @@ test("an application that closes leaves a job that waits for its lock to the oth
       return Promise.resolve();
     }
   }
-  const locked = WithLock("redis", "report", { waitMs: 60_000 });
+  const locked = WithLock<Queued["job"]>("redis", "report", { waitMs: 60_000 });
   decorate(Queued, "job", OncePerTick("redis", later("job")), locked);
   const key = "Queued:lock-report";
   await server.command("SET", key, "other", "PX", "60000");
@@ -298,7 +298,9 @@ test("a job that waits for its lock does not begin once its tick is lost", async
       return Promise.resolve();
     }
   }
-  const locked = WithLock("redis", "report", { waitMs: 60_000 });
+  const locked = WithLock<Overtaken["job"]>("redis", "report", {
+    waitMs: 60_000,
+  });
   decorate(Overtaken, "job", OncePerTick("redis", later("job")), locked);
   const key = "Overtaken:lock-report";
   const isWaiting = async () =>
@@ -329,7 +331,7 @@ test("a job under WithLock() is told that its tick is lost", async () => {
     }
   }
   HeldLock()(Told.prototype, "job", 0);
-  const locked = WithLock("redis", "report");
+  const locked = WithLock<Told["job"]>("redis", "report");
   decorate(Told, "job", OncePerTick("redis", later("job")), locked);
   const errors = await onTwo(Told, (_, due) => due("job", 0), {
     lockTimeout: 3_000,
@@ -341,14 +343,15 @@ test("a job under WithLock() is told that its tick is lost", async () => {
 test("a job under WithLock() sees its loss before any timer has run", async () => {
   const seen: unknown[] = [];
   class Blocked {
-    job({ signal }: HeldLock): Promise<void> {
+    job(lock?: HeldLock): Promise<void> {
+      const { signal } = lock!;
       stall(1_100);
       seen.push(signal.aborted, signal.reason?.name);
       return Promise.resolve();
     }
   }
   HeldLock()(Blocked.prototype, "job", 0);
-  const locked = WithLock("redis", "report");
+  const locked = WithLock<Blocked["job"]>("redis", "report");
   decorate(Blocked, "job", OncePerTick("redis", later("job")), locked);
   await onTwo(Blocked, (_, due) => due("job", 0), { lockTimeout: 1_000 });
   assertEquals(seen, [true, "LockLostError"]);
@@ -358,7 +361,8 @@ test("a job does not begin under a tick that a blocked event loop has cost", asy
   const seen: boolean[] = [];
   let isBlocked = false;
   class Late {
-    job({ signal }: HeldLock): Promise<void> {
+    job(lock?: HeldLock): Promise<void> {
+      const { signal } = lock!;
       seen.push(signal.aborted);
       return Promise.resolve();
     }
@@ -388,7 +392,7 @@ test("a tick whose job could not begin is left to the other instances", async ()
       return Promise.resolve();
     }
   }
-  const locked = WithLock("redis", "report");
+  const locked = WithLock<Refused["job"]>("redis", "report");
   decorate(Refused, "job", OncePerTick("redis", later("job")), locked);
   await server.command("ACL", "SETUSER", "default", "resetkeys", "~*job:*");
   const errors = await onTwo(Refused, async ([one, other], due) => {

@@ -1,4 +1,4 @@
-/** A quorum of which one server is away, while the votes of the others are split. */
+/** `once`, `show` and `free` on a quorum where no holder has a clear majority. */
 import { assertEquals, assertRejects } from "@std/assert";
 
 import {
@@ -19,7 +19,7 @@ const JOB = { key: "k", keepMs: 60_000 };
 async function split() {
   const members = [memory(), memory(), memory()];
   const [, second, third] = members;
-  third.tryAcquire = third.inspect = () =>
+  third.tryAcquire = third.inspect = (): Promise<never> =>
     Promise.reject(new LockBackendError("k", "away"));
   const vote = await acquireLock(second, "k");
   const { inspect } = second;

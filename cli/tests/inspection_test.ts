@@ -90,6 +90,7 @@ const look = (...args: string[]) => asked(args, { env });
 
 test("ls takes as long as there are answers, unless there is a limit", async () => {
   const { setTimeout } = globalThis;
+  let finishedScans = 0;
   // A minute, as timers are 200 times as fast below.
   const on = Object.assign(memory(), {
     async *scan() {
@@ -98,6 +99,7 @@ test("ls takes as long as there are answers, unless there is a limit", async () 
         await new Promise((done) => setTimeout(done, 10));
         yield `other:${i}`;
       }
+      finishedScans++;
     },
   });
   await using _ = await acquireLock(on, "found");
@@ -110,9 +112,9 @@ test("ls takes as long as there are answers, unless there is a limit", async () 
   Object.assign(globalThis, { setTimeout: fast });
   try {
     assertEquals(await find(), ["found"]);
-    const begunAt = performance.now();
+    assertEquals(finishedScans, 1);
     assertEquals(await find(5_000), ["found"]);
-    assert(performance.now() - begunAt < 250, "it goes on");
+    assertEquals(finishedScans, 1, "it waited for the whole scan");
   } finally {
     Object.assign(globalThis, { setTimeout });
   }

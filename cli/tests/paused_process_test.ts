@@ -1,13 +1,18 @@
-/** What `run` makes of a sleep of the machine. */
+/** What happens to a held lock when the machine sleeps or the program is suspended. */
 import { assertEquals } from "@std/assert";
 
-import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  LockBackendError,
+  LockLostError,
+} from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock } from "../../tests/support/fake_clock.ts";
+import { stall } from "../../tests/support/stall.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { release } from "../src/lock/hold.ts";
 import { storeAndRelease } from "../src/commands/keep.ts";
+import { lossOf, release } from "../src/lock/hold.ts";
 import { watchLease } from "../src/lock/lease_watch.ts";
 
 const SLEEPS = [
@@ -62,9 +67,26 @@ test("after a sleep beyond the lease, `once` reports a failed release as a loss"
   const clock = new FakeClock();
   const on = memory({ clock });
   const lock = await acquireLock(on, "k");
-  on.release = on.inquire = () =>
+  on.release = on.inquire = (): Promise<never> =>
     Promise.reject(new LockBackendError("k", "no network"));
   clock.suspend(60_000);
   const loss = await storeAndRelease(lock, () => Promise.resolve());
   assertEquals(loss?.reason, "unreachable");
+});
+
+test("an answer counts that came while the program was suspended", async () => {
+  const loss = new LockLostError("k", "deleted");
+  const answer = new Promise((_, reject) =>
+    setTimeout(() => {
+      stall(700);
+      setTimeout(() => reject(loss), 0);
+    }, 0)
+  );
+  assertEquals(await lossOf(answer, 500), loss);
+});
+
+test("without an answer, a program that was suspended still goes on", async () => {
+  const waiting = lossOf(new Promise(() => {}), 10);
+  stall(200);
+  assertEquals(await waiting, undefined);
 });
