@@ -1,4 +1,4 @@
-/** Where the contracts run on PostgreSQL. */
+/** Sets up PostgreSQL for the contracts. */
 import { type LockEvent, releaseAll } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import type {
@@ -69,7 +69,7 @@ export function twoOnPostgres(
     stall,
     served: (waiting) => waiting,
     inLine: (key, size) =>
-      until(`${size} in line`, async () => {
+      until(`${size} in the queue`, async () => {
         const sql = `FROM dreamer_lock.queue WHERE id = '${key}'`;
         return await countOf(admin, sql) === size;
       }),

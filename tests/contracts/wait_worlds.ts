@@ -1,4 +1,4 @@
-/** Where {@linkcode waitContract} and the like run. */
+/** Sets up Redis or `memory()` for the contracts that need two clients. */
 import { assertEquals } from "@std/assert";
 
 import { type IoredisClient, type LockEvent, redis } from "@dreamer/utils/lock";
@@ -32,7 +32,7 @@ export async function twoClients(
     served: (waiting) => waiting,
     inLine: (key, count) =>
       until(
-        `${count} in line`,
+        `${count} in the queue`,
         async () => await command(key, "ZCARD", `{${key}}:line`) === count,
       ),
     async keysLeft(key) {
@@ -51,7 +51,7 @@ export async function twoClients(
 const pass = (ms: number) => new Promise<void>((go) => setTimeout(go, ms));
 const noKeys = () => Promise.resolve(0);
 
-/** One place for all: who is who is told by the label. */
+/** Both sides share one backend, so only their labels tell them apart. */
 function sidesInMemory(clock?: FakeClock) {
   const events: LockEvent[] = [];
   const on = memory({
@@ -103,7 +103,7 @@ export function inFakeMemory(): Promise<WaitWorld & AsyncDisposable> {
     },
     inLine: () => settle(),
     async [Symbol.asyncDispose]() {
-      // Who waited listens on for a second after the last of it.
+      // A subscription outlives its last waiter by a second.
       await clock.advance(3_000);
       assertEquals(clock.pending, 0, "timers left behind");
     },

@@ -1,6 +1,7 @@
-/** Promise 8 against a real server: nothing makes a fencing token fall. */
+/**
+ * Increasing fencing tokens: each token for a key is greater than the last, even after data loss.
+ */
 import { assert, assertEquals, assertRejects } from "@std/assert";
-
 import { Redis } from "ioredis";
 
 import {
@@ -8,25 +9,102 @@ import {
   type CommandFunction,
   fencedSet,
   LockBackendError,
-  redis,
+  type LockTarget,
 } from "@dreamer/utils/lock";
-import { drawOwner } from "../../src/core/common/owners.ts";
+import { postgres } from "@dreamer/utils/lock/postgres";
+import { runCases, useStores } from "../contracts/stores.ts";
+import { runtimeClients } from "../support/clients.ts";
+import { runtimePostgresClients } from "../support/postgres_clients.ts";
+import { startPostgres } from "../support/postgres_server.ts";
 import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";
-import { test } from "../support/test.ts";
+import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
+import * as cases from "../contracts/cases/fencing.ts";
+
+const stores = useStores();
+runCases(stores, cases);
 
 const DAY_MS = 86_400_000;
 
 /** Acquires, and gives the token that was drawn and the held lock. */
-async function draw(redis: Redis, key = "k") {
-  const lock = await acquireLock(redis, key, { ttl: 30, fencing: true });
+async function draw(on: LockTarget, key = "k") {
+  const lock = await acquireLock(on, key, { ttl: 30, fencing: true });
   const token = lock.fencingToken;
   assert(token !== undefined && Number.isSafeInteger(token));
   return { lock, token };
 }
 
-test("tokens grow past deletion and eviction of the counter, and restarts", async () => {
+for (const { name, connect, expire } of stores) {
+  test(`${name}: fencedSet() refuses the write of a holder whose lease has ended`, async () => {
+    await using it = await connect();
+    const key = `expired:${name}`;
+    const late = await draw(it.on, key);
+    await expire(key);
+    const next = await draw(it.on, key);
+    assert(next.token > late.token);
+    assertEquals(await fencedSet(it.on, `${key}:doc`, "new", next.token), true);
+    assertEquals(
+      await fencedSet(it.on, `${key}:doc`, "old", late.token),
+      false,
+    );
+    await next.lock.release();
+  });
+}
+
+for (const { name, open } of runtimePostgresClients) {
+  test(`${name}: tokens increase after the table has lost its rows`, async () => {
+    await using server = await startPostgres();
+    await using it = await open(server.url);
+    const on = postgres(it.client);
+    const first = await draw(on);
+    await it.query("TRUNCATE dreamer_lock.locks");
+    const second = await draw(on);
+    assert(second.token > first.token);
+    await second.lock.release();
+    await timersEnd();
+  });
+}
+
+for (const { name, open } of runtimeClients) {
+  test(`${name}: only the counter stays after a release, and it expires in a day`, async () => {
+    await using server = await startRedis();
+    await using it = await open(server.url);
+    for (
+      const [key, fence] of [["k", "{k}:fence"], ["a:{b}", "{b}:a:{b}:fence"]]
+    ) {
+      const { lock } = await draw(it.client, key);
+      await lock.release();
+      assertEquals(await server.command("KEYS", "*"), [fence]);
+      const leftMs = Number(await server.command("PTTL", fence));
+      assert(leftMs > DAY_MS - 60_000 && leftMs <= DAY_MS);
+      await server.command("FLUSHALL");
+    }
+  });
+
+  test(`${name}: a refused fencedSet() keeps the value, and a corrupt token is an error`, async () => {
+    await using server = await startRedis();
+    await using it = await open(server.url);
+    const late = await draw(it.client, "lock");
+    await server.command("DEL", "lock");
+    const next = await draw(it.client, "lock");
+    assertEquals(await fencedSet(it.client, "doc", "new", next.token), true);
+    assertEquals(await fencedSet(it.client, "doc", "old", late.token), false);
+    assertEquals(await server.command("GET", "doc"), "new");
+    await server.command("DEL", "doc");
+    await server.command("LPUSH", "doc", "a list of somebody's");
+    assertEquals(await fencedSet(it.client, "doc", "x", next.token), true);
+    await server.command("DEL", "doc:seen", "{doc}:seen");
+    await server.command("LPUSH", "{doc}:seen", "no token");
+    await assertRejects(
+      () => fencedSet(it.client, "doc", "y", next.token),
+      LockBackendError,
+    );
+    await next.lock.release();
+  });
+}
+
+test("Redis: tokens increase after a lost counter, a restart, and a clock that is set back", async () => {
   await using keeping = await startRedis({
     args: ["--appendonly", "yes", "--appendfsync", "always"],
   });
@@ -59,28 +137,12 @@ test("tokens grow past deletion and eviction of the counter, and restarts", asyn
   }
 });
 
-test("a fence is kept for a day after its last use, and nothing else", async () => {
-  await using server = await startRedis();
-  const redis = new Redis(server.url);
-  for (
-    const [key, fence] of [["k", "{k}:fence"], ["a:{b}", "{b}:a:{b}:fence"]]
-  ) {
-    const { lock } = await draw(redis, key);
-    await lock.release();
-    assertEquals(await server.command("KEYS", "*"), [fence]);
-    const leftMs = Number(await server.command("PTTL", fence));
-    assert(leftMs > DAY_MS - 60_000 && leftMs <= DAY_MS);
-    await server.command("FLUSHALL");
-  }
-  redis.disconnect();
-});
-
-test("the token comes in the same round trip, also if it is sent again", async () => {
+test("Redis: a token costs no extra round trip, and a resent attempt draws no second one", async () => {
   await using server = await startRedis();
   await using wire = await startProxy(server.port);
   const redis = new Redis(wire.url, { retryStrategy: () => 20 });
   redis.on("error", () => {});
-  // The first attempt is made behind the check of the rights, by another script.
+  // The first attempt is made behind the check of the permissions, by another script.
   for (let i = 0; i < 2; i++) await (await draw(redis)).lock.release();
   const before = wire.requests.length;
   const { lock } = await draw(redis);
@@ -98,44 +160,22 @@ test("the token comes in the same round trip, also if it is sent again", async (
   redis.disconnect();
 });
 
-test("fencedSet() keeps a stopped holder's late write out", async () => {
+test("Redis: a polling waiter gets a greater token even if the counter was evicted", async () => {
   await using server = await startRedis();
   const redis = new Redis(server.url);
-  const late = await draw(redis, "lock");
-  await server.command("DEL", "lock");
-  const next = await draw(redis, "lock");
-  assertEquals(await fencedSet(redis, "doc", "new", next.token), true);
-  assertEquals(await fencedSet(redis, "doc", "old", late.token), false);
-  assertEquals(await server.command("GET", "doc"), "new");
-  await server.command("DEL", "doc");
-  await server.command("LPUSH", "doc", "a list of somebody's");
-  assertEquals(await fencedSet(redis, "doc", "x", next.token), true);
-  await server.command("DEL", "doc:seen", "{doc}:seen");
-  await server.command("LPUSH", "{doc}:seen", "no token");
-  await assertRejects(
-    () => fencedSet(redis, "doc", "y", next.token),
-    LockBackendError,
-  );
-  await next.lock.release();
-  redis.disconnect();
-});
-
-test("a turn given in silence has its token, though the fence was evicted", async () => {
-  await using server = await startRedis();
-  const redis = new Redis(server.url);
-  // It can't be called, and asks for its turn.
+  // A function can't subscribe, so its waiters poll.
   const send: CommandFunction = ([name, ...words]) =>
     redis.call(name, ...words);
   const options = { ttl: 30, fencing: true, waitMs: 25_000 } as const;
   const first = await acquireLock(send, "k", options);
   const waiting = acquireLock(send, "k", options);
   await until(
-    "it stands in line",
+    "it is queued",
     async () => await server.command("ZCARD", "{k}:line") === 1,
   );
   // In one step, or it could have asked in between.
   const keys = ["k", "{k}:line", "{k}:fence"];
-  const owner = await server.command("EVAL", TAKE_ON, 3, ...keys);
+  const owner = await server.command("EVAL", GRANT_AND_EVICT, 3, ...keys);
   const next = await waiting;
   assertEquals(next.owner, owner);
   assert(next.fencingToken! > first.fencingToken!);
@@ -146,25 +186,9 @@ test("a turn given in silence has its token, though the fence was evicted", asyn
   redis.disconnect();
 });
 
-/** Gives the lock to the first in line, and forgets the fence. */
-const TAKE_ON = `local head = redis.call("ZPOPMIN", KEYS[2])[1]
+/** Gives the lock to the first waiter, and deletes the counter. */
+const GRANT_AND_EVICT = `local head = redis.call("ZPOPMIN", KEYS[2])[1]
 local owner = string.match(head, "^%d+ %d+ (.*)$")
-redis.call("SET", KEYS[1], owner, "PX", 5000)
+redis.call("SET", KEYS[1], owner, "PX", 30000)
 redis.call("DEL", KEYS[3])
 return owner`;
-
-test("the fence of a lock that was waited for is kept for a day, too", async () => {
-  await using server = await startRedis();
-  const client = new Redis(server.url);
-  const { queue } = redis(client);
-  const wish = { key: "k", owner: drawOwner(), ttlMs: 10_000, fencing: true };
-  // As it is given, and as its tokens are drawn anew.
-  for (let times = 0; times < 2; times++) {
-    const [turn] = await queue!.enqueue([wish]);
-    assert("granted" in turn && turn.granted);
-    const leftMs = Number(await server.command("PTTL", "{k}:fence"));
-    assert(leftMs > DAY_MS - 60_000 && leftMs <= DAY_MS, `${leftMs} ms`);
-    await server.command("DEL", "{k}:fence");
-  }
-  client.disconnect();
-});

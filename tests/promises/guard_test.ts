@@ -1,4 +1,7 @@
-/** Transactions that are bound to a lock, through real clients. */
+/**
+ * Guarded transactions: after `guard()`, no one else can acquire the lock until the transaction
+ * ends.
+ */
 import { assertEquals, assertRejects, assertStrictEquals } from "@std/assert";
 import { Buffer } from "node:buffer";
 import { inspect } from "node:util";
@@ -7,9 +10,7 @@ import pg from "pg";
 import {
   acquireLock,
   type DistributedLock,
-  LockError,
   LockLostError,
-  once,
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
@@ -18,13 +19,11 @@ import {
   postgres,
   type Transaction,
 } from "@dreamer/utils/lock/postgres";
+import { expireOnPostgres } from "../contracts/stores.ts";
 import {
-  intercepted,
   type OpenPostgres,
   pgKind,
-  pglite,
-  postgresJs,
-  postgresJs4,
+  runtimePostgresClients,
 } from "../support/postgres_clients.ts";
 import {
   type PostgresServer,
@@ -33,7 +32,9 @@ import {
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
-const LISTENS_ON = { allowTimers: "who waited listens on for a second" };
+const STAYS_SUBSCRIBED = {
+  allowTimers: "a subscription outlives its last waiter by a second",
+};
 
 let server: PostgresServer;
 let admin: OpenPostgres;
@@ -52,17 +53,11 @@ const textsOf = async (key: string, { query }: OpenPostgres = admin) =>
   (await query(`SELECT text FROM entry WHERE key = '${key}' ORDER BY text`))
     .map(({ text }) => text);
 
-/** Ends the lease on the server, as if its time was over. */
-const expire = ({ key }: DistributedLock) =>
-  admin.query(`UPDATE dreamer_lock.locks SET holders =
-    (SELECT jsonb_object_agg(owner, jsonb_set(hold, '{1}', '0')) FROM jsonb_each(holders) each (owner, hold))
-    WHERE key = '${key}'`);
-
-for (const kind of [pgKind, postgresJs, postgresJs4]) {
+for (const kind of runtimePostgresClients) {
   const { name } = kind;
 
   test(
-    `${name}: nobody has the lock before a guarded transaction has ended`,
+    `${name}: no one acquires the lock until a guarded transaction has ended`,
     async () => {
       await using here = await kind.open(server.url);
       await using there = await pgKind.open(server.url);
@@ -77,7 +72,7 @@ for (const kind of [pgKind, postgresJs, postgresJs4]) {
             next = withLock(postgres(there.client), key, async () => {
               return await textsOf(key) as string[];
             }, { waitMs: 30_000 });
-            await expire(lock);
+            await expireOnPostgres(admin, key);
             await query(`INSERT INTO entry VALUES ('${key}', 'written')`);
             return "committed";
           }),
@@ -87,7 +82,7 @@ for (const kind of [pgKind, postgresJs, postgresJs4]) {
       assertEquals(result, "committed");
       assertEquals(await next, ["written"]);
     },
-    LISTENS_ON,
+    STAYS_SUBSCRIBED,
   );
 
   test(`${name}: no write of a lost lock is committed`, async () => {
@@ -95,7 +90,7 @@ for (const kind of [pgKind, postgresJs, postgresJs4]) {
     const on = postgres(here.client);
     const key = `guard:${name}:lost`;
     const lock = await acquireLock(on, key, { ttl: 60 });
-    await expire(lock);
+    await expireOnPostgres(admin, key);
     const next = await acquireLock(postgres(admin.client), key, { ttl: 60 });
     const write = (lock: DistributedLock) =>
       here.transaction(async (tx, query) => {
@@ -109,43 +104,7 @@ for (const kind of [pgKind, postgresJs, postgresJs4]) {
   });
 }
 
-test("PGlite: a transaction is guarded, and a late one refused", async () => {
-  await using here = await pglite.open("");
-  await here.query("CREATE TABLE entry (key text, text text)");
-  const on = postgres(here.client);
-  const insert = (lock: DistributedLock, text: string) =>
-    here.transaction(async (tx, query) => {
-      await query(`INSERT INTO entry VALUES ('k', '${text}')`);
-      await guard(tx, lock);
-    });
-  const lock = await acquireLock(on, "k", { ttl: 60 });
-  await insert(lock, "held");
-  // Its clock counts milliseconds: a transaction is often no older than its first statement.
-  for (let i = 0; i < 30; i++) {
-    await here.transaction((tx) => guard(tx, lock));
-    await assertRejects(
-      () => guard(here.query, lock),
-      TypeError,
-      "needs an open transaction",
-    );
-  }
-  // The transaction of another request does not count.
-  let outside: Promise<unknown> | undefined;
-  await here.transaction(async (_, query) => {
-    outside = assertRejects(
-      () => guard(here.query, lock),
-      TypeError,
-      "needs an open transaction",
-    );
-    await query("SELECT");
-  });
-  await outside;
-  await lock.release();
-  await assertRejects(() => insert(lock, "released"), LockError, "released");
-  assertEquals(await textsOf("k", here), ["held"]);
-}, { timeoutMs: 120_000 });
-
-test("a guarded transaction holds up no maintenance of the table", async () => {
+test("a guarded transaction does not block maintenance of the table", async () => {
   await using here = await pgKind.open(server.url);
   await withLock(
     postgres(here.client),
@@ -160,7 +119,7 @@ test("a guarded transaction holds up no maintenance of the table", async () => {
   );
 });
 
-test("guard() tells Pgpool-II to ask the primary", async () => {
+test("guard() makes Pgpool-II use the primary", async () => {
   await using here = await pgKind.open(server.url);
   const last =
     "SELECT query FROM pg_stat_activity WHERE state = 'idle in transaction'";
@@ -172,7 +131,7 @@ test("guard() tells Pgpool-II to ask the primary", async () => {
         await guard(tx, lock);
         const [{ query }] = await admin.query(last);
         assertEquals(
-          query.split("(")[0],
+          String(query).split("(")[0],
           "/*NO LOAD BALANCE*/SELECT dreamer_lock.guard",
         );
       }),
@@ -189,7 +148,7 @@ test("a hand-over that nobody resumes is reported after a guard, too", async () 
   await assertRejects(run, LockLostError, "it was handed over by toJSON()");
 });
 
-test("a lock that the server does not know is refused by the server", async () => {
+test("guard() rejects for a lock that was deleted", async () => {
   const on = postgres(admin.client);
   const lock = await acquireLock(on, "guard:deleted", { ttl: 60 });
   await admin.query(
@@ -224,7 +183,7 @@ test("a lock in another database is refused", async () => {
 });
 
 test(
-  "the next in this process waits for a guarded transaction, too",
+  "a waiter in the same process also waits for a guarded transaction",
   async () => {
     const on = postgres(admin.client);
     const key = "guard:local";
@@ -256,11 +215,11 @@ test(
     await Promise.all(calls);
     await Promise.all(transactions);
   },
-  LISTENS_ON,
+  STAYS_SUBSCRIBED,
 );
 
 test(
-  "who waits is told to ask if a lock is released before its transaction ends",
+  "a waiter is told to poll if the lock is released before its transaction ends",
   async () => {
     const on = postgres(admin.client);
     const key = "guard:early";
@@ -275,18 +234,22 @@ test(
     });
     const listener = new pg.Client(server.url);
     const told: (string | undefined)[] = [];
-    listener.on("notification", ({ payload }) => void told.push(payload));
+    listener.on(
+      "notification",
+      ({ payload }: { payload?: string | undefined }) =>
+        void told.push(payload),
+    );
     await listener.connect();
     await listener.query(`LISTEN "lock:inbox:${inbox}"`);
     await admin.transaction(async (tx) => {
       await guard(tx, lock);
       await lock.release();
-      await until("it is told", () => told.includes("look"), 10_000);
+      await until("it is told", () => told.includes("look"));
     });
     await (await waiting).release();
     await listener.end();
   },
-  LISTENS_ON,
+  STAYS_SUBSCRIBED,
 );
 
 test("several keys are guarded by one statement", async () => {
@@ -392,53 +355,6 @@ test("guard() accepts a function that resolves with rows, their number or nothin
   }
 });
 
-for (const kind of [pgKind, postgresJs, pglite]) {
-  test(`${kind.name}: a function that resolves with nothing must reach the server`, async () => {
-    await using here = await kind.open(server.url);
-    await using lock = await acquireLock(postgres(here.client), "nothing");
-    await here.transaction(async (_, query) => {
-      const execute = (sql: string) => ({ then: () => query(sql) });
-      const idle = [
-        async () => {},
-        (sql: string) => Promise.resolve(void execute(sql)),
-        () => Promise.resolve(true),
-      ];
-      for (const tx of idle) {
-        const rule = "`tx` must send the statement and return its result";
-        await assertRejects(() => guard(tx, lock), TypeError, rule);
-      }
-      const sent: string[] = [];
-      const sender = () => {
-        const send = async (sql: string) => {
-          sent.push(sql);
-          await query(sql);
-        };
-        // The functions of the other clients have the same text.
-        return Object.defineProperty(send, "name", { value: kind.name });
-      };
-      await guard(sender(), lock);
-      await guard(sender(), lock);
-      assertEquals(sent.filter((sql) => sql.includes("pg_sleep")).length, 1);
-    });
-  });
-}
-
-test("guard() needs no free connection for a function that resolves with nothing", async () => {
-  const pool = new pg.Pool({ connectionString: server.url, max: 1 });
-  const lock = await acquireLock(postgres(pool), "full");
-  const only = await pool.connect();
-  try {
-    await only.query("BEGIN");
-    await guard(async (sql) => void await only.query(sql), lock);
-    await assertRejects(() => guard(async () => {}, lock), TypeError);
-    assertEquals((await only.query("COMMIT")).command, "COMMIT");
-  } finally {
-    only.release();
-    await lock.release();
-    await pool.end();
-  }
-});
-
 test("guard() refuses a function or pool that prepares each statement outside a transaction", async () => {
   await using lock = await acquireLock(postgres(admin.client), "prepared");
   // Like Neon over HTTP. The server then takes one statement for a transaction.
@@ -470,52 +386,7 @@ test("guard() tells the database of Drizzle from its transaction", async () => {
   });
 });
 
-test(
-  "a request that arrives after its withdrawal waits for nothing",
-  async () => {
-    const on = postgres(admin.client);
-    const key = "pool:overtaken";
-    const holder = await acquireLock(on, key, { ttl: 60 });
-    await using here = await pgKind.open(server.url);
-    const { client } = here;
-    const sent: string[] = [];
-    let arrive = () => {};
-    const isWithdrawn = new Promise<void>((done) => arrive = done);
-    const late = intercepted(client, async (sql, send) => {
-      const [, called = ""] = /dreamer_lock\.(\w+)\(\$1/.exec(sql) ?? [];
-      sent.push(called);
-      // As by another connection of the pool, which was slower.
-      if (called === "enqueue") await isWithdrawn;
-      const answer = await send();
-      if (called === "withdraw") arrive();
-      // Nobody hears the answer.
-      if (called === "enqueue") await new Promise(() => {});
-      return answer;
-    });
-    const abort = new AbortController();
-    const waiting = acquireLock(postgres(late as typeof client), key, {
-      waitMs: 30_000,
-      signal: abort.signal,
-    });
-    await until("it is enqueued", () => sent.includes("enqueue"));
-    assertEquals(sent[0], "acquire", "a process begins with one round trip");
-    abort.abort(new Error("enough"));
-    await assertRejects(() => waiting, Error, "enough");
-    await isWithdrawn;
-    await until("it has arrived", async () => {
-      const [{ n }] = await admin.query(`SELECT count(*)::int AS n
-      FROM pg_stat_activity WHERE query LIKE '%enqueue(%' AND state = 'idle'`);
-      return Number(n) > 0;
-    });
-    const queue = await admin.query("SELECT * FROM dreamer_lock.queue");
-    assertEquals(queue.length, 0);
-    await holder.release();
-    await (await acquireLock(on, key)).release();
-  },
-  LISTENS_ON,
-);
-
-test("no error of a transaction shows the owner, and it stays the client's own", async () => {
+test("guard() removes the owner from the client's error", async () => {
   for (const label of [undefined, "it's web 3"]) {
     await using lock = await acquireLock(postgres(admin.client), "shown", {
       label,
@@ -537,7 +408,7 @@ test("no error of a transaction shows the owner, and it stays the client's own",
   }
 });
 
-test("nor does an error whose members can't be changed", async () => {
+test("guard() also hides the owner if the error is read-only", async () => {
   await using lock = await acquireLock(postgres(admin.client), "fixed");
   // As postgres.js makes it with `debug`, by itself and behind an ORM.
   const failure = (sql: string) =>
@@ -554,7 +425,7 @@ test("nor does an error whose members can't be changed", async () => {
   }
 });
 
-test("Prisma's own code is not taken for that of the server", async () => {
+test("guard() finds the server's error code inside an error of Prisma", async () => {
   await using lock = await acquireLock(postgres(admin.client), "prisma");
   const cause = { code: "LOCK4" };
   for (const meta of [cause, { driverAdapterError: { cause } }]) {
@@ -566,19 +437,3 @@ test("Prisma's own code is not taken for that of the server", async () => {
     await assertRejects(() => guard(tx, lock), LockLostError);
   }
 });
-
-test(
-  "once() stores nothing of a guarded run that was told to stop",
-  async () => {
-    await using here = await pgKind.open(server.url);
-    const on = postgres(here.client);
-    const options = { keep: 600, waitMs: 30_000 };
-    await once(on, "guard:once", async (lock) => {
-      await here.transaction((tx) => guard(tx, lock));
-      await until("it is told", () => lock.signal.aborted);
-      return "half of it";
-    }, { ...options, maxHoldMs: 2_000 }).catch(() => {});
-    assertEquals(await once(on, "guard:once", () => "all", options), "all");
-  },
-  LISTENS_ON,
-);

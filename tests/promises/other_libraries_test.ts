@@ -1,6 +1,6 @@
 /**
- * One lock to all: others who lock the same key with NX and an expiry exclude
- * us, and are excluded by us. The others are the real packages.
+ * On Redis, our locks and any other `SET … NX` lock on the same key exclude each other. The tests
+ * use the real packages.
  */
 import {
   assert,
@@ -16,14 +16,12 @@ import Redlock, { ExecutionError } from "redlock";
 
 import {
   acquireLock,
-  type DistributedLock,
   LockLostError,
   LockNotAcquiredError,
 } from "@dreamer/utils/lock";
-import { clients } from "../support/clients.ts";
+import { runtimeClients } from "../support/clients.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
-import { until } from "../support/until.ts";
 
 let server: RedisServer;
 /** Theirs: all of them speak through ioredis. */
@@ -39,8 +37,8 @@ after(async () => {
   await server.stop();
 });
 
-/** Gives back what somebody else had locked; harmless if he has it no more. */
-type GiveBack = () => Promise<unknown>;
+/** Releases the other library's lock, if it is still held. */
+type Release = () => Promise<unknown>;
 
 /** Somebody else's way to lock. */
 interface Peer {
@@ -48,14 +46,14 @@ interface Peer {
   /** What the key is called on the server that it locks under this name. */
   keyOf(name: string): string;
   /** Makes one attempt; null where it is taken. */
-  take(name: string, ms: number): Promise<GiveBack | null>;
+  acquire(name: string, ms: number): Promise<Release | null>;
 }
 
 const peers: Peer[] = [
   {
     name: "redlock",
     keyOf: (name) => name,
-    async take(name, ms) {
+    async acquire(name, ms) {
       const theirs = new Redlock([redis], { retryCount: 0 });
       try {
         const lock = await theirs.acquire([name], ms);
@@ -68,7 +66,7 @@ const peers: Peer[] = [
   {
     name: "redis-semaphore",
     keyOf: (name) => `mutex:${name}`,
-    async take(name, ms) {
+    async acquire(name, ms) {
       const theirs = new Mutex(redis, name, {
         lockTimeout: ms,
         refreshInterval: 0,
@@ -80,7 +78,7 @@ const peers: Peer[] = [
   {
     name: "SET NX PX by hand",
     keyOf: (name) => name,
-    async take(name, ms) {
+    async acquire(name, ms) {
       const value = randomUUID();
       const reply = await redis.set(name, value, "PX", ms, "NX");
       const mine = `return redis.call("GET", KEYS[1]) == ARGV[1]
@@ -100,11 +98,8 @@ function allow(kind: new (...args: never[]) => Error) {
 
 let serial = 0;
 
-/** The others that take any command send the very words of one of these. */
-const spoken = clients.filter(({ name }) => !/glide|function|bun/.test(name));
-
 for (const peer of peers) {
-  for (const { name: client, open } of spoken) {
+  for (const { name: client, open } of runtimeClients) {
     const couple = `${peer.name} and ours through ${client}`;
 
     test(`${couple}: whoever comes first excludes the other`, async () => {
@@ -112,7 +107,7 @@ for (const peer of peers) {
       const name = `interop:${++serial}`;
       const key = peer.keyOf(name);
 
-      const giveBack = await peer.take(name, 60_000);
+      const release = await peer.acquire(name, 60_000);
       const taken = await assertRejects(
         () => acquireLock(it.client, key),
         LockNotAcquiredError,
@@ -122,63 +117,55 @@ for (const peer of peers) {
         const { retryAfterMs = 0 } = taken;
         assert(retryAfterMs > 0 && retryAfterMs <= 60_000, `${retryAfterMs}`);
       }
-      await giveBack!();
+      await release!();
 
       const ours = await acquireLock(it.client, key);
-      assertEquals(await peer.take(name, 60_000), null);
+      assertEquals(await peer.acquire(name, 60_000), null);
       assert(ours.isAcquired());
       assertEquals(await server.command("GET", key), ours.owner);
       assertEquals(await ours.release(), true);
 
-      const again = await peer.take(name, 60_000);
+      const again = await peer.acquire(name, 60_000);
       assertNotEquals(again, null);
       await again!();
       assertEquals(await server.command("DBSIZE"), 0);
     });
 
-    test(`${couple}: what expired of theirs is ours, and their late release leaves it so`, async () => {
+    test(`${couple}: their late release leaves our lock alone`, async () => {
       await using it = await open(server.url);
       const name = `interop:${++serial}`;
       const key = peer.keyOf(name);
 
-      const giveBack = await peer.take(name, 50);
-      let ours: DistributedLock | null = null;
-      await until("theirs has expired", async () => {
-        ours = await acquireLock(it.client, key, { throwOnFail: false });
-        return ours !== null;
-      });
-      const { owner } = ours! as DistributedLock;
-      await giveBack!();
-      assertEquals(await server.command("GET", key), owner);
-      assertEquals(await (ours! as DistributedLock).release(), true);
+      const release = await peer.acquire(name, 60_000);
+      await server.command("PEXPIRE", key, 0);
+      const ours = await acquireLock(it.client, key);
+      await release!();
+      assertEquals(await server.command("GET", key), ours.owner);
+      assertEquals(await ours.release(), true);
       assertEquals(await server.command("DBSIZE"), 0);
     });
 
-    test(`${couple}: what expired of ours is theirs, and our late release leaves it so`, async () => {
+    test(`${couple}: our late extension and release leave their lock alone`, async () => {
       await using it = await open(server.url);
       const name = `interop:${++serial}`;
       const key = peer.keyOf(name);
 
-      const ours = await acquireLock(it.client, key, { ttl: 2.5 });
-      let giveBack: GiveBack | null = null;
-      await until("ours has expired", async () => {
-        giveBack = await peer.take(name, 60_000);
-        return giveBack !== null;
-      });
-      // We knew before the server did.
-      assertFalse(ours.isAcquired());
+      const ours = await acquireLock(it.client, key);
+      await server.command("PEXPIRE", key, 0);
+      const release = await peer.acquire(name, 60_000);
       const value = await server.command("GET", key);
       await assertRejects(() => ours.extend(), LockLostError);
+      assertFalse(ours.isAcquired());
       assertEquals(await ours.release(), false);
       assertEquals(await server.command("GET", key), value);
-      await (giveBack! as GiveBack)();
+      await release!();
       assertEquals(await server.command("DBSIZE"), 0);
     });
   }
 }
 
-test("a key that somebody set for ever is taken, until nobody knows when", async () => {
-  for (const { open } of clients) {
+test("a key without an expiry counts as taken, with no retryAfterMs", async () => {
+  for (const { open } of runtimeClients) {
     await using it = await open(server.url);
     await server.command("SET", "interop:for-ever", "locked");
     const taken = await assertRejects(

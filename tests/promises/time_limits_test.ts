@@ -1,8 +1,8 @@
 /**
- * Every call ends: with a server that is down, stopped, or behind a connection that
- * is only half open, whatever the client's own timeouts are.
+ * Time limits: every call ends when the server is down or unresponsive, whatever the client's
+ * timeouts are. The unit tests check the exact limits on a fake clock.
  */
-import { assert, assertEquals } from "@std/assert";
+import { assert, assertEquals, assertInstanceOf } from "@std/assert";
 
 import {
   acquireLock,
@@ -18,30 +18,41 @@ import {
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Redlock } from "@dreamer/utils/lock/redlock";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
-import { clients } from "../support/clients.ts";
-import { type Proxy, startProxy } from "../support/proxy.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { runCases, type Store, useStores } from "../contracts/stores.ts";
+import type { PostgresServer } from "../support/postgres_server.ts";
+import { startProxy } from "../support/proxy.ts";
+import type { RedisServer } from "../support/redis_server.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
+import * as cases from "../contracts/cases/time_limits.ts";
 
-/** How a server leaves its clients without an answer. */
-const outages: Record<string, (server: RedisServer, wire: Proxy) => unknown> = {
+const stores = useStores();
+runCases(stores, cases);
+
+/** The ways in which a server stops replying. */
+const outages: Record<
+  string,
+  (
+    server: RedisServer | PostgresServer,
+    wire: Awaited<ReturnType<typeof startProxy>>,
+  ) => unknown
+> = {
   "is down": (server, wire) => {
     wire.refuse(true);
     wire.cut();
     return server.kill();
   },
-  "is stopped": (server) => server.freeze(),
+  "is unresponsive": (server) => server.freeze(),
   "is behind a half-open connection": (_, wire) => wire.hold(true),
 };
 
-/** What a call came to: `null` where that is all the same. */
+/** Returns the result or the error of a call, or `null` if it has neither. */
 const settled = (call: () => Promise<unknown>) =>
   call().then((value) => value ?? null, (error: unknown) => error);
 
-/** All calls that ask the server, by what their locks were before the outage. */
+/** Acquires some locks, and returns every call that needs the server. */
 async function callsOn(
-  name: string,
+  { name, isPostgres }: Store,
   on: LockTarget,
 ): Promise<Record<string, () => Promise<unknown>>> {
   const ttl = 30;
@@ -59,12 +70,6 @@ async function callsOn(
     retryOptions: { retries: 1, minTimeout: 100 },
   });
   const json = moved.toJSON();
-  const debounce = new Debounce({
-    id: "debounce",
-    redis: on,
-    wait: 10,
-    callback: () => {},
-  });
   const list = async () => {
     for await (const _ of listLocks(on, "*"));
   };
@@ -89,7 +94,11 @@ async function callsOn(
     "Lock.acquire()": () => new Lock({ id: "13", redis: on }).acquire(),
     "Lock.getStatus()": () => lock.getStatus(),
     "Lock.extend()": () => lock.extend(1_000),
-    "Debounce.call()": () => debounce.call(),
+    ...isPostgres ? {} : {
+      "Debounce.call()": () =>
+        new Debounce({ id: "debounce", redis: on, wait: 10, callback() {} })
+          .call(),
+    },
     "Redlock.acquire()": () => redlock.acquire("14", 30_000),
     "RedisMutex.lock()": () => mutex.lock("15"),
     "RedisMutex.checkLock()": () => mutex.checkLock("16"),
@@ -99,63 +108,61 @@ async function callsOn(
   };
 }
 
-/** Calls that have a value even then: there is nothing that they leave undone. */
+/** Calls that resolve even during an outage. */
 const QUIET = new Set(["await using"]);
 
-const stories: [name: string, fn: () => Promise<void>][] = [];
-
-for (const { name, open } of clients) {
-  for (const [how, begin] of Object.entries(outages)) {
-    stories.push([
-      `${name}: every call ends where the server ${how}`,
+const tests = stores.flatMap((store) =>
+  Object.entries(outages).map(([how, start]) =>
+    [
+      `${store.name}: every call ends when the server ${how}`,
       async () => {
-        await using server = await startRedis();
+        await using server = await store.startServer();
         await using wire = await startProxy(server.port);
-        await using it = await open(wire.url);
-        const calls = await callsOn(name, it.client);
-        await server.command("SET", "busy", "somebody", "PX", 60_000);
-        const options = { waitMs: 6_000, throwOnFail: false } as const;
-        const queued = acquireLock(it.client, "busy", options)
-          .catch((error) => error);
-        const isQueued = async () =>
-          await server.command("ZCARD", "{busy}:line") === 1;
-        await until("somebody is in the queue", isQueued);
-        await begin(server, wire);
-        const waiting = new Set(Object.keys(calls));
-        const all = Object.entries(calls).map(async ([what, call]) => {
-          const outcome = await settled(call);
-          waiting.delete(what);
-          if (QUIET.has(what)) assertEquals(outcome, null, what);
-          else {assert(
-              outcome instanceof LockBackendError,
-              `${what} ${outcome}`,
-            );}
-        });
-        // Somebody had it when the server was last heard of.
-        all.push(queued.then((outcome) => {
-          const isKnown = outcome === null ||
-            outcome instanceof LockBackendError;
-          assert(isKnown, `queued ${outcome}`);
-        }));
-        let timer: ReturnType<typeof setTimeout> | undefined;
-        const limit = new Promise<never>((_, reject) => {
-          const late = () => reject(new Error(`No end: ${[...waiting]}`));
-          timer = setTimeout(late, 30_000);
-        });
+        await using it = await store.connect(
+          server.url.replace(`:${server.port}`, `:${wire.port}`),
+        );
+        await acquireLock(it.on, "busy", { ttl: 60 });
+        const calls = await callsOn(store, it.on);
+        const outcomes = new Map<string, unknown>();
+        const run = async (what: string, call: () => Promise<unknown>) =>
+          outcomes.set(what, await settled(call));
+        void run("waiter", () =>
+          acquireLock(it.on, "busy", { waitMs: 4_000, throwOnFail: false }));
+        // On a busy machine, the wait can be over before this sees it.
+        await until("it is queued", async () =>
+          outcomes.has("waiter") ||
+          (await inspectLock(it.on, "busy")).waiting === 1);
+        await start(server, wire);
         try {
-          await Promise.race([Promise.all(all), limit]);
+          for (const [what, call] of Object.entries(calls)) {
+            void run(what, call);
+          }
+          for (const what of [...Object.keys(calls), "waiter"]) {
+            await until(`${what} ends`, () =>
+              outcomes.has(what));
+            const outcome = outcomes.get(what);
+            // The lock was taken when the waiter last heard from the server.
+            if (what === "waiter" && outcome === null) {
+              continue;
+            }
+            if (QUIET.has(what)) assertEquals(outcome, null, what);
+            else {assertInstanceOf(
+                outcome,
+                LockBackendError,
+                `${what}: ${outcome}`,
+              );}
+          }
         } finally {
-          clearTimeout(timer);
           server.thaw();
           wire.hold(false);
         }
       },
-    ]);
-  }
-}
+    ] as const
+  )
+);
 
-test.sideBySide(stories, () => {}, {
+test.sideBySide(tests, () => {}, {
   atOnce: 10,
   timeoutMs: 240_000,
-  allowTimers: "what may have been done is cleaned up until its lease is over",
+  allowTimers: "clean-ups are retried until they notice the closed client",
 });

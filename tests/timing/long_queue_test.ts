@@ -1,6 +1,6 @@
 /**
- * What a line of many costs the server and the process, in which order it is
- * served, and what is left when it is gone.
+ * What a long or busy queue on Redis costs, in which order it is served, and what it leaves
+ * behind.
  */
 import {
   assert,
@@ -9,57 +9,34 @@ import {
   assertInstanceOf,
   assertRejects,
 } from "@std/assert";
-import type { Redis } from "ioredis";
+import { Redis } from "ioredis";
 
 import {
   acquireLock,
-  type Backend,
   DistributedLock,
   inspectLock,
-  type IoredisClient,
   LockBackendError,
   LockLostError,
   type LockOptions,
   type LockTarget,
-  type QueueRequest,
-  redis,
   withLock,
 } from "@dreamer/utils/lock";
-import { memory } from "@dreamer/utils/lock/memory";
 import { RELEASE_TO_NEXT } from "../../src/backends/redis/scripts/queue.ts";
-import { drawOwner } from "../../src/core/common/owners.ts";
 import {
   allClients,
   type ClientKind,
   runtimeClients,
 } from "../support/clients.ts";
-import { FakeClock } from "../support/fake_clock.ts";
 import { areInLine } from "../support/line.ts";
 import { spawnScript } from "../support/process.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import {
-  after,
-  before,
-  isFull,
-  test,
-  timersEnd,
-  timersLeft,
-} from "../support/test.ts";
+import { stall } from "../support/stall.ts";
+import { after, isFull, test, timersEnd, timersLeft } from "../support/test.ts";
 import { until } from "../support/until.ts";
-
-/** As a kind of client. */
-const IN_MEMORY = {
-  name: "memory",
-  open: () =>
-    Promise.resolve({
-      client: memory(),
-      [Symbol.asyncDispose]: () => Promise.resolve(),
-    }),
-};
 
 const WAITER = new URL("../support/programs/waiter.ts", import.meta.url);
 const PATIENT: LockOptions = { ttl: 30, waitMs: 25_000 };
-const LISTENS_ON = "who waited listens on for a second";
+const STAYS_SUBSCRIBED = "a subscription outlives its last waiter by a second";
 
 /** For tests that are about no client. */
 const [ioredis] = allClients;
@@ -67,15 +44,10 @@ const kinds = runtimeClients.filter(({ name }) =>
   ["ioredis", "redis", "bun"].includes(name)
 );
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(async () => {
-  await server.stop();
-  await timersEnd();
-});
+after(timersEnd);
 
 /** One test for each kind of client, side by side, on a server of its own. */
-function costs(
+function testEachClient(
   sentence: string,
   fn: (on: LockTarget, own: RedisServer, kind: ClientKind) => Promise<void>,
 ): void {
@@ -96,7 +68,7 @@ function costs(
       }
     }));
     for (const end of ended) if (end.status === "rejected") throw end.reason;
-  }, { allowTimers: LISTENS_ON });
+  }, { allowTimers: STAYS_SUBSCRIBED });
 }
 
 function wait(on: LockTarget, key: string, options: LockOptions = {}) {
@@ -112,7 +84,7 @@ function wait(on: LockTarget, key: string, options: LockOptions = {}) {
 
 const inLine = (key: string, count: number, at: RedisServer) =>
   until(
-    `${count} in line`,
+    `${count} in the queue`,
     async () =>
       areInLine(await at.command("ZRANGE", `{${key}}:line`, 0, -1), count),
   );
@@ -120,11 +92,6 @@ const inLine = (key: string, count: number, at: RedisServer) =>
 /** How many connections there are. */
 const connected = async (at: RedisServer) =>
   String(await at.command("CLIENT", "LIST")).match(/^id=/gm)?.length;
-
-/** The backend of a client, one anew; or the memory that it is. */
-function backendOf(name: string, client: LockTarget): Backend {
-  return name === "memory" ? client as Backend : redis(client as IoredisClient);
-}
 
 /** How many connections listen there. */
 async function listening(at: RedisServer): Promise<number> {
@@ -146,7 +113,7 @@ async function commands(at: RedisServer): Promise<number> {
   return count;
 }
 
-test("a busy line sets no timer for each hand-over", async () => {
+test("a busy queue does not set a timer for each grant", async () => {
   await using own = await startRedis();
   await using one = await ioredis.open(own.url);
   await using other = await ioredis.open(own.url);
@@ -164,10 +131,10 @@ test("a busy line sets no timer for each hand-over", async () => {
   await Promise.all([one, other, one, other].map(take));
   assertEquals(handOvers, 1_200);
   assert(most < 100, `${most} timers at a time`);
-}, { allowTimers: LISTENS_ON });
+}, { allowTimers: STAYS_SUBSCRIBED });
 
-costs(
-  "who leaves may close the client right after",
+testEachClient(
+  "a waiter can close its client right after an abort",
   async (on, own, kind) => {
     const holder = await acquireLock(on, "left");
     // As in a process that has never left a line before; the server knows it.
@@ -191,8 +158,8 @@ costs(
   },
 );
 
-costs(
-  "a newcomer who does not wait never slips in between",
+testEachClient(
+  "a caller without waitMs never overtakes the queue",
   async (on, own, kind) => {
     const key = "busy";
     await using other = await kind.open(own.url);
@@ -238,8 +205,8 @@ costs(
   },
 );
 
-costs(
-  "none of those who come as the lock is freed overtakes another",
+testEachClient(
+  "waiters that arrive during a release keep their order",
   async (on, own) => {
     const key = "freed";
     const first = await acquireLock(on, key, { waitMs: 1_000 });
@@ -261,8 +228,8 @@ const MANY = isFull ? 10_000 : 2_000;
 /** node-redis 6 rejects the commands that a busy machine has not written within 5 s. */
 const AT_ONCE = 1_000;
 
-costs(
-  `${MANY} waits need one connection to listen, and one channel`,
+testEachClient(
+  `${MANY} waiters share one subscription`,
   async (on, own) => {
     const hold = `for i = 0, ${MANY - 1} do
     redis.call("SET", "many:" .. i, ARGV[1], "PX", 600000)
@@ -279,7 +246,7 @@ costs(
       all.push(...keys.map((key) => wait(on, key, { waitMs: Infinity })));
       const lines = keys.map((key) => `{${key}}:line`);
       await until(
-        `${all.length} are in line`,
+        `${all.length} are in the queue`,
         async () => await own.command("EXISTS", ...lines) === AT_ONCE,
       );
     }
@@ -307,8 +274,8 @@ costs(
   },
 );
 
-costs(
-  "who listens goes when nobody waits, and with the client",
+testEachClient(
+  "the subscription ends with the last waiter, or with the client",
   async (_, own, kind) => {
     await using holding = await kind.open(own.url);
     const waiting = await kind.open(own.url);
@@ -330,8 +297,8 @@ costs(
   },
 );
 
-costs(
-  "a process whose client is closed ends, whoever waits in it",
+testEachClient(
+  "a process with waiters exits once its client is closed",
   async (on, own, kind) => {
     await using script = spawnScript(WAITER, [kind.name, own.url]);
     const holder = await acquireLock(on, "closing");
@@ -353,13 +320,13 @@ costs(
   },
 );
 
-for (const how of ["without waiting", "by a turn"]) {
-  costs(
-    `a hundred who wait for one who came in ${how} cost less than a command per second`,
+for (const how of ["without waiting", "from the queue"]) {
+  testEachClient(
+    `a hundred waiters send at most one command a second, behind a lock acquired ${how}`,
     async (on, own, kind) => {
       await using other = await kind.open(own.url);
       let holder = await acquireLock(other.client, "held", { ttl: 60 });
-      if (how === "by a turn") {
+      if (how === "from the queue") {
         const next = wait(other.client, "held", { ttl: 60 });
         await inLine("held", 1, own);
         await holder.release();
@@ -390,8 +357,8 @@ for (const how of ["without waiting", "by a turn"]) {
   );
 }
 
-costs(
-  "an acquisition costs the same, however many wait",
+testEachClient(
+  "the cost of an acquisition does not depend on the length of the queue",
   async (on, own, kind) => {
     await using other = await kind.open(own.url);
     // The first who wait have more to say: who they are, and what a script is.
@@ -415,8 +382,8 @@ costs(
   },
 );
 
-costs(
-  "with localTurns: 0 the order of the line is the order of grants",
+testEachClient(
+  "with localTurns: 0, several processes are served in queue order",
   async (on, own, kind) => {
     const key = "strict";
     const scripts = Array.from(
@@ -451,8 +418,8 @@ costs(
   },
 );
 
-costs(
-  "withLock() on a frozen server does not wait for it to tell the loss",
+testEachClient(
+  "withLock() reports the loss without waiting for an unresponsive server",
   async (_, own, kind) => {
     await using it = await kind.open(own.url);
     let isLost = false;
@@ -478,8 +445,8 @@ costs(
   },
 );
 
-costs(
-  "a key that somebody gave no expiry is held, not lost",
+testEachClient(
+  "a lock whose expiry was removed stays held",
   async (on, own) => {
     const lock = await acquireLock(on, "persistent", { ttl: 5 });
     assertEquals(await own.command("PERSIST", "persistent"), 1);
@@ -495,8 +462,8 @@ costs(
   },
 );
 
-costs(
-  "who closes the client as patience ends leaves no place",
+testEachClient(
+  "waiters that abort and then close their client leave the queue",
   async (on, own, kind) => {
     // Bun's client throws away what it has not sent when it is closed.
     if (kind.name === "bun") return;
@@ -529,189 +496,44 @@ costs(
   },
 );
 
-test("a doubt about a key that has no expiry ends with the lock held", async () => {
-  await using it = await ioredis.open(server.url);
-  const clock = new FakeClock();
-  const inner = redis(it.client as IoredisClient);
-  const on = {
-    name: "redis, by a clock that can be set",
-    clock,
-    tryAcquire: inner.tryAcquire.bind(inner),
-    extend: inner.extend.bind(inner),
-    release: inner.release.bind(inner),
-    discard: inner.discard.bind(inner),
-    inquire: inner.inquire.bind(inner),
-  };
-  const lock = await acquireLock(on, "doubt", { ttl: 5 });
-  const { signal } = lock;
-  assertEquals(await server.command("PERSIST", "doubt"), 1);
-  clock.stepWall(3_600_000);
-  assertFalse(lock.isAcquired(), "held before the server was asked");
-  await until("the server has been asked", () => lock.isAcquired());
-  assertFalse(signal.aborted);
-  lock.assertHeld();
-  assert(lock.remainingMs > 60_000);
-  assertEquals(await lock.release(), true);
-});
-
-test("who comes stands behind all others also where the clock was set back", async () => {
-  await using it = await ioredis.open(server.url);
-  const { queue } = redis(it.client as IoredisClient);
-  const key = "set back";
-  const beside = `{${key}}:line`;
-  const wish = { key, ttlMs: 30_000, fencing: false };
-  await server.command("SET", key, "somebody", "PX", 60_000);
-  // As of a server whose clock was far ahead.
-  const ahead = 2 ** 52;
-  const before = `30000 0 ${drawOwner()}`;
-  await server.command("ZADD", beside, String(ahead), before);
-  const tickets: (number | undefined)[] = [];
-  for (let place = 2; place < 5; place++) {
-    const [answer] = await queue!.enqueue([{ ...wish, owner: drawOwner() }]);
-    assert(!(answer instanceof Error) && !answer.granted);
-    assertEquals(answer.position, place);
-    tickets.push(answer.ticket);
-  }
-  assertEquals(tickets, [ahead + 1, ahead + 2, ahead + 3]);
-  await server.command("DEL", key, beside);
-});
-
-test("a line that nobody asks for any more is forgotten by itself", async () => {
-  await using it = await ioredis.open(server.url);
-  const { queue } = redis(it.client as IoredisClient);
-  const key = "forgotten";
-  const beside = `{${key}}:line`;
-  const wish = { key, owner: drawOwner(), ttlMs: 30_000, fencing: false };
-  const leftMs = async () => Number(await server.command("PTTL", beside));
-  await server.command("SET", key, "somebody", "PX", 60_000);
-  await queue!.enqueue([wish]);
-  assert(await leftMs() > 0, "it is there for ever");
-  await server.command("PEXPIRE", beside, 500);
-  // And each question has it kept on.
-  await queue!.enqueue([wish]);
-  assert(await leftMs() > 5_000);
-  await server.command("DEL", key, beside);
-});
-
-test("a place is left also where the lease that it was to bring would be over", async () => {
-  await using it = await ioredis.open(server.url);
-  const client = it.client as unknown as Redis;
-  let fails = 0;
-  const { queue } = redis(async ([command, ...words]) => {
-    if (fails-- > 0) throw new Error("Connection is closed.");
-    return await client.call(command, ...words);
-  });
-  const key = "left late";
-  await server.command("SET", key, "somebody", "PX", 60_000);
-  const [brief, other] = [1, 30_000].map((ttlMs) => ({
-    ...{ key, owner: drawOwner(), ttlMs, fencing: false },
-  }));
-  // As long as others stand there the line is not forgotten.
-  await queue!.enqueue([brief, other]);
-  fails = 3;
-  queue!.withdraw(brief);
-  const size = () => server.command("ZCARD", `{${key}}:line`);
-  await until("it has left", async () => await size() === 1);
-  assert(fails <= 0, "nothing has failed");
-  await server.command("DEL", key, `{${key}}:line`);
-});
-
-test("who was passed over, and comes back, stands where it stood", async () => {
-  await using it = await ioredis.open(server.url);
-  const { queue } = redis(it.client as IoredisClient);
-  const key = "passed over";
-  const beside = `{${key}}:line`;
-  const [first, second] = [1, 2].map(() => ({
-    ...{ key, owner: drawOwner(), ttlMs: 30_000, fencing: false },
-  }));
-  const stand = async (wish: QueueRequest) => {
-    const [answer] = await queue!.enqueue([wish]);
-    assert("granted" in answer);
-    return answer;
-  };
-  await server.command("SET", key, "somebody", "PX", 60_000);
-  const before = await stand(first);
-  await stand(second);
-  assert(!before.granted);
-  const { ticket } = before;
-  const passOver = () =>
-    server.command("ZREM", beside, `30000 0 ${first.owner}`);
-  await passOver();
-  const back = await stand({ ...first, ticket });
-  assert(!back.granted);
-  assertEquals([back.ticket, back.position, back.wasDropped], [
-    ticket,
-    1,
-    true,
-  ]);
-  const again = await stand({ ...first, ticket });
-  assertEquals(!again.granted && again.wasDropped, false);
-  await passOver();
-  await server.command("DEL", key);
-  assertEquals((await stand({ ...first, ticket })).granted, true);
-  await server.command("DEL", key, beside);
-});
-
-for (const { name, open } of [IN_MEMORY, ...kinds]) {
-  test(`${name}: a release puts who is next behind all others`, async () => {
-    await using it = await open(server.url);
-    const backend = backendOf(name, it.client);
-    const queue = backend.queue!;
-    const key = `next by ${name}`;
-    const [hold, other, next] = [1, 2, 3].map(() => ({
-      ...{ key, owner: drawOwner(), ttlMs: 30_000, fencing: false },
-    }));
-    assert((await backend.tryAcquire(hold)).granted);
-    const [before] = await queue.enqueue([other]);
-    assert("granted" in before && !before.granted);
-    const answer = await queue.release(hold, next);
-    assertEquals(answer.verdict, "done");
-    const behind = answer.next;
-    assert(behind !== undefined && !behind.granted);
-    assertEquals(behind.position, 1);
-    assert(behind.ticket! > before.ticket!);
-    assertEquals((await backend.inquire(other)).verdict, "done");
-    // With nobody else there, it has the key by its own release.
-    assertEquals((await queue.release(other, undefined)).verdict, "done");
-    const last = await queue.release(next, hold);
-    assert(last.next?.granted);
-    assertEquals(await backend.release(hold), "done");
-  });
-}
-
-test("a release by what may be a test double finds the queue behind a prefix", async () => {
-  await using it = await ioredis.open(server.url);
-  const client = it.client as unknown as Redis;
-  const [key, queue] = ["app:k", "app:{k}:line"];
-  const hold = { key: "k", owner: "me" };
-  // As a wrapper sends it, which puts the prefix before keys and nothing else.
-  const wrapper = {
-    set: () => Promise.resolve(null),
-    get: () => Promise.resolve(null),
-    del: () => Promise.resolve(0),
-    eval: (lua: string, count: number, ...words: string[]) => {
-      const keys = words.slice(0, count).map((key) => `app:${key}`);
-      return client.eval(lua, count, ...keys, ...words.slice(count));
-    },
-  };
-  await client.set(key, "me");
-  await client.zadd(queue, 1, `30000 0 ${drawOwner()}`);
-  assertEquals(await redis(wrapper).release(hold), "done");
-  // It went to the one who waited.
-  assert(await client.get(key) !== "me" && await client.exists(key) === 1);
-  await client.del(key, queue);
-});
-
-test("what has no expiry is not given one by so much more, or less", async () => {
-  await using it = await ioredis.open(server.url);
-  const on = redis(it.client as IoredisClient);
-  const claim = { key: "without end", owner: drawOwner(), ttlMs: 5_000 };
-  await on.tryAcquire(claim);
-  await server.command("PERSIST", claim.key);
-  for (const byMs of [1_000, -1_000]) {
-    const standing = await on.prolong!(claim, byMs);
-    assertEquals([standing.verdict, standing.leftMs], ["done", Infinity]);
-  }
-  assertEquals(await server.command("PTTL", claim.key), -1);
-  assertEquals(await on.release(claim), "done");
-});
+test(
+  "a waiter is served even if the client throws during the release before it",
+  async () => {
+    await using server = await startRedis();
+    const client = new Redis(server.url);
+    let isBroken = false;
+    const breaker = new Proxy(client, {
+      get(target, name) {
+        const member = Reflect.get(target, name);
+        if (typeof member !== "function") return member;
+        return (...args: unknown[]) => {
+          if (isBroken && ["eval", "evalsha"].includes(String(name))) {
+            throw new Error("no more today");
+          }
+          return member.apply(target, args);
+        };
+      },
+    });
+    const options = { ttl: 3, waitMs: 25_000 };
+    const holder = await acquireLock(breaker, "breaker", options);
+    const waiting = acquireLock(breaker, "breaker", options);
+    await until(
+      "it is queued",
+      async () => await server.command("EXISTS", "{breaker}:line") === 1,
+    );
+    await holder.release();
+    const second = await waiting;
+    const last = acquireLock(breaker, "breaker", options);
+    // Past its turn, so that the release is to stand in line for the last.
+    stall(11);
+    isBroken = true;
+    const leaving = second.release();
+    isBroken = false;
+    await assertRejects(() => leaving, LockBackendError);
+    const lock = await last;
+    assert(lock.isAcquired());
+    await lock.release();
+    client.disconnect();
+  },
+  { allowTimers: STAYS_SUBSCRIBED },
+);

@@ -1,8 +1,8 @@
-/** A thousand held locks: what they cost while nobody does anything to them. */
+/** Renewals are batched, so a thousand held locks cost only a few commands. */
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, type DistributedLock } from "@dreamer/utils/lock";
-import { clients } from "../support/clients.ts";
+import { runtimeClients } from "../support/clients.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersLeft } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -26,8 +26,8 @@ async function scriptsRun(): Promise<number> {
   return [...calls].reduce((sum, [, calls]) => sum + Number(calls), 0);
 }
 
-for (const kind of clients) {
-  if (kind.name !== "ioredis" && kind.name !== "redis") continue;
+for (const kind of runtimeClients) {
+  if (!["ioredis", "redis", "bun"].includes(kind.name)) continue;
 
   test(`${kind.name}: a thousand locks are renewed by a few commands`, async () => {
     const timers = timersLeft();

@@ -1,51 +1,66 @@
-/** The second process of `processes_test.ts`: does one thing with one lock. */
-import { Redis } from "ioredis";
+/** A second process that uses one lock, on Redis or PostgreSQL. `Store.spawn()` starts it. */
+import { mkdir, rmdir } from "node:fs/promises";
 
 import { acquireLock, withLock } from "@dreamer/utils/lock";
-import { args, say } from "../child.ts";
+import { postgres } from "@dreamer/utils/lock/postgres";
+import { args, lines, say } from "../child.ts";
 
-const [what, url, key] = args;
-const redis = new Redis(url);
+const [name, url, action, key, witness] = args;
+const { on, close } = await connect();
 
-/** Looks at its lock without ever yielding, so that no timer can run. */
-async function stare(): Promise<void> {
-  const lock = await acquireLock(redis, key, { ttl: 3 });
+/** Loads only the clients for the server in use. */
+async function connect() {
+  const isNamed = (kind: { name: string }) => kind.name === name;
+  if (url.startsWith("redis:")) {
+    const { allClients } = await import("../clients.ts");
+    const { client, close } = await allClients.find(isNamed)!.open(url);
+    return { on: client, close };
+  }
+  const { runtimePostgresClients } = await import("../postgres_clients.ts");
+  const { client, close } = await runtimePostgresClients.find(isNamed)!.open(
+    url,
+  );
+  return { on: postgres(client), close };
+}
+
+/** Waits for the lock, and holds it until the process is killed. */
+async function hold(): Promise<void> {
+  await acquireLock(on, key, { ttl: 600, waitMs: Infinity });
+  say({ type: "held" });
+  await lines().next();
+}
+
+/** Checks its lock without yielding, so that no timer can report the loss. */
+async function watch(): Promise<void> {
+  const lock = await acquireLock(on, key, { ttl: 10 });
   const { signal } = lock;
   say({ type: "held" });
-  // Said and sent: what follows keeps everything else from running.
+  // Let the message leave before the loop blocks the process.
   await new Promise((done) => setTimeout(done, 20));
   let lastHeld = 0;
   for (let at = Date.now(); lock.isAcquired(); at = Date.now()) lastHeld = at;
   say({ type: "lost", lastHeld, aborted: signal.aborted });
 }
 
-/** Holds the lock and never gives it back. */
-async function die(): Promise<void> {
-  await acquireLock(redis, key, { ttl: 3, label: "about to die" });
-  say({ type: "held" });
-  await new Promise(() => setInterval(() => {}, 1_000));
-}
-
-/** Takes its turns, and counts who else is inside by a witness of its own. */
-async function take(turns: number): Promise<void> {
-  let refused = 0;
-  let crowded = 0;
-  say({ type: "ready" });
-  await redis.blpop(`${key}:go`, 0);
-  for (let done = 0; done < turns;) {
-    const result = await withLock(redis, key, async () => {
-      if (await redis.incr(`${key}:inside`) !== 1) crowded++;
-      await redis.decr(`${key}:inside`);
-      return true;
-    }, { ttl: 30, throwOnFail: false });
-    if (result) done++;
-    else refused++;
+/** Holds the lock repeatedly. A second holder would fail to create the folder `witness`. */
+async function compete(): Promise<void> {
+  const work = async () => {
+    await mkdir(witness);
+    await rmdir(witness);
+    return true;
+  };
+  for (let done = 0; done < 15;) {
+    // Both ways to acquire: through the queue, and by single attempts.
+    const waitMs = done % 2 === 0 ? 40_000 : 0;
+    if (
+      await withLock(on, key, work, { ttl: 60, waitMs, throwOnFail: false })
+    ) done++;
   }
-  say({ type: "done", refused, crowded });
+  say({ type: "done" });
 }
 
-if (what === "stare") await stare();
-else if (what === "die") await die();
-else await take(Number(args[3]));
-// With its client closed the process ends by itself: nothing of ours is left.
-redis.disconnect();
+if (action === "hold") await hold();
+else if (action === "watch") await watch();
+else await compete();
+// The process must now exit by itself.
+await close();

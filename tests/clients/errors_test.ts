@@ -1,26 +1,28 @@
-/** Errors name the cause, the key and the option, also where a client hides them. */
+/** Errors name the cause and hide secrets, however a client reports the failure. */
 import {
   assert,
   assertEquals,
+  assertFalse,
   assertInstanceOf,
   assertMatch,
+  assertNotMatch,
   assertRejects,
   assertStringIncludes,
-  assertThrows,
 } from "@std/assert";
-import { Buffer } from "node:buffer";
-import { createServer } from "node:http";
 import { Redis as Upstash } from "@upstash/redis";
-import { GlideClient } from "@valkey/valkey-glide";
-import { Redis } from "ioredis";
+import { Cluster, Redis } from "ioredis";
+import { createServer } from "node:http";
+import { inspect } from "node:util";
 import { createClient } from "redis";
 
 import {
   acquireLock,
   forceRelease,
   inspectLock,
+  type IoredisClient,
   listLocks,
   LockBackendError,
+  type LockEvent,
   LockReplicationError,
   type LockTarget,
   redis,
@@ -28,10 +30,17 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
-import { sameAsTheLast } from "../support/clients.ts";
-import { freePort } from "../support/ports.ts";
+import { Redlock } from "@dreamer/utils/lock/redlock";
+import { allClients, clients, sameAsTheLast } from "../support/clients.ts";
+import {
+  assertBackendError,
+  caught,
+  neverCalled,
+  wrong,
+} from "../support/errors.ts";
+import { startProxy } from "../support/proxy.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { after, before, test } from "../support/test.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
 let server: RedisServer;
@@ -43,10 +52,13 @@ before(async () => {
 after(async () => {
   client.disconnect();
   await server.stop();
+  await timersEnd();
 });
 
 test("a client that can't connect is named as the cause", async () => {
-  const url = `redis://127.0.0.1:${await freePort()}`;
+  await using dead = await startRedis();
+  await dead.kill();
+  const { url } = dead;
   const ioredis = new Redis(url, { retryStrategy: () => 60_000 });
   ioredis.on("error", () => {});
   const nodeRedis = createClient({ ...sameAsTheLast, url });
@@ -75,9 +87,9 @@ test("a client that can't connect is named as the cause", async () => {
   bunClient?.close();
   ioredis.disconnect();
   nodeRedis.destroy();
-}, { allowTimers: "what a client may still send is released for a while" });
+}, { allowTimers: "the clean-up of a failed attempt is retried" });
 
-test("a closed client is named, whatever it was asked for", async () => {
+test("every call names a closed client as the cause", async () => {
   const closed = new Redis(server.url);
   const lock = await acquireLock(closed, "closed");
   closed.disconnect();
@@ -88,6 +100,17 @@ test("a closed client is named, whatever it was asked for", async () => {
       () => lock.release(),
     ]
   ) await assertRejects(call, LockBackendError, "the client is closed");
+});
+
+test("a node-redis client that was never connected is an error", async () => {
+  for (const { name, open } of clients) {
+    // ioredis connects by itself, and so does version 3.
+    if (!name.startsWith("redis") || name === "redis3") continue;
+    await using it = await open(server.url, { connect: false });
+    const key = "unconnected";
+    const error = await caught(() => acquireLock(it.client, key));
+    assertBackendError(error, key, undefined);
+  }
 });
 
 test("a client that is subscribed is named as the cause", async () => {
@@ -109,9 +132,9 @@ test("a client that is subscribed is named as the cause", async () => {
   }
   ioredis.disconnect();
   nodeRedis.destroy();
-}, { allowTimers: "what a client may still send is released for a while" });
+}, { allowTimers: "the clean-up of a failed attempt is retried" });
 
-test("a mistake in a function is not called a silent server", async () => {
+test("a bug in a command function is not reported as a timeout", async () => {
   const withoutItsObject = client.call as unknown as LockTarget;
   const { message, cause } = await assertRejects(
     () => acquireLock(withoutItsObject, "k", { ttl: 0.3 }),
@@ -119,12 +142,11 @@ test("a mistake in a function is not called a silent server", async () => {
   );
   assertStringIncludes(message, "threw a TypeError: see the cause");
   assertInstanceOf(cause, TypeError);
-}, { allowTimers: "what a client may still send is released for a while" });
+}, { allowTimers: "the clean-up of a failed attempt is retried" });
 
 test(
-  "an answer of another server over HTTP is not called silence",
+  "an unexpected HTTP reply is not reported as a timeout",
   async () => {
-    const { Redis: Upstash } = await import("@upstash/redis");
     const answers = [
       ["<html>", "the answer is not that of Redis over HTTP"],
       ['{"ok":true}', "the answer is not that of Redis over HTTP"],
@@ -151,7 +173,7 @@ test(
       http.close();
     }
   },
-  { allowTimers: "what a client may still send is released for a while" },
+  { allowTimers: "the clean-up of a failed attempt is retried" },
 );
 
 test("of several keys, the one that the server refuses is named", async () => {
@@ -166,7 +188,7 @@ test("of several keys, the one that the server refuses is named", async () => {
   assertEquals(await server.command("EXISTS", "a"), 0);
 });
 
-test("data of others beside a lock is named as the cause", async () => {
+test("foreign data beside a lock is named as the cause", async () => {
   await server.command("RPUSH", "{spoilt}:fence", "no token");
   await assertRejects(
     () => acquireLock(client, "spoilt", { fencing: true }),
@@ -175,25 +197,7 @@ test("data of others beside a lock is named as the cause", async () => {
   );
 });
 
-test("with data of others beside it a lock is released, inspected and listed", async () => {
-  const lock = await acquireLock(client, "beside");
-  for (const name of ["line", "fence", "holders", "result", "since"]) {
-    for (const [command, ...values] of [["SET", "a"], ["HSET", "a", "b"]]) {
-      const key = `{beside}:${name}`;
-      await server.command(command, key, ...values);
-      assertEquals((await inspectLock(client, "beside")).held, true, name);
-      const { value } = await listLocks(client, "beside").next();
-      assertEquals(value?.key, "beside");
-      if (name !== "line" || command !== "HSET") {
-        await server.command("DEL", key);
-      }
-    }
-  }
-  assert(await lock.release());
-  assertEquals(await server.command("EXISTS", "beside"), 0);
-});
-
-test("a missing right is named with the prefix of the client", async () => {
+test("a missing permission is named with the client's prefix", async () => {
   const rights = ["~other:*", "&*", "+@all"];
   await server.command("ACL", "SETUSER", "ann", "on", ">secret", ...rights);
   const url = server.url.replace("//", "//ann:secret@");
@@ -212,7 +216,7 @@ test("a missing right is named with the prefix of the client", async () => {
   nodeRedis.destroy();
 });
 
-test("a list of queues names the key whose right is missing", async () => {
+test("listLocks() names the key that it has no permission for", async () => {
   const rights = ["~jobs:*", "&*", "+@all"];
   await server.command("ACL", "SETUSER", "bob", "on", ">secret", ...rights);
   const bob = new Redis(server.url.replace("//", "//bob:secret@"));
@@ -224,9 +228,11 @@ test("a list of queues names the key whose right is missing", async () => {
   bob.disconnect();
 });
 
-test("a replica does not say that the hold to release by force is over", async () => {
+test("forceRelease() on a replica fails instead of returning false", async () => {
   await using replica = await startRedis();
-  await replica.command("REPLICAOF", replica.host, await freePort());
+  await using primary = await startProxy(server.port);
+  primary.refuse(true);
+  await replica.command("REPLICAOF", primary.host, primary.port);
   const on = new Redis(replica.url);
   const error = await forceRelease(on, "k", { id: "0" }).catch((it) => it);
   on.disconnect();
@@ -251,7 +257,7 @@ test("a key without an expiry is named on a quorum, and by a mutex", async () =>
   ]);
 });
 
-test("Upstash's refusal of a token is no silence, also without a code", async () => {
+test("a token that Upstash refuses is reported as NOAUTH", async () => {
   let requests = 0;
   const http = createServer((_, response) => {
     requests++;
@@ -266,7 +272,7 @@ test("Upstash's refusal of a token is no silence, also without a code", async ()
   assertEquals([error.reply, requests], ["NOAUTH", 1]);
 });
 
-test("a sentinel in place of its server is suspected", async () => {
+test("the error suggests that the server may be a sentinel", async () => {
   await using sentinel = await startRedis({ sentinel: [] });
   const on = new Redis(sentinel.url);
   await assertRejects(
@@ -284,7 +290,7 @@ test("a sentinel in place of its server is suspected", async () => {
   on.disconnect();
 });
 
-test("replicas that are missing are not reported as silence", async () => {
+test("missing replicas are not reported as a timeout", async () => {
   const error = await assertRejects(
     () => acquireLock(client, "replicated", { replicas: 1, ttl: 1 }),
     LockReplicationError,
@@ -296,106 +302,6 @@ test("replicas that are missing are not reported as silence", async () => {
     RangeError,
   );
   assertStringIncludes(message, "only clients of ioredis and node-redis");
-});
-
-test("what backends are made of is checked at once", () => {
-  const wrong = (value: unknown) => value as never;
-  assertThrows(
-    () => redis(wrong(memory())),
-    TypeError,
-    "client must be a client, got a backend",
-  );
-  assertThrows(
-    () => memory({ clock: wrong(Date) }),
-    TypeError,
-    "clock.wall must be a function, got undefined",
-  );
-});
-
-test("GLIDE: a value that is no text does not hide the locks", async () => {
-  const { hostname, port } = new URL(server.url);
-  const glide = await GlideClient.createClient({
-    addresses: [{ host: hostname, port: Number(port) }],
-  });
-  await client.set("glide:photo", Buffer.from([0xff, 0xd8]));
-  const lock = await acquireLock(glide, "glide:lock");
-  assertEquals(await keysOf(glide, "glide:*"), ["glide:lock", "glide:photo"]);
-  assertEquals(await lock.release(), true);
-  glide.close();
-});
-
-test("GLIDE: with compression, a lock with a long label is released", async () => {
-  const glide = await GlideClient.createClient({
-    addresses: [{ host: server.host, port: server.port }],
-    compression: { enabled: true },
-  });
-  const options = { label: "a".repeat(200), throwOnFail: false };
-  try {
-    // The first lock of a client is taken by a script anyway.
-    for (const key of ["packed:1", "packed:2"]) {
-      const lock = await acquireLock(glide, key, options);
-      assertEquals(await acquireLock(glide, key, options), null);
-      assert(await client.pttl(key) > 0);
-      assertEquals(await lock?.release(), true);
-    }
-  } finally {
-    glide.close();
-  }
-});
-
-test("a key that comes as bytes keeps its byte order mark", async () => {
-  const send = ([name, ...args]: string[]) => client.callBuffer(name, ...args);
-  await using lock = await acquireLock(client, "\ufeffmarked");
-  assertEquals(await keysOf(send, "*marked"), [lock.key]);
-});
-
-test("ioredis: locks are found under a prefix that is a Buffer", async () => {
-  const keyPrefix = Buffer.from("bytes:") as never;
-  const prefixed = new Redis(server.url, { keyPrefix });
-  try {
-    await using lock = await acquireLock(prefixed, "mine");
-    assertEquals(await keysOf(prefixed, "mi*"), [lock.key]);
-  } finally {
-    prefixed.disconnect();
-  }
-});
-
-test("node-redis 3: locks are found under its prefix", async () => {
-  const { createClient } = (await import("redis3")).default;
-  const prefixed = createClient({ url: server.url, prefix: "app[1]:" });
-  const lock = await acquireLock(prefixed, "mine");
-  assertEquals(await server.command("EXISTS", "app[1]:mine"), 1);
-  assertEquals(await keysOf(prefixed, "mi*"), ["mine"]);
-  assertEquals(await lock.release(), true);
-  prefixed.end(true);
-});
-
-async function keysOf(on: LockTarget, pattern: string): Promise<string[]> {
-  const keys: string[] = [];
-  for await (const { key } of listLocks(on, pattern)) keys.push(key);
-  return keys.sort();
-}
-
-test("ioredis: a wrapper that can't be changed locks", async () => {
-  const readOnly = new Proxy(client, {
-    set: () => false,
-    get: (it, name) => it[name]?.bind?.(it) ?? it[name],
-  });
-  assert(await (await acquireLock(readOnly, "read-only")).release());
-});
-
-test("node-redis 3: locks are found under a prefix that is a Buffer", async () => {
-  const { createClient } = (await import("redis3")).default;
-  const prefixed = createClient({
-    url: server.url,
-    prefix: Buffer.from("three:"),
-  });
-  try {
-    await using lock = await acquireLock(prefixed, "mine");
-    assertEquals(await keysOf(prefixed, "mi*"), [lock.key]);
-  } finally {
-    prefixed.end(true);
-  }
 });
 
 test(
@@ -417,5 +323,115 @@ test(
       "not connected (the server is silent, or still loads its data)",
     ).finally(() => ioredis.disconnect());
   },
-  { allowTimers: "what a client may still send is released for a while" },
+  { allowTimers: "the clean-up of a failed attempt is retried" },
 );
+
+test("a message shows at most 200 characters of a key", async () => {
+  const key = `${"k".repeat(199)}😀${"$&".repeat(5_000)}`;
+  await server.command("HSET", key, "field", "value");
+  const released = await acquireLock(memory(), key);
+  await released.release();
+  const redlock = new Redlock([memory()], { maxRetryAttempts: 0 });
+  const errors = await Promise.all([
+    () => acquireLock(client, key),
+    () => acquireLock(memory(), key, { ttl: -1 }),
+    () => acquireLock(memory(), key, wrong({ tll: 1 })),
+    () => released.assertHeld(),
+    () =>
+      redlock.withLock(
+        key,
+        10_000,
+        () => redlock.withLock(key, 10_000, neverCalled),
+      ),
+  ].map(caught));
+  for (const { message } of errors) {
+    assert(message.includes(`${"k".repeat(199)}…`), message);
+    assertFalse(message.includes("$&"), message);
+  }
+  assertEquals((errors[0] as LockBackendError).key, key);
+  await server.command("DEL", key);
+});
+
+test("a pipeline or a transaction is refused in place of a client", async () => {
+  const nodeRedis = createClient({ ...sameAsTheLast, url: server.url });
+  for (const on of [client.pipeline(), client.multi(), nodeRedis.multi()]) {
+    await assertRejects(
+      () => acquireLock(wrong(on), "k"),
+      TypeError,
+      "Cannot find the server: `on` must",
+    );
+  }
+});
+
+test("no error or event of a refused login contains the password, a URL or an owner", async () => {
+  await using closed = await startRedis({ password: "the-right-one" });
+  const url = closed.url.replace("the-right-one", "hunter2");
+  for (const { name, open } of allClients) {
+    const events: LockEvent[] = [];
+    const onEvent = (event: LockEvent) => void events.push(event);
+    const errors: unknown[] = [];
+    // Some can't even be opened: that error is not ours.
+    const opening = open(url, { connect: false, offline: "fail" });
+    const it = await opening.catch(() => undefined);
+    if (it === undefined) continue;
+    const on = redis(it.client as IoredisClient, { onEvent });
+    for (const options of [{}, { waitMs: 100 }, { fencing: true }]) {
+      await acquireLock(on, "lock:login", { ttl: 0.5, ...options })
+        .catch((error) => errors.push(error));
+    }
+    assertEquals(errors.length, 3, name);
+    const text = inspect([errors, events], { depth: 99, showHidden: true });
+    assertNotMatch(text, /hunter2|redis:\/\/|[0-9a-f]{32}/, name);
+    await it.close();
+  }
+  await timersEnd();
+});
+
+const password = "hunter2";
+const options = { enableOfflineQueue: false };
+const CLIENTS: Record<string, (host: string, port: number) => Redis | Cluster> =
+  {
+    "one server": (host, port) =>
+      new Redis({ ...options, host, port, password }),
+    "a Cluster": (host, port) =>
+      new Cluster([{ host, port }], { ...options, redisOptions: { password } }),
+    "a sentinel": (host, port) =>
+      new Redis({
+        ...options,
+        name: "main",
+        sentinels: [{ host, port }],
+        sentinelPassword: password,
+      }),
+  };
+
+for (const [name, open] of Object.entries(CLIENTS)) {
+  test(
+    `ioredis: a login that ${name} refuses is named, and still printed`,
+    async () => {
+      await using server = await startRedis({ password: "right" });
+      const { error: print } = console;
+      let printed = "";
+      console.error = (text) => printed += text;
+      const client = open(server.host, server.port);
+      try {
+        const on = redis(client);
+        await until(
+          "it has printed",
+          () => printed.includes("Unhandled error"),
+        );
+        await until("it tries again", () => /connect/.test(client.status));
+        const error = await assertRejects(
+          () => acquireLock(on, "k"),
+          LockBackendError,
+          "the client is not connected (its login is refused: WRONGPASS)",
+        );
+        assert(!inspect(error, { depth: 9 }).includes(password));
+      } finally {
+        client.on("error", () => {});
+        client.disconnect();
+        console.error = print;
+      }
+    },
+    { allowTimers: "the clean-up of a failed attempt is retried" },
+  );
+}

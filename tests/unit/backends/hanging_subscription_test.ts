@@ -1,17 +1,17 @@
 /**
- * A connection for notifications that is given up while it is opened keeps no process
- * alive, though its server never says a word: as a full proxy, or a sentinel that hangs.
+ * A subscription that is cancelled while it connects closes its socket, even if the server never
+ * replies.
  */
 import { Redis } from "ioredis";
 import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import pg from "pg";
 
-import { ioredis } from "../../src/backends/redis/clients/ioredis.ts";
-import type { Listener } from "../../src/backends/shared/connections.ts";
-import { pgPool } from "../../src/backends/postgres/clients/pg.ts";
-import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { pgPool } from "../../../src/backends/postgres/clients/pg.ts";
+import { ioredis } from "../../../src/backends/redis/clients/ioredis.ts";
+import type { Listener } from "../../../src/backends/shared/connections.ts";
+import { test } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
 
 const CHANNEL = "lock:inbox:0123456789abcdef";
 const ignore = () => {};

@@ -1,7 +1,4 @@
-/**
- * Fencing as docs/fencing.md tells it: the SQL is taken out of the page, and
- * the token out of a lock on a real server.
- */
+/** Runs the SQL of docs/fencing.md with tokens from a real server. */
 import { assert, assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 import { readFileSync } from "node:fs";
@@ -98,7 +95,7 @@ async function stalledAndNext(key: string) {
   return { a, b, next };
 }
 
-test("SQL: the stopped holder's late write is refused, with 0 rows", async () => {
+test("the write of a former holder changes no row", async () => {
   for (const sql of [UPDATE, UPSERT]) {
     using bank = openBank();
     assertEquals(bank.write(UPSERT, 0, 100), 1);
@@ -113,7 +110,7 @@ test("SQL: the stopped holder's late write is refused, with 0 rows", async () =>
   }
 });
 
-test("SQL: the row that is not there yet is inserted by one, and not again", async () => {
+test("a former holder can't overwrite a row that the next holder inserted", async () => {
   using bank = openBank();
   const { a, b, next } = await stalledAndNext("lock:account:new");
   assertEquals(bank.write(UPDATE, b, 70), 0, "there is no such row");
@@ -123,7 +120,7 @@ test("SQL: the row that is not there yet is inserted by one, and not again", asy
   await next.release();
 });
 
-test("SQL: who reads in order to write keeps the late out from then on", async () => {
+test("a fenced read keeps former holders out from then on", async () => {
   using bank = openBank();
   bank.write(UPSERT, 0, 100);
   const { a, b, next } = await stalledAndNext("lock:account:read");
@@ -136,7 +133,7 @@ test("SQL: who reads in order to write keeps the late out from then on", async (
   await next.release();
 });
 
-test("fencedSet(): the stopped holder's late write is refused", async () => {
+test("fencedSet() stores the latest token beside the value", async () => {
   const { a, b, next } = await stalledAndNext("lock:page:7");
   assertEquals(await fencedSet(redis, "page:7", "by B", b), true);
   assertEquals(await fencedSet(redis, "page:7", "by A", a), false);
@@ -144,22 +141,4 @@ test("fencedSet(): the stopped holder's late write is refused", async () => {
   assertEquals(await redis.get("{page:7}:seen"), String(b));
   assertEquals(await fencedSet(redis, "page:7", "by B, again", b), true);
   await next.release();
-});
-
-test("tokens outgrow a counter that was lost, and a clock that stands", async () => {
-  const draw = async () => {
-    const lock = await acquireLock(redis, "lock:lost", { fencing: true });
-    await lock.release();
-    return lock.fencingToken!;
-  };
-  const first = await draw();
-  await redis.del("{lock:lost}:fence");
-  const second = await draw();
-  assert(first < second, "by the clock");
-  // An hour ahead: what a clock that was set back then looks like.
-  const ahead = second + 3_600_000_000;
-  await redis.set("{lock:lost}:fence", String(ahead));
-  assertEquals(await draw(), ahead + 1);
-  const days = Number(await redis.pttl("{lock:lost}:fence")) / 86_400_000;
-  assert(days > 0.99 && days <= 1, "kept for a day");
 });

@@ -1,4 +1,7 @@
-/** Calls that give up waiting: their process may end right after that. */
+/**
+ * A call that gives up cleans up before it settles, because the process may exit right
+ * afterwards. The library allows only a moment for that.
+ */
 import { assertEquals, assertRejects } from "@std/assert";
 import { Redis } from "ioredis";
 import { once } from "node:events";
@@ -9,15 +12,15 @@ import {
   redlock,
   releaseAll,
 } from "@dreamer/utils/lock";
-import { clients } from "../support/clients.ts";
+import { clients, runtimeClients } from "../support/clients.ts";
 import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";
-import { test } from "../support/test.ts";
+import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
 for (const { name, open } of clients) {
   if (!/^(io)?redis$/.test(name)) continue;
-  test(`${name}: who gives up waiting has left the queue by then`, async () => {
+  test(`${name}: a waiter has left the queue when its call rejects`, async () => {
     await using server = await startRedis();
     await using holder = await open(server.url);
     await using waiter = await open(server.url);
@@ -39,7 +42,7 @@ for (const { name, open } of clients) {
     await lock.release();
   });
 
-  test(`${name}: an attempt that was called off has left no lock by then`, async () => {
+  test(`${name}: a cancelled attempt has left no lock when it rejects`, async () => {
     await using server = await startRedis();
     for (const keys of ["k", ["k", "l"]]) {
       const own = await open(server.url);
@@ -55,7 +58,7 @@ for (const { name, open } of clients) {
   });
 }
 
-test("a request that is sent after its caller gave up has left no lock by then", async () => {
+test("a request that is sent after its caller gave up leaves no lock", async () => {
   await using server = await startRedis();
   await using wire = await startProxy(server.port);
   const client = new Redis(wire.url);
@@ -74,7 +77,7 @@ test("a request that is sent after its caller gave up has left no lock by then",
   assertEquals(await server.command("EXISTS", "second"), 0);
 });
 
-test("who gives up waiting over a quorum has given the turn back by then", async () => {
+test("a waiter on a quorum has released its turn when its call rejects", async () => {
   const servers = await Promise.all([1, 2, 3].map(() => startRedis()));
   const { open } = clients.find(({ name }) => name === "redis")!;
   const opened = await Promise.all(servers.map(({ url }) => open(url)));
@@ -104,3 +107,27 @@ test("who gives up waiting over a quorum has given the turn back by then", async
     await Promise.all(servers.map((server) => server.stop()));
   }
 });
+
+for (const { name, open } of runtimeClients) {
+  if (!["ioredis", "redis", "bun"].includes(name)) continue;
+  test(`${name}: a request is withdrawn even if its script had to be loaded first`, async () => {
+    await using server = await startRedis();
+    await using wire = await startProxy(server.port);
+    wire.delayReplies(20);
+    await using there = await open(server.url);
+    // In one of them, the time is over when the server has asked for the script.
+    for (let waitMs = 20; waitMs <= 120; waitMs += 10) {
+      const key = `late:${waitMs}`;
+      const held = await acquireLock(there.client, key);
+      const here = await open(wire.url);
+      await server.command("SCRIPT", "FLUSH");
+      const options = { waitMs, throwOnFail: false };
+      assertEquals(await acquireLock(here.client, key, options), null);
+      await here.close();
+      const left = await server.command("ZRANGE", `{${key}}:line`, 0, -1);
+      assertEquals(left, [], `waitMs: ${waitMs}`);
+      await held.release();
+    }
+    await timersEnd();
+  });
+}

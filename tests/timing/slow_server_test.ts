@@ -1,6 +1,6 @@
 /**
- * A server that answers more slowly than a caller wants to wait: `waitMs` is about a
- * lock that is taken, so that the first answer counts even if it comes later.
+ * `waitMs` limits the wait for a taken lock, so the first reply counts even if a slow server or a
+ * blocked process delays it for longer.
  */
 import {
   assert,
@@ -8,6 +8,7 @@ import {
   assertNotEquals,
   assertRejects,
 } from "@std/assert";
+import { Redis } from "ioredis";
 
 import {
   acquireLock,
@@ -27,7 +28,11 @@ import { startRedis } from "../support/redis_server.ts";
 import { stall } from "../support/stall.ts";
 import { test, timersEnd } from "../support/test.ts";
 
-/** How late an answer is, and how long a caller wants to wait. */
+const STAYS_SUBSCRIBED = {
+  allowTimers: "a subscription outlives its last waiter by a second",
+};
+
+/** How late a reply is, and how long a caller wants to wait. */
 const SLOW_MS = 250;
 const WAIT_MS = 50;
 
@@ -35,13 +40,13 @@ const WAIT_MS = 50;
 const FIRST_SLOW_MS = 900;
 const FIRST_WAIT_MS = 1_800;
 
-/** What a server of a quorum may take for an answer, and less: but not for two. */
+/** What a server of a quorum may take for a reply, and less: but not for two. */
 const SERVER_TIMEOUT_MS = 1_400;
 const QUORUM_SLOW_MS = 750;
 
 /**
  * Those that send a command at once. The others first open a connection, or wait for
- * the answer to the last one.
+ * the reply to the last one.
  */
 const direct = clients.filter(({ name }) => !/pool|deno-redis/.test(name));
 
@@ -93,9 +98,9 @@ const calls = {
     !(await listLocks(on, "k*", { foreign: false }).next()).done,
 };
 const steps = Object.entries(calls).map(([what, call]) =>
-  [`a slow quorum ${what}, though that takes several answers`, async () => {
+  [`a slow quorum ${what}, though that takes several round trips`, async () => {
     await using all = new Closing();
-    const wires = [];
+    const wires: Awaited<ReturnType<typeof startProxy>>[] = [];
     const on = [];
     for (let i = 0; i < 3; i++) {
       const server = all.use(await startRedis());
@@ -116,7 +121,7 @@ const steps = Object.entries(calls).map(([what, call]) =>
 );
 
 const later = clients.map(({ name, open }) =>
-  [`${name}: a slow server's answer is not taken for none`, async () => {
+  [`${name}: a slow reply is not reported as a timeout`, async () => {
     await using server = await startRedis();
     await using wire = await startProxy(server.port);
     await using it = await open(wire.url);
@@ -158,7 +163,7 @@ const later = clients.map(({ name, open }) =>
 // An HTTP client does not show that it was closed, so what is cleaned up through it goes on.
 test.sideBySide([...first, ...quorums, ...steps, ...later], () => timersEnd(), {
   atOnce: 6,
-  allowTimers: "who waited listens on for a second",
+  allowTimers: "a subscription outlives its last waiter by a second",
 });
 
 for (const { name, open } of direct) {
@@ -177,3 +182,31 @@ for (const { name, open } of direct) {
     await assertRejects(() => asking, LockNotAcquiredError);
   });
 }
+
+test(
+  "a reply that arrives while the process is blocked is not reported as a timeout",
+  async () => {
+    await using server = await startRedis();
+    const client = new Redis(server.url);
+    const taken = await acquireLock(client, "busy:taken");
+    const hurry = { waitMs: 50, throwOnFail: false } as const;
+    for (
+      const [keys, isFree] of [
+        ["busy:free", true],
+        [["busy:free", "busy:other"], true],
+        [["busy:free", "busy:taken"], false],
+      ] as const
+    ) {
+      // Warm, so that what is asked for goes out before the stall.
+      const asking = acquireLock(client, keys, hurry);
+      await undefined;
+      stall(400);
+      const lock = await asking;
+      assertEquals(lock !== null, isFree, String(keys));
+      await lock?.release();
+    }
+    await taken.release();
+    client.disconnect();
+  },
+  STAYS_SUBSCRIBED,
+);

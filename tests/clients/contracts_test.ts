@@ -1,0 +1,17 @@
+/** The contracts through clients that `tests/promises` doesn't use in the quick tier. */
+import { lockContract } from "../contracts/lock.ts";
+import { useStores } from "../contracts/stores.ts";
+import { waitContract } from "../contracts/wait.ts";
+import { allClients } from "../support/clients.ts";
+import { pollingKind, postgresJs4 } from "../support/postgres_clients.ts";
+
+const stores = useStores(
+  allClients.filter(({ name }) => ["ioredis5", "upstash"].includes(name)),
+  [postgresJs4, pollingKind],
+);
+
+for (const { name, way, isPostgres, lockWorld, waitWorld } of stores) {
+  // PostgreSQL clients differ only in how their waiters are notified.
+  if (!isPostgres) lockContract(name, lockWorld);
+  waitContract(name, way, waitWorld);
+}

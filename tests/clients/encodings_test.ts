@@ -1,0 +1,158 @@
+/**
+ * Locks work when a client prefixes, compresses or decodes keys and values, and beside foreign
+ * data.
+ */
+import { assert, assertEquals } from "@std/assert";
+import { GlideClient } from "@valkey/valkey-glide";
+import { Redis } from "ioredis";
+import { Buffer } from "node:buffer";
+
+import {
+  acquireLock,
+  inspectLock,
+  listLocks,
+  type LockTarget,
+} from "@dreamer/utils/lock";
+import { sameAsTheLast } from "../support/clients.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
+
+let server: RedisServer;
+let client: Redis;
+before(async () => {
+  server = await startRedis();
+  client = new Redis(server.url);
+});
+after(async () => {
+  client.disconnect();
+  await server.stop();
+  await timersEnd();
+});
+
+test("a lock can be released, inspected and listed beside foreign data", async () => {
+  const lock = await acquireLock(client, "beside");
+  for (const name of ["line", "fence", "holders", "result", "since"]) {
+    for (const [command, ...values] of [["SET", "a"], ["HSET", "a", "b"]]) {
+      const key = `{beside}:${name}`;
+      await server.command(command, key, ...values);
+      assertEquals((await inspectLock(client, "beside")).held, true, name);
+      const { value } = await listLocks(client, "beside").next();
+      assertEquals(value?.key, "beside");
+      if (name !== "line" || command !== "HSET") {
+        await server.command("DEL", key);
+      }
+    }
+  }
+  assert(await lock.release());
+  assertEquals(await server.command("EXISTS", "beside"), 0);
+});
+
+test("GLIDE: a binary value does not hide the locks", async () => {
+  const { hostname, port } = new URL(server.url);
+  const glide = await GlideClient.createClient({
+    addresses: [{ host: hostname, port: Number(port) }],
+  });
+  await client.set("glide:photo", Buffer.from([0xff, 0xd8]));
+  const lock = await acquireLock(glide, "glide:lock");
+  assertEquals(await keysOf(glide, "glide:*"), ["glide:lock", "glide:photo"]);
+  assertEquals(await lock.release(), true);
+  glide.close();
+});
+
+test("GLIDE: with compression, a lock with a long label is released", async () => {
+  const glide = await GlideClient.createClient({
+    addresses: [{ host: server.host, port: server.port }],
+    compression: { enabled: true },
+  });
+  const options = { label: "a".repeat(200), throwOnFail: false };
+  try {
+    // The first lock of a client is taken by a script anyway.
+    for (const key of ["packed:1", "packed:2"]) {
+      const lock = await acquireLock(glide, key, options);
+      assertEquals(await acquireLock(glide, key, options), null);
+      assert(await client.pttl(key) > 0);
+      assertEquals(await lock?.release(), true);
+    }
+  } finally {
+    glide.close();
+  }
+});
+
+test("a key that comes as bytes keeps its byte order mark", async () => {
+  const send = ([name, ...args]: string[]) => client.callBuffer(name, ...args);
+  await using lock = await acquireLock(client, "\ufeffmarked");
+  assertEquals(await keysOf(send, "*marked"), [lock.key]);
+});
+
+test("ioredis: locks are found under a prefix that is a Buffer", async () => {
+  const keyPrefix = Buffer.from("bytes:") as never;
+  const prefixed = new Redis(server.url, { keyPrefix });
+  try {
+    await using lock = await acquireLock(prefixed, "mine");
+    assertEquals(await keysOf(prefixed, "mi*"), [lock.key]);
+  } finally {
+    prefixed.disconnect();
+  }
+});
+
+test("node-redis 3: locks are found under its prefix", async () => {
+  const { createClient } = (await import("redis3")).default;
+  const prefixed = createClient({ url: server.url, prefix: "app[1]:" });
+  const lock = await acquireLock(prefixed, "mine");
+  assertEquals(await server.command("EXISTS", "app[1]:mine"), 1);
+  assertEquals(await keysOf(prefixed, "mi*"), ["mine"]);
+  assertEquals(await lock.release(), true);
+  prefixed.end(true);
+});
+
+async function keysOf(on: LockTarget, pattern: string): Promise<string[]> {
+  const keys: string[] = [];
+  for await (const { key } of listLocks(on, pattern)) keys.push(key);
+  return keys.sort();
+}
+
+test("ioredis: a read-only wrapper can acquire locks", async () => {
+  const readOnly = new Proxy(client, {
+    set: () => false,
+    get: (it, name) =>
+      Reflect.get(it, name)?.bind?.(it) ?? Reflect.get(it, name),
+  });
+  assert(await (await acquireLock(readOnly, "read-only")).release());
+});
+
+test("node-redis 3: locks are found under a prefix that is a Buffer", async () => {
+  const { createClient } = (await import("redis3")).default;
+  const prefixed = createClient({
+    url: server.url,
+    prefix: Buffer.from("three:"),
+  });
+  try {
+    await using lock = await acquireLock(prefixed, "mine");
+    assertEquals(await keysOf(prefixed, "mi*"), [lock.key]);
+  } finally {
+    prefixed.end(true);
+  }
+});
+
+test("node-redis: locks are listed with a keyPrefix or a type mapping", async () => {
+  const { createClient } = await import("redis");
+  const all = [
+    { keyPrefix: "app:" },
+    { commandOptions: { typeMapping: { 36: Buffer } } },
+  ];
+  for (const settings of all) {
+    const client = createClient({
+      ...sameAsTheLast,
+      ...settings,
+      url: server.url,
+    });
+    await client.connect();
+    const on = client as unknown as LockTarget;
+    const lock = await acquireLock(on, "listed:1");
+    const found: string[] = [];
+    for await (const { key } of listLocks(on, "listed:*")) found.push(key);
+    assertEquals(found, ["listed:1"]);
+    await lock.release();
+    client.destroy();
+  }
+});

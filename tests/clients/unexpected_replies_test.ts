@@ -1,0 +1,125 @@
+/**
+ * Through every client, a rare or malformed reply is an error, and never a granted or taken lock.
+ */
+import { assertEquals, assertInstanceOf } from "@std/assert";
+
+import {
+  acquireLock,
+  forceRelease,
+  inspectLock,
+  LockBackendError,
+} from "@dreamer/utils/lock";
+import { clients } from "../support/clients.ts";
+import {
+  assertBackendError,
+  assertNoSecrets,
+  caught,
+} from "../support/errors.ts";
+import { startFakeRedis } from "../support/fake_redis.ts";
+import { test, timersEnd } from "../support/test.ts";
+
+let serial = 0;
+const newKey = () => `errors:${++serial}`;
+
+/** Replies that a server gives too rarely to be brought to it. */
+const rareReplies = [
+  "LOADING Redis is loading the dataset in memory",
+  "MISCONF Redis is configured to save RDB snapshots, but it's currently " +
+  "unable to persist to disk.",
+  "NOREPLICAS Not enough good replicas to write.",
+  "CLUSTERDOWN Hash slot not served",
+  "TRYAGAIN Multiple keys request during rehashing of slot",
+  "MOVED 3999 127.0.0.1:6381",
+  "NOAUTH Authentication required.",
+  "ERR value is not an integer or out of range",
+];
+
+for (const text of rareReplies) {
+  const reply = text.split(" ")[0];
+  test(`${reply} in reply to SET is an error, and nothing more is sent`, async () => {
+    await using fake = await startFakeRedis(() => `-${text}`);
+    for (const { name, open } of clients) {
+      await using it = await open(fake.url);
+      let asked = fake.requests.length;
+      for (const throwOnFail of [true, false]) {
+        const error = await caught(() =>
+          acquireLock(it.client, "errors:k", { throwOnFail })
+        );
+        assertBackendError(error, "errors:k", reply, text);
+        assertEquals(fake.requests.length, ++asked, name);
+      }
+    }
+  });
+}
+
+for (
+  const [what, answer] of [
+    ["QUEUED, as in a transaction of somebody else's", "+QUEUED"],
+    ["a number", ":1"],
+    ["an empty list", "*0"],
+  ]
+) {
+  test(`${what}, in reply to SET, is an error`, async () => {
+    await using fake = await startFakeRedis(() => answer);
+    for (const { open } of clients) {
+      await using it = await open(fake.url);
+      for (const throwOnFail of [true, false]) {
+        const error = await caught(() =>
+          acquireLock(it.client, "errors:k", { throwOnFail, ttl: 0.1 })
+        );
+        assertInstanceOf(error, LockBackendError);
+        assertEquals(error.reply, undefined);
+        assertNoSecrets(error);
+      }
+    }
+  }, { allowTimers: "it may be written yet: cleaned up after for 100 ms" });
+}
+
+for (
+  const [what, answer] of [
+    ["QUEUED, as in a transaction of somebody else's", "+QUEUED"],
+    ["another number", ":7"],
+    ["an empty text", "$0\r\n"],
+    ["an empty list", "*0"],
+    ["nothing", "$-1"],
+  ]
+) {
+  test(`${what}, in reply to a script, is an error`, async () => {
+    const free = newKey();
+    // A function has to prove that it honours NX, on a key of its own.
+    let trial: string | undefined;
+    await using fake = await startFakeRedis(([command, key]) => {
+      if (command.toUpperCase() !== "SET") return answer;
+      const isFirst = key.startsWith("first:") && key !== trial;
+      if (isFirst) trial = key;
+      return key === free || isFirst ? "+OK" : "$-1";
+    });
+    for (const { name, open } of clients) {
+      // What has four methods may be a double, which is taken at its word.
+      if (name === "minimal") continue;
+      await using it = await open(fake.url);
+      const on = it.client;
+      const held = await acquireLock(on, free, { ttl: 2 });
+      const key = newKey();
+      const doings = {
+        extend: () => held.extend(),
+        lengthen: () => held.extend(20),
+        release: () => held.release(),
+        plain: () => acquireLock(on, key, { ttl: 0.1 }),
+        fence: () => acquireLock(on, key, { ttl: 0.1, fencing: true }),
+        wait: () => acquireLock(on, key, { ttl: 0.1, waitMs: 500 }),
+        several: () => acquireLock(on, [key, `${key}2`], { ttl: 0.1 }),
+        force: () => forceRelease(on, key),
+        inspect: () => inspectLock(on, key),
+      };
+      for (const [doing, does] of Object.entries(doings)) {
+        const error = await caught(does);
+        assertInstanceOf(error, LockBackendError, `${name}: ${doing}`);
+        assertEquals(error.reply, undefined);
+        assertNoSecrets(error);
+      }
+    }
+    // What was asked for may have been written: that is undone meanwhile.
+    await timersEnd();
+  });
+}

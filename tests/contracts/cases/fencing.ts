@@ -1,0 +1,103 @@
+/** Fencing, on any backend: each token is greater than the last. */
+import {
+  assert,
+  assertEquals,
+  assertRejects,
+  assertStrictEquals,
+} from "@std/assert";
+
+import { acquireLock, DistributedLock, fencedSet } from "@dreamer/utils/lock";
+import { type LockSuite, passUntil } from "../lock_suite.ts";
+import type { WaitSuite } from "../wait_suite.ts";
+
+/** Registers the cases with one client. */
+export function lockCases(
+  { name, holdsIfAble, holdsOverTimeIfAble }: LockSuite,
+): void {
+  holdsOverTimeIfAble(
+    "fencing tokens grow with each hold, however the last one ended",
+    async ({
+      on,
+      key,
+      others,
+      pass,
+    }) => {
+      const drawn: number[] = [];
+      const draw = async (ttl = 10) => {
+        const lock = await acquireLock(on, key, { ttl, fencing: true });
+        assert(Number.isSafeInteger(lock.fencingToken));
+        drawn.push(lock.fencingToken!);
+        return lock;
+      };
+      await (await draw()).release();
+      await others.delete(await draw());
+      const lock = await draw(0.4);
+      await passUntil(pass, () => Promise.resolve(!lock.isAcquired()));
+      await pass(20);
+      await using last = await draw();
+      const refused = await acquireLock(on, key, {
+        fencing: true,
+        throwOnFail: false,
+      });
+      assertStrictEquals(refused, null);
+      assertEquals(drawn, [...drawn].sort((a, b) => a - b));
+      assertEquals(new Set(drawn).size, drawn.length);
+      assertEquals(last.fencingToken, drawn.at(-1));
+      const plain = new DistributedLock(on, `${key}:plain`, "v", 5);
+      assertEquals(plain.fencingToken, undefined);
+    },
+  );
+
+  holdsIfAble(
+    "fencedSet() refuses an older token, and accepts the same token again",
+    async ({
+      on,
+      key,
+      pass,
+    }) => {
+      const target = `{${key}}:target`;
+      if (name.startsWith("redlock")) {
+        await assertRejects(() => fencedSet(on, target, "b", 7), TypeError);
+        return;
+      }
+      assertEquals(await fencedSet(on, target, "b", 7, { ttl: 20 }), true);
+      assertEquals(await fencedSet(on, target, "a", 6, { ttl: 20 }), false);
+      assertEquals(await fencedSet(on, target, "c", 7, { ttl: 20 }), true);
+      assertEquals(await fencedSet(on, target, "d", 8, { ttl: 0.001 }), true);
+      await pass(20);
+      // Forgotten together with the value.
+      assertEquals(await fencedSet(on, target, "e", 1, { ttl: 0.001 }), true);
+      await pass(20);
+    },
+  );
+}
+
+/** Registers the cases with waiters. */
+export function waitCases({ waits }: WaitSuite): void {
+  waits("fencing tokens rise from each holder to the next", async (it) => {
+    const { wait, hold, here, there, served, inLine, key } = it;
+    const tokens: number[] = [];
+    const note = async (lock: DistributedLock) => {
+      tokens.push(lock.fencingToken!);
+      await lock.release();
+    };
+    const holder = await hold({ fencing: true });
+    tokens.push(holder.fencingToken!);
+    const all = [here, there, here, there].flatMap((side) =>
+      [16, 16, 2, 0].map((localTurns) =>
+        wait(side, { localTurns, fencing: true }).then(note)
+      )
+    );
+    // A grant that draws a token is for one waiter.
+    await inLine(key, 16);
+    await holder.release();
+    await served(Promise.all(all));
+    await note(await hold({ fencing: true }));
+    assertEquals(tokens.length, 18);
+    assert(tokens.every(Number.isSafeInteger), `${tokens}`);
+    tokens.reduce((last, token) => {
+      assert(token > last, `${tokens}`);
+      return token;
+    }, 0);
+  });
+}

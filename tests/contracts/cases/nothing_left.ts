@@ -1,0 +1,162 @@
+/** Clean-up, on any backend: no lock stays behind, however a call ends. */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertMatch,
+  assertRejects,
+  assertStrictEquals,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  DistributedLock,
+  inspectLock,
+  LockBackendError,
+  LockLostError,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
+import type { LockSuite } from "../lock_suite.ts";
+import { isFree, type WaitSuite } from "../wait_suite.ts";
+
+/** Registers the cases with one client. */
+export function lockCases({ holds, holdsIfAble }: LockSuite): void {
+  holds("withLock() releases the lock and rethrows when fn throws", async ({
+    on,
+    key,
+  }) => {
+    const bad = new Error("fn failed");
+    const caught = await withLock(on, key, () => Promise.reject(bad))
+      .catch((error) => error);
+    assertStrictEquals(caught, bad);
+    assertEquals("cause" in bad, false);
+    await withLock(on, key, () => {});
+  });
+
+  holds("release() also frees a lock that is still being acquired", async ({
+    on,
+    key,
+  }) => {
+    const lock = new DistributedLock(on, key, "my-own-value", 10);
+    const acquiring = lock.acquire();
+    assertEquals(await lock.release(), true);
+    assertEquals(await acquiring, true);
+    assertFalse(lock.isAcquired());
+    let inBlock: Promise<boolean>;
+    {
+      await using another = new DistributedLock(on, key, "another", 10);
+      inBlock = another.acquire();
+    }
+    assertEquals(await inBlock, true);
+    const next = new DistributedLock(on, key, "next", 10);
+    assertEquals(await next.acquire(), true);
+    assertEquals(await next.release(), true);
+  });
+
+  holdsIfAble(
+    "releaseAll() releases every lock and aborts its signal",
+    async ({
+      on,
+      key,
+    }) => {
+      const lock = await acquireLock(on, key);
+      const several = await acquireLock(on, [`${key}:1`, `${key}:2`]);
+      await (await acquireLock(on, `${key}:3`)).release();
+      const working = withLock(on, `${key}:4`, async ({ signal }) => {
+        const aborted = new Promise((resolve) => {
+          signal.addEventListener("abort", resolve);
+        });
+        assertEquals(await releaseAll(on), {
+          released: 4,
+          unanswered: 0,
+          cancelled: 0,
+        });
+        await aborted;
+      });
+      const error = await assertRejects(() => working, LockLostError);
+      assertEquals(error.reason, "deleted");
+      assertMatch(error.message, /releaseAll\(\) released it$/);
+      for (const { keys, signal } of [lock, several]) {
+        assert(signal.aborted);
+        for (const key of keys) assertFalse((await inspectLock(on, key)).held);
+      }
+      assertEquals(await lock.release(), false);
+      const nothing = { released: 0, unanswered: 0, cancelled: 0 };
+      assertEquals(await releaseAll(on), nothing);
+    },
+  );
+
+  holdsIfAble(
+    "releaseAll() rejects calls that wait, and all later ones",
+    async ({
+      on,
+      key,
+    }) => {
+      await acquireLock(on, key);
+      const other = `${key}:other`;
+      const calls = [
+        ...[1, 2, 3].map(() => acquireLock(on, key, { waitMs: 40_000 })),
+        acquireLock(on, [key, other], { waitMs: 40_000 }),
+        // It may be granted before the server hears of the end.
+        acquireLock(on, other),
+      ].map((call) => assertRejects(() => call, LockBackendError));
+      // As by one signal after the other.
+      await Promise.all([releaseAll(on), releaseAll(on)]);
+      for (const error of await Promise.all(calls)) {
+        assertMatch(error.message, /^Cannot acquire ".+": releaseAll\(\) was/);
+      }
+      const late = [
+        () => acquireLock(on, key),
+        () => acquireLock(on, key, { waitMs: 1_000 }),
+        () => acquireLock(on, [key, other]),
+        () => withLock(on, key, () => {}),
+        () => new DistributedLock(on, key, "my-own-value", 10).acquire(),
+      ];
+      for (const call of late) await assertRejects(call, LockBackendError);
+      for (const one of [key, other]) {
+        assertFalse((await inspectLock(on, one)).held);
+      }
+    },
+  );
+}
+
+/** Registers the cases with waiters. */
+export function waitCases({ hasQueue, waits, soon }: WaitSuite): void {
+  waits(
+    "an abort at the moment of the grant leaves the key free",
+    async (it) => {
+      const { wait, here, there, served, inLine, key, pass } = it;
+      const ends = { held: 0, aborted: 0 };
+      for (let round = 0; round < (hasQueue ? 40 : 8); round++) {
+        const side = round % 2 === 0 ? here : there;
+        const holder = await served(wait(here));
+        const ending = new AbortController();
+        const waiting = wait(side, {
+          signal: ending.signal,
+          localTurns: round % 4 < 2 ? 16 : 0,
+        });
+        const end = waiting.then((lock) => {
+          ends.held++;
+          assert(lock.isAcquired());
+          return lock.release();
+        }, (error) => {
+          ends.aborted++;
+          assertStrictEquals(error, ending.signal.reason);
+        });
+        if (round % 8 < 4) await inLine(key, 1);
+        const released = holder.release();
+        // From before the release is sent until after its word has come back.
+        if (round % 5 === 1) await Promise.resolve();
+        if (round % 5 === 2) await pass(0);
+        if (round % 5 === 3) await released;
+        if (round % 5 === 4) await pass(1);
+        ending.abort(new Error("just now"));
+        assertEquals(await released, true);
+        await served(end);
+        await soon(it, "the key is free", () => isFree(it));
+      }
+      assert(ends.aborted > 0, "the abort always came too late");
+    },
+  );
+}

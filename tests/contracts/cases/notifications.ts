@@ -1,0 +1,74 @@
+/** Notifications, on any backend: waiters and observers learn that a lock has passed on. */
+import { assert, assertEquals, assertFalse } from "@std/assert";
+
+import { forceRelease, inspectLock, LockLostError } from "@dreamer/utils/lock";
+import type { WaitSuite } from "../wait_suite.ts";
+
+/** Registers the cases with waiters. */
+export function waitCases({ way, waits, soon }: WaitSuite): void {
+  for (const how of ["", " with an id"]) {
+    waits(
+      `forceRelease()${how} passes the lock to the next waiter`,
+      async (it) => {
+        const { wait, hold, here, there, served, inLine, key } = it;
+        const first = await hold();
+        const second = wait(here, { localTurns: 0 });
+        await inLine(key, 1);
+        await first.release();
+        // This one has it by a turn: it can be told.
+        const holder = await served(second);
+        const { signal } = holder;
+        const waiting = wait(there);
+        await inLine(key, 1);
+        const { id } = how === ""
+          ? { id: undefined }
+          : await inspectLock(there.on, key);
+        assertEquals(await forceRelease(there.on, key, { id }), true);
+        const lock = await served(waiting);
+        assert(lock.isAcquired());
+        if (way === "called") {
+          await soon(it, "it is told", () => Promise.resolve(signal.aborted));
+          assert(signal.reason instanceof LockLostError);
+          assertEquals(signal.reason.reason, "deleted");
+          assertFalse(holder.isAcquired());
+        }
+        assertEquals(await holder.release(), false);
+        lock.assertHeld();
+        assertEquals(await lock.release(), true);
+      },
+    );
+  }
+
+  waits(
+    "onEvent reports the wait, and whether the waiter has to poll",
+    async (it) => {
+      const { wait, hold, observed, served, inLine, pass, key } = it;
+      const { events } = observed;
+      const holder = await hold();
+      const waiting = wait(observed, { label: "patient" });
+      await inLine(key, 1);
+      await pass(20);
+      await holder.release();
+      await (await served(waiting)).release();
+      const told = events.filter(({ type }) =>
+        type !== "push-failed" && type !== "waiting"
+      );
+      assertEquals(
+        told.map(({ type, key, label }) => [type, key, label]),
+        [["acquired", key, "patient"], ["released", key, "patient"]],
+      );
+      const places = events.flatMap((event) =>
+        event.type === "waiting" ? [[event.key, event.label, event.place]] : []
+      );
+      assertEquals(places, way === "no line" ? [] : [[key, "patient", 1]]);
+      const [acquired] = told;
+      assert(acquired.type === "acquired" && acquired.tookMs >= 19);
+      const failed = events.filter(({ type }) => type === "push-failed");
+      assertEquals(failed.length, way === "asking" ? 1 : 0);
+      for (const event of failed) {
+        assertEquals([event.key, event.label], [key, "patient"]);
+        assert(event.type === "push-failed" && event.error instanceof Error);
+      }
+    },
+  );
+}

@@ -1,0 +1,178 @@
+/** Ownership, on any backend: only the owner or `forceRelease()` can end or extend a hold. */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertNotEquals,
+  assertNotStrictEquals,
+  assertRejects,
+  assertStrictEquals,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  DistributedLock,
+  forceRelease,
+  inspectLock,
+  LockError,
+  LockLostError,
+} from "@dreamer/utils/lock";
+import type { LockSuite } from "../lock_suite.ts";
+import { isFree, type WaitSuite } from "../wait_suite.ts";
+
+/** Registers the cases with one client. */
+export function lockCases({ holds, holdsIfAble }: LockSuite): void {
+  holds("release() frees once, however often it is called", async ({
+    on,
+    key,
+  }) => {
+    const lock = await acquireLock(on, key);
+    assertEquals(
+      await Promise.all([lock.release(), lock.release(), lock.release()]),
+      [true, false, false],
+    );
+    assertEquals(await lock.release(), false);
+  });
+
+  holds("release() leaves the lock of the next holder alone", async ({
+    on,
+    key,
+    others,
+  }) => {
+    const lock = await acquireLock(on, key, { ttl: 10 });
+    await others.take(lock);
+    assertEquals(await lock.release(), false);
+    assert(await others.hasIt());
+  });
+
+  holds(
+    "extend() rejects when someone else has the lock, and leaves it alone",
+    async ({
+      on,
+      key,
+      others,
+    }) => {
+      const lock = await acquireLock(on, key, { ttl: 10 });
+      const { signal } = lock;
+      await others.take(lock);
+      const error = await assertRejects(() => lock.extend(), LockLostError);
+      assertEquals(error.reason, "taken");
+      assertStrictEquals(signal.reason, error);
+      assertFalse(lock.isAcquired());
+      assert(await others.hasIt());
+    },
+  );
+
+  holds("an attempt that arrives twice recognizes its own owner", async ({
+    on,
+    key,
+  }) => {
+    const [first, again] = [1, 2].map(() =>
+      new DistributedLock(on, key, "resent", 30)
+    );
+    assertEquals([await first.acquire(), await again.acquire()], [true, true]);
+    assertEquals([await first.release(), await again.release()], [true, false]);
+  });
+
+  holds(
+    "a lock with a custom owner can only be released by that owner",
+    async ({
+      on,
+      key,
+    }) => {
+      const lock = new DistributedLock(on, key, "my-own-value", 10);
+      assertFalse(lock.isAcquired());
+      assertEquals([lock.owner, lock.remainingMs], ["my-own-value", 0]);
+      assertEquals(lock.signal.aborted, true);
+      assertEquals(await lock.release(), false);
+      assertEquals(await lock.acquire(), true);
+      assertEquals(await lock.acquire(), true, "held already");
+      const rival = new DistributedLock(on, key, "another-value", 10);
+      assertEquals(await rival.acquire(), false);
+      assertEquals(await rival.release(), false);
+      assertEquals(await lock.release(), true);
+      assertEquals(
+        await Promise.all([rival.acquire(), rival.acquire()]),
+        [true, true],
+      );
+      assertEquals(await rival.release(), true);
+    },
+  );
+
+  holdsIfAble("a handle that is acquired again gets a new owner", async ({
+    on,
+    key,
+    others,
+  }) => {
+    const lock = await acquireLock(on, key, { ttl: 10, label: "again" });
+    const { owner, signal } = lock;
+    await others.take(lock);
+    assertEquals(await lock.release(), false);
+    assertEquals(await lock.acquire(), false);
+    await others.leave();
+    assertEquals(await lock.acquire(), true);
+    assertNotEquals(lock.owner, owner);
+    assertEquals((await inspectLock(on, key)).label, "again");
+    assert(lock.isAcquired());
+    assert(lock.signal !== signal);
+    assertFalse(lock.signal.aborted);
+    assertEquals(await lock.release(), true);
+  });
+
+  holdsIfAble("forceRelease() with an id spares the next holder", async ({
+    on,
+    key,
+  }) => {
+    const seen = await acquireLock(on, key, { ttl: 30 });
+    const { id, kind } = await inspectLock(on, key);
+    assertEquals(kind, "exclusive");
+    await seen.release();
+    const next = await acquireLock(on, key, { ttl: 30 });
+    assertEquals(await forceRelease(on, key, { id }), false);
+    await next.extend();
+    const { id: another } = await inspectLock(on, key);
+    assertEquals(await forceRelease(on, key, { id: another }), true);
+    assertEquals(await next.release(), false);
+  });
+}
+
+/** Registers the cases with waiters. */
+export function waitCases({ waits }: WaitSuite): void {
+  waits(
+    "a former holder can't release or extend the lock of the next waiter",
+    async (it) => {
+      const { wait, hold, here, served, inLine, key } = it;
+      for (const localTurns of [16, 0]) {
+        const holder = await hold();
+        const waiting = [
+          wait(here, { localTurns }),
+          wait(here, { localTurns }),
+        ];
+        await inLine(key, localTurns === 0 ? 2 : 1);
+        await holder.release();
+        // Without a line either may be the first.
+        const first = await served(Promise.race(waiting));
+        const { signal } = first;
+        assertEquals(await first.release(), true);
+        const locks = await served(Promise.all(waiting));
+        const second = locks.find((lock) => lock !== first)!;
+        assertNotStrictEquals(second.signal, signal);
+        assertFalse(first.isAcquired());
+        assertEquals(first.remainingMs, 0);
+        assert(second.isAcquired());
+        const { remainingMs } = second;
+        assertEquals(await first.release(), false);
+        const error = await assertRejects(() => first.extend(60), LockError);
+        assertEquals(error.code, "LOCK_NOT_HELD");
+        assert(second.remainingMs <= remainingMs, "it was extended");
+        assertFalse(signal.aborted, "a release is no loss");
+        assertFalse(second.signal.aborted);
+        assertFalse(await isFree(it));
+        await second.extend(120);
+        assert(second.remainingMs > 90_000 && !first.isAcquired());
+        assertEquals(await second.release(), true);
+        assert(await isFree(it));
+      }
+    },
+  );
+}

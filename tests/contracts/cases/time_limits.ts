@@ -1,0 +1,102 @@
+/** Time limits, on any backend: `waitMs` and `signal` end a wait. */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertRejects,
+  assertStrictEquals,
+} from "@std/assert";
+
+import { acquireLock, LockNotAcquiredError } from "@dreamer/utils/lock";
+import { isFree, TTL, type WaitSuite } from "../wait_suite.ts";
+
+/** Registers the cases with waiters. */
+export function waitCases({ hasQueue, waits }: WaitSuite): void {
+  waits(
+    "a waiter gives up after waitMs, and leaves the queue",
+    async (it) => {
+      const { hold, here, observed, served, inLine, key, hasFakeClock } = it;
+      const holder = await hold();
+      const options = { waitMs: 400, localTurns: 0, ttl: TTL };
+      const errorMessage = "busy";
+      const first = acquireLock(here.on, key, { ...options, errorMessage });
+      // On a busy machine it may have left before anybody has looked.
+      await Promise.race([inLine(key, 1), first.catch(() => {})]);
+      const second = acquireLock(observed.on, key, {
+        ...options,
+        throwOnFail: false,
+      });
+      const error = await assertRejects(
+        () => served(first),
+        LockNotAcquiredError,
+      );
+      assertEquals([error.message, error.key], [errorMessage, key]);
+      const { retryAfterMs, place } = error;
+      // A busy server may not have said it by then.
+      const isTold = hasQueue && (hasFakeClock || place !== undefined);
+      if (isTold) {
+        assert(retryAfterMs! > 0 && retryAfterMs! <= 1_000, `${retryAfterMs}`);
+      }
+      assertEquals(place, isTold ? 1 : undefined);
+      assertStrictEquals(await served(second), null);
+      const refusal = observed.events.find(({ type }) => type === "refused");
+      assert(refusal?.type === "refused");
+      // The one before may have left by the time of its last look.
+      if (isTold) assert([1, 2, undefined].includes(refusal.place));
+      // A timer of the machine may be early by less than a millisecond.
+      assert(refusal.tookMs >= 399, `${refusal.tookMs} ms`);
+      await inLine(key, 0);
+      holder.assertHeld();
+      assertEquals(await holder.release(), true);
+      assert(await isFree(it), "given to one who waits no more");
+    },
+  );
+
+  waits("an abort ends the wait with the signal's reason", async (it) => {
+    const { wait, hold, here, there, inLine, key } = it;
+    const holder = await hold();
+    const ending = new AbortController();
+    const reason = { why: "enough" };
+    const { signal } = ending;
+    const all = [here, there].map((side) =>
+      wait(side, { waitMs: Infinity, signal })
+        .then(() => "served", (error) => error)
+    );
+    await inLine(key, 2);
+    ending.abort(reason);
+    for (const end of all) assertStrictEquals(await end, reason);
+    await inLine(key, 0);
+    assertEquals(await holder.release(), true);
+    assert(await isFree(it), "given to one who waits no more");
+  });
+
+  waits("a call with an aborted signal does not wait", async (it) => {
+    const { wait, hold, here, inLine, key } = it;
+    const holder = await hold();
+    const reason = new Error("before");
+    const signal = AbortSignal.abort(reason);
+    const end = await wait(here, { signal }).catch((error) => error);
+    assertStrictEquals(end, reason);
+    await inLine(key, 0);
+    assertEquals(await holder.release(), true);
+    assertStrictEquals(
+      await wait(here, { signal }).catch((error) => error),
+      reason,
+      "also where it is free",
+    );
+    assert(await isFree(it));
+  });
+
+  waits("waitMs: Infinity waits for as long as it takes", async (it) => {
+    const { wait, hold, there, pass, inLine, served, key } = it;
+    const holder = await hold();
+    let isServed = false;
+    const waiting = wait(there, { waitMs: Infinity });
+    waiting.then(() => isServed = true, () => {});
+    await inLine(key, 1);
+    await pass(100);
+    assertFalse(isServed);
+    await holder.release();
+    assertEquals(await (await served(waiting)).release(), true);
+  });
+}

@@ -1,0 +1,102 @@
+/**
+ * Cases with short leases or deadlines, on any backend. The quick tier runs them only on the fake
+ * clock.
+ */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertInstanceOf,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  type DistributedLock,
+  LockLostError,
+} from "@dreamer/utils/lock";
+import type { LockSuite } from "../lock_suite.ts";
+import type { WaitSuite } from "../wait_suite.ts";
+
+/** Registers the cases with one client. */
+export function lockCases({ holds }: LockSuite): void {
+  holds(
+    "with graceMs the signal aborts that much before others can have the lock",
+    async ({ on, key, pass }) => {
+      const lock = await acquireLock(on, key, { ttl: 1.2, graceMs: 600 });
+      const { signal } = lock;
+      let attempts = 0;
+      while (!signal.aborted) await pass(10);
+      assertInstanceOf(signal.reason, LockLostError);
+      for (;; attempts++) {
+        const next = await acquireLock(on, key, { throwOnFail: false });
+        await next?.release();
+        if (next !== null) break;
+        await pass(10);
+      }
+      assert(attempts > 0, "there was no time to stop");
+    },
+  );
+}
+
+/** Registers the cases with waiters. */
+export function waitCases({ hasQueue, waits }: WaitSuite): void {
+  waits("an expired lock goes to the next waiter", async (it) => {
+    const { wait, hold, there, served } = it;
+    const holder = await hold({ ttl: 2 });
+    const { signal } = holder;
+    const lock = await served(wait(there));
+    assertFalse(holder.isAcquired(), "two holders");
+    assert(signal.aborted);
+    assert(lock.isAcquired());
+    assertEquals(await holder.release(), false);
+    lock.assertHeld();
+    assertEquals(await lock.release(), true);
+  });
+
+  if (!hasQueue) return;
+
+  waits(
+    "a waiter keeps its short ttl when the lock is passed on within the process",
+    async (it) => {
+      const { wait, here, there, served } = it;
+      // Granted in full, as nobody else was there.
+      const before = await served(wait(here, { ttl: 60 }));
+      const short = wait(here, { ttl: 1.5 });
+      await before.release();
+      // It never releases: a crash could not be told from that.
+      const silent = await served(short);
+      const lock = await served(wait(there, { waitMs: 20_000 }));
+      assertFalse(silent.isAcquired(), "two holders");
+      assertEquals(await lock.release(), true);
+    },
+  );
+
+  waits(
+    "a lock that is passed on within the process has one valid handle at a time",
+    async (it) => {
+      const { wait, hold, here, served, inLine, key } = it;
+      let passed = 0;
+      // How fast the machine is decides whether a turn is passed on at all.
+      for (let round = 0; round < 200 && passed < 3; round++) {
+        const holder = await hold();
+        const waiting = Array.from({ length: 4 }, () => wait(here));
+        await inLine(key, 1);
+        await holder.release();
+        let last: DistributedLock | undefined;
+        for (const each of waiting) {
+          const lock = await served(each);
+          assertFalse(last?.isAcquired() ?? false, "two handles of one hold");
+          if (lock.owner === last?.owner) {
+            passed++;
+            assertEquals(await last.release(), false);
+            assert(lock.isAcquired());
+            assert(lock.remainingMs <= 60_000 - 2);
+          }
+          assertEquals(await lock.release(), true);
+          last = lock;
+        }
+      }
+      assert(passed >= 3, "no turn was ever passed on");
+    },
+  );
+}

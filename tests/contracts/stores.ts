@@ -1,0 +1,168 @@
+/** Gives a test file a real Redis and a real PostgreSQL server behind one interface. */
+import {
+  acquireLock,
+  type Backend,
+  type IoredisClient,
+  redis,
+} from "@dreamer/utils/lock";
+import { postgres } from "@dreamer/utils/lock/postgres";
+import { type LockSuite, lockSuite, type World } from "./lock_suite.ts";
+import { onPostgres, twoOnPostgres } from "./postgres_worlds.ts";
+import {
+  type WaitSuite,
+  waitSuite,
+  type WaitWorld,
+  type Way,
+} from "./wait_suite.ts";
+import { twoClients } from "./wait_worlds.ts";
+import { type ClientKind, runtimeClients } from "../support/clients.ts";
+import { Closing } from "../support/closing.ts";
+import { keysLeft } from "../support/keys_left.ts";
+import {
+  type OpenPostgres,
+  pgKind,
+  type PostgresKind,
+  runtimePostgresClients,
+} from "../support/postgres_clients.ts";
+import {
+  type PostgresServer,
+  startPostgres,
+} from "../support/postgres_server.ts";
+import { type Script, spawnScript } from "../support/process.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, timersEnd } from "../support/test.ts";
+
+const HOLDER = new URL("../support/programs/holder.ts", import.meta.url);
+
+/** A backend with its own client. */
+interface Connection extends AsyncDisposable {
+  readonly on: Backend;
+  close(): Promise<void>;
+}
+
+/** A server, as one kind of client reaches it. */
+export interface Store {
+  /** The name of the client. */
+  readonly name: string;
+  readonly isPostgres: boolean;
+  readonly way: Way;
+  /** Opens a client, by default to the server of this file. */
+  connect(url?: string): Promise<Connection>;
+  /** Starts a separate server, for a test that breaks it. */
+  startServer(): Promise<RedisServer | PostgresServer>;
+  /** Runs `programs/holder.ts` in another process. */
+  spawn(
+    action: "hold" | "watch" | "compete",
+    key: string,
+    ...args: string[]
+  ): Script;
+  /** Ends the lease on the server, without telling its holder. */
+  expire(key: string): Promise<unknown>;
+  lockWorld(): Promise<World & AsyncDisposable>;
+  waitWorld(): Promise<WaitWorld & AsyncDisposable>;
+}
+
+/** A module of `cases/`. */
+interface Cases {
+  lockCases?(suite: LockSuite): void;
+  waitCases?(suite: WaitSuite): void;
+}
+
+/** Starts both servers before the tests of the calling file, and stops them afterwards. */
+export function useStores(
+  redisKinds: readonly ClientKind[] = runtimeClients,
+  postgresKinds: readonly PostgresKind[] = runtimePostgresClients,
+): Store[] {
+  const opened = new Closing();
+  let redisServer: RedisServer;
+  let postgresServer: PostgresServer;
+  let admin: OpenPostgres;
+  before(async () => {
+    redisServer = opened.use(await startRedis());
+    postgresServer = opened.use(await startPostgres());
+    admin = opened.use(await pgKind.open(postgresServer.url));
+    // The first call creates the schema, which the worlds query.
+    await (await acquireLock(postgres(admin.client), "first")).release();
+  });
+  after(async () => {
+    await opened[Symbol.asyncDispose]();
+    await timersEnd();
+  });
+
+  function redisStore({ name, isCalled, open }: ClientKind): Store {
+    return {
+      name,
+      isPostgres: false,
+      way: isCalled ? "called" : "asking",
+      async connect(url = redisServer.url) {
+        const { client, close } = await open(url);
+        return {
+          on: redis(client as IoredisClient),
+          close,
+          [Symbol.asyncDispose]: close,
+        };
+      },
+      startServer: startRedis,
+      spawn: (...args) => spawnScript(HOLDER, [name, redisServer.url, ...args]),
+      expire: (key) => redisServer.command("PEXPIRE", key, 0),
+      async lockWorld() {
+        // These cases count every key on the server, so remove those of earlier tests.
+        await redisServer.command("FLUSHALL");
+        const { client, close } = await open(redisServer.url);
+        return {
+          on: client,
+          pass: (ms) => new Promise((done) => setTimeout(done, ms)),
+          keysLeft: () => keysLeft(redisServer),
+          [Symbol.asyncDispose]: close,
+        };
+      },
+      waitWorld: () =>
+        twoClients(
+          () => open(redisServer.url),
+          (_, ...args) => redisServer.command(...args),
+        ),
+    };
+  }
+
+  function postgresStore({ name, isNotified, open }: PostgresKind): Store {
+    // The worlds share two pools, because a new connection costs more than most tests.
+    const pools: Promise<OpenPostgres>[] = [];
+    const pool = (index: number) =>
+      pools[index] ??= open(postgresServer.url).then((it) => opened.use(it));
+    return {
+      name,
+      isPostgres: true,
+      way: isNotified ? "called" : "asking",
+      async connect(url = postgresServer.url) {
+        const { client, close } = await open(url);
+        return { on: postgres(client), close, [Symbol.asyncDispose]: close };
+      },
+      startServer: startPostgres,
+      spawn: (...args) =>
+        spawnScript(HOLDER, [name, postgresServer.url, ...args]),
+      expire: (key) => expireOnPostgres(admin, key),
+      lockWorld: async () => onPostgres(await pool(0), admin),
+      waitWorld: async () => twoOnPostgres(await pool(0), await pool(1), admin),
+    };
+  }
+
+  return [...redisKinds.map(redisStore), ...postgresKinds.map(postgresStore)];
+}
+
+/** Registers the cases on each store. */
+export function runCases(stores: readonly Store[], cases: Cases): void {
+  for (const { name, way, lockWorld, waitWorld } of stores) {
+    cases.lockCases?.(lockSuite(name, lockWorld));
+    cases.waitCases?.(waitSuite(name, way, waitWorld, { isTimed: false }));
+  }
+}
+
+/** Ends the leases of all holders of `key` on the server. */
+export function expireOnPostgres(
+  admin: OpenPostgres,
+  key: string,
+): Promise<unknown> {
+  return admin.query(`UPDATE dreamer_lock.locks SET holders =
+    (SELECT jsonb_object_agg(owner, jsonb_set(hold, '{1}', '0')) FROM jsonb_each(holders) each (owner, hold))
+    WHERE key = '${key}'`);
+}

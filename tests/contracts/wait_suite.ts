@@ -1,0 +1,138 @@
+/** Runs test cases in which two clients wait for a lock, on any backend. */
+import { assert } from "@std/assert";
+
+import {
+  acquireLock,
+  type DistributedLock,
+  inspectLock,
+  type LockEvent,
+  type LockOptions,
+  type LockTarget,
+} from "@dreamer/utils/lock";
+import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
+
+/** One of two processes, as far as a queue can tell. */
+export interface Side {
+  readonly on: LockTarget;
+  /** What tells it from the other where both live on the same. */
+  readonly options?: LockOptions;
+}
+
+/** Where the suite runs. */
+export interface WaitWorld {
+  readonly here: Side;
+  readonly there: Side;
+  /** The same as `here`, with an observer, and what that was told. */
+  readonly observed: Side & { readonly events: readonly LockEvent[] };
+  /** Lets `ms` go by, timers included. */
+  pass(ms: number): Promise<void>;
+  /** Whether no other time goes by: elsewhere the machine may be late. */
+  readonly hasFakeClock?: boolean;
+  /** Keeps everything else from running for `ms`. */
+  stall(ms: number): void;
+  /** What becomes of it, however much time that takes. */
+  served<T>(waiting: Promise<T>): Promise<T>;
+  /** Resolves once the queue of `key` has `count` entries. */
+  inLine(key: string, count: number): Promise<void>;
+  /** How many keys there are for `key`, besides a fence that expires. */
+  keysLeft(key: string): Promise<number>;
+}
+
+/** Whether waiters are notified, poll for their turn, or have no queue at all. */
+export type Way = "called" | "asking" | "no line";
+
+/** Shorter than the lease of a grant that no waiter claims. */
+const SOON_MS = 1_800;
+export const TTL = 60;
+/** Waits for less than a lease, so that a missed release fails the test. */
+export const PATIENT = { ttl: TTL, waitMs: 40_000 } as const;
+const STAYS_SUBSCRIBED = "a subscription outlives its last waiter by a second";
+
+type Context = WaitWorld & {
+  key: string;
+  /** Waits for the key, patiently. */
+  wait(side: Side, options?: LockOptions): Promise<DistributedLock>;
+  /** Holds it without having waited. */
+  hold(options?: LockOptions): Promise<DistributedLock>;
+};
+
+/** Registers cases, and describes the backend to them. */
+export interface WaitSuite {
+  way: Way;
+  hasQueue: boolean;
+  /** Registers a case. It gets its own key, and must leave nothing behind. */
+  waits(sentence: string, fn: (it: Context) => Promise<void>): void;
+  /** Lets time pass until `look` returns true. */
+  soon(
+    world: Pick<WaitWorld, "pass">,
+    what: string,
+    look: () => Promise<boolean>,
+  ): Promise<void>;
+}
+
+let serial = 0;
+
+/**
+ * Creates a suite that calls `open` once for each test.
+ *
+ * @param isTimed Whether `soon()` fails before an unclaimed grant could expire.
+ */
+export function waitSuite(
+  name: string,
+  way: Way,
+  open: () => Promise<WaitWorld & AsyncDisposable>,
+  { isTimed = true } = {},
+): WaitSuite {
+  function waits(sentence: string, fn: (it: Context) => Promise<void>): void {
+    test(`${name}: ${sentence}`, async () => {
+      await using world = await open();
+      const key = `wait:${name}:${++serial}`;
+      const wait = (side: Side, options: LockOptions = {}) =>
+        acquireLock(side.on, key, {
+          ...PATIENT,
+          ...side.options,
+          ...options,
+          throwOnFail: true,
+        });
+      const hold = (options: LockOptions = {}) =>
+        acquireLock(world.here.on, key, {
+          ttl: TTL,
+          ...options,
+          throwOnFail: true,
+        });
+      await fn({ ...world, key, wait, hold });
+      await soon(
+        world,
+        "no key is left",
+        async () => await world.keysLeft(key) === 0,
+      );
+    }, { allowTimers: STAYS_SUBSCRIBED });
+  }
+
+  async function soon(
+    { pass }: Pick<WaitWorld, "pass">,
+    what: string,
+    look: () => Promise<boolean>,
+  ): Promise<void> {
+    if (!isTimed) return await until(what, look);
+    for (let spentMs = 0; !await look(); spentMs += 2) {
+      if (spentMs > SOON_MS) throw new Error(`Not in ${SOON_MS} ms: ${what}`);
+      await pass(2);
+    }
+  }
+
+  return { way, hasQueue: way !== "no line", waits, soon };
+}
+
+/** Checks on the backend, rather than on a handle, that the key has no holder. */
+export const isFree = async ({ here, key }: Context) =>
+  !(await inspectLock(here.on, key)).held;
+
+/** Returns a callback that appends `who` to `served` and releases the lock. */
+export function recordAndRelease(served: string[], who: string) {
+  return async (lock: DistributedLock) => {
+    served.push(who);
+    assert(await lock.release(), `${who} was not the holder`);
+  };
+}

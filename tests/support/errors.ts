@@ -1,0 +1,55 @@
+/** Helpers for tests that provoke errors. */
+import {
+  assertEquals,
+  assertFalse,
+  assertInstanceOf,
+  assertNotMatch,
+} from "@std/assert";
+
+import { LockBackendError } from "@dreamer/utils/lock";
+
+/** A value of a type that the compiler would not let pass. */
+export const wrong = (value: unknown) => value as never;
+
+/** A callback that must not run. */
+export const neverCalled = () => {
+  throw new Error("fn was called");
+};
+
+/** Returns the error that `fn` throws or rejects with. */
+export async function caught(fn: () => unknown): Promise<Error> {
+  let result: unknown;
+  try {
+    result = await fn();
+  } catch (error) {
+    assertInstanceOf(error, Error);
+    return error;
+  }
+  throw new Error(`No error, but ${result}`);
+}
+
+/** Fails if the error shows a URL, the password "s3cret", an owner or one of `secrets`. */
+export function assertNoSecrets(error: Error, ...secrets: string[]): void {
+  for (const text of [error.message, String(error), JSON.stringify(error)]) {
+    assertNotMatch(text, /rediss?:|postgres:|s3cret|[0-9a-f]{32}/);
+    for (const secret of secrets) assertFalse(text.includes(secret), text);
+  }
+}
+
+/** Fails unless the error reports a server failure, with its cause and without secrets. */
+export function assertBackendError(
+  error: Error,
+  key: string,
+  reply: string | undefined,
+  ...secrets: string[]
+): asserts error is LockBackendError {
+  assertInstanceOf(error, LockBackendError, String(error));
+  assertEquals([error.code, error.key, error.name, error.reply], [
+    "LOCK_BACKEND",
+    key,
+    "LockBackendError",
+    reply,
+  ]);
+  assertInstanceOf(error.cause, Error);
+  assertNoSecrets(error, ...secrets);
+}

@@ -1,0 +1,139 @@
+/** Calls end when their server dies, and the library cleans up once it is back. */
+import {
+  assert,
+  assertEquals,
+  assertFalse,
+  assertInstanceOf,
+  assertStrictEquals,
+} from "@std/assert";
+
+import {
+  acquireLock,
+  LockBackendError,
+  type LockTarget,
+  withLock,
+} from "@dreamer/utils/lock";
+import { clients } from "../support/clients.ts";
+import {
+  assertBackendError,
+  assertNoSecrets,
+  caught,
+} from "../support/errors.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
+import { worksAgain } from "../support/works_again.ts";
+
+let serial = 0;
+const newKey = () => `errors:${++serial}`;
+
+/** Restarts the server, and waits until the client works again and nothing is left. */
+async function comeBack(away: RedisServer, on: LockTarget): Promise<void> {
+  await away.restart();
+  const key = newKey();
+  await worksAgain(on, key, (error) => {
+    assertInstanceOf(error, LockBackendError, String(error));
+    // Only the end of our own patience has no cause.
+    if (/no answer from the server in \d+ ms/.test(error.message)) {
+      const { code, key: about, reply, cause } = error;
+      assertEquals([code, about], ["LOCK_BACKEND", key]);
+      assertEquals([reply, cause], [undefined, undefined]);
+      return assertNoSecrets(error);
+    }
+    assertBackendError(error, key, undefined);
+  });
+  await until(
+    "all is cleaned up",
+    async () => await away.command("DBSIZE") === 0,
+  );
+  // Else what was to be released would be tried again in the next test.
+  await timersEnd();
+}
+
+for (const { name, open, givesUp } of clients) {
+  test(
+    `${name}: an abort during an outage ends the call, and leaves no lock`,
+    async () => {
+      await using away = await startRedis();
+      await using it = await open(away.url);
+      // So that only what was asked meanwhile is left to do when it is back.
+      await (await acquireLock(it.client, "errors:before")).release();
+      const quitter = new AbortController();
+      const reason = new Error("enough");
+
+      await away.kill();
+      const attempt = acquireLock(it.client, "errors:k", {
+        signal: quitter.signal,
+      });
+      quitter.abort(reason);
+      assertStrictEquals(await caught(() => attempt), reason);
+
+      await comeBack(away, it.client);
+    },
+  );
+
+  test(
+    `${name}: withLock() returns the result of fn although the server is unresponsive`,
+    async () => {
+      await using silent = await startRedis();
+      await using it = await open(silent.url);
+      const fn = () => {
+        silent.freeze();
+        return "done";
+      };
+      const result = await withLock(it.client, "errors:k", fn, { ttl: 0.5 });
+      assertEquals(result, "done");
+      silent.thaw();
+      await until(
+        "it is gone",
+        async () => await silent.command("DBSIZE") === 0,
+      );
+      // The answer to who released it is on its way.
+      await timersEnd();
+    },
+  );
+
+  if (givesUp) continue;
+
+  test(`${name}: a lock on a dead server is released once the server is back`, async () => {
+    // What it wrote down it still has when it is back.
+    await using dead = await startRedis({ args: ["--appendonly", "yes"] });
+    await using it = await open(dead.url, { offline: "fail" });
+    const lock = await acquireLock(it.client, "errors:k", { ttl: 60 });
+
+    await dead.kill();
+    const notExtended = await caught(() => lock.extend());
+    assertBackendError(notExtended, "errors:k", undefined);
+    assert(notExtended.message.startsWith(`Cannot extend "errors:k": no`));
+    assert(lock.isAcquired(), "it is held for as long as it was anyway");
+    assertFalse(lock.signal.aborted);
+
+    for (let i = 0; i < 2; i++) {
+      const notReleased = await caught(() => lock.release());
+      assertBackendError(notReleased, "errors:k", undefined);
+      assert(notReleased.message.startsWith(`Cannot release "errors:k": no`));
+      assertFalse(lock.isAcquired(), "it counts as released all the same");
+    }
+
+    await dead.restart();
+    await until("it is released", () => lock.release().catch(() => false));
+    assertEquals(await dead.command("KEYS", "*"), []);
+    assertEquals(await lock.release(), false);
+    // What was to be cleaned up may be tried once more.
+    await timersEnd();
+  });
+
+  test(
+    `${name}: withLock() returns the result of fn although the server has died`,
+    async () => {
+      await using dead = await startRedis();
+      await using it = await open(dead.url, { offline: "fail" });
+      const result = await withLock(it.client, "errors:k", async () => {
+        await dead.kill();
+        return "done";
+      });
+      assertEquals(result, "done");
+      await comeBack(dead, it.client);
+    },
+  );
+}

@@ -1,0 +1,282 @@
+/**
+ * Runs the Redis backend's scripts on a real server, in states that the public API can't set up.
+ */
+import { assert, assertEquals } from "@std/assert";
+import { Redis } from "ioredis";
+
+import {
+  acquireLock,
+  type Backend,
+  type IoredisClient,
+  type LockTarget,
+  type QueueRequest,
+  redis,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import {
+  ENQUEUE,
+  RELEASE_TO_NEXT,
+} from "../../../../src/backends/redis/scripts/queue.ts";
+import { drawOwner } from "../../../../src/core/common/owners.ts";
+import { allClients, runtimeClients } from "../../../support/clients.ts";
+import { type RedisServer, startRedis } from "../../../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../../../support/test.ts";
+import { until } from "../../../support/until.ts";
+
+/** As a kind of client. */
+const IN_MEMORY = {
+  name: "memory",
+  open: () =>
+    Promise.resolve({
+      client: memory(),
+      [Symbol.asyncDispose]: () => Promise.resolve(),
+    }),
+};
+
+/** For tests that are about no client. */
+const [ioredis] = allClients;
+const kinds = runtimeClients.filter(({ name }) =>
+  ["ioredis", "redis", "bun"].includes(name)
+);
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+after(async () => {
+  await server.stop();
+  await timersEnd();
+});
+
+/** The backend of a client, one anew; or the memory that it is. */
+function backendOf(name: string, client: LockTarget): Backend {
+  return name === "memory" ? client as Backend : redis(client as IoredisClient);
+}
+
+test("a new waiter is queued last, even after the clock was set back", async () => {
+  await using it = await ioredis.open(server.url);
+  const { queue } = redis(it.client as IoredisClient);
+  const key = "set back";
+  const beside = `{${key}}:line`;
+  const wish = { key, ttlMs: 30_000, fencing: false };
+  await server.command("SET", key, "somebody", "PX", 60_000);
+  // As of a server whose clock was far ahead.
+  const ahead = 2 ** 52;
+  const before = `30000 0 ${drawOwner()}`;
+  await server.command("ZADD", beside, String(ahead), before);
+  const tickets: (number | undefined)[] = [];
+  for (let place = 2; place < 5; place++) {
+    const [answer] = await queue!.enqueue([{ ...wish, owner: drawOwner() }]);
+    assert(!(answer instanceof Error) && !answer.granted);
+    assertEquals(answer.position, place);
+    tickets.push(answer.ticket);
+  }
+  assertEquals(tickets, [ahead + 1, ahead + 2, ahead + 3]);
+  await server.command("DEL", key, beside);
+});
+
+test("a queue that no one polls expires", async () => {
+  await using it = await ioredis.open(server.url);
+  const { queue } = redis(it.client as IoredisClient);
+  const key = "forgotten";
+  const beside = `{${key}}:line`;
+  const wish = { key, owner: drawOwner(), ttlMs: 30_000, fencing: false };
+  const leftMs = async () => Number(await server.command("PTTL", beside));
+  await server.command("SET", key, "somebody", "PX", 60_000);
+  await queue!.enqueue([wish]);
+  assert(await leftMs() > 0, "it is there for ever");
+  await server.command("PEXPIRE", beside, 500);
+  // And each question has it kept on.
+  await queue!.enqueue([wish]);
+  assert(await leftMs() > 5_000);
+  await server.command("DEL", key, beside);
+});
+
+test("a withdrawal is retried for longer than the requested lease", async () => {
+  await using it = await ioredis.open(server.url);
+  const client = it.client as unknown as Redis;
+  let fails = 0;
+  const { queue } = redis(async ([command, ...words]) => {
+    if (fails-- > 0) throw new Error("Connection is closed.");
+    return await client.call(command, ...words);
+  });
+  const key = "left late";
+  await server.command("SET", key, "somebody", "PX", 60_000);
+  const [brief, other] = [1, 30_000].map((ttlMs) => ({
+    ...{ key, owner: drawOwner(), ttlMs, fencing: false },
+  }));
+  // As long as others stand there the line is not forgotten.
+  await queue!.enqueue([brief, other]);
+  fails = 3;
+  queue!.withdraw(brief);
+  const size = () => server.command("ZCARD", `{${key}}:line`);
+  await until("it has left", async () => await size() === 1);
+  assert(fails <= 0, "nothing has failed");
+  await server.command("DEL", key, `{${key}}:line`);
+});
+
+test("a skipped waiter that returns gets its position back", async () => {
+  await using it = await ioredis.open(server.url);
+  const { queue } = redis(it.client as IoredisClient);
+  const key = "passed over";
+  const beside = `{${key}}:line`;
+  const [first, second] = [1, 2].map(() => ({
+    ...{ key, owner: drawOwner(), ttlMs: 30_000, fencing: false },
+  }));
+  const stand = async (wish: QueueRequest) => {
+    const [answer] = await queue!.enqueue([wish]);
+    assert("granted" in answer);
+    return answer;
+  };
+  await server.command("SET", key, "somebody", "PX", 60_000);
+  const before = await stand(first);
+  await stand(second);
+  assert(!before.granted);
+  const { ticket } = before;
+  const passOver = () =>
+    server.command("ZREM", beside, `30000 0 ${first.owner}`);
+  await passOver();
+  const back = await stand({ ...first, ticket });
+  assert(!back.granted);
+  assertEquals([back.ticket, back.position, back.wasDropped], [
+    ticket,
+    1,
+    true,
+  ]);
+  const again = await stand({ ...first, ticket });
+  assertEquals(!again.granted && again.wasDropped, false);
+  await passOver();
+  await server.command("DEL", key);
+  assertEquals((await stand({ ...first, ticket })).granted, true);
+  await server.command("DEL", key, beside);
+});
+
+for (const { name, open } of [IN_MEMORY, ...kinds]) {
+  test(`${name}: a request that comes with a release is queued last`, async () => {
+    await using it = await open(server.url);
+    const backend = backendOf(name, it.client);
+    const queue = backend.queue!;
+    const key = `next by ${name}`;
+    const [hold, other, next] = [1, 2, 3].map(() => ({
+      ...{ key, owner: drawOwner(), ttlMs: 30_000, fencing: false },
+    }));
+    assert((await backend.tryAcquire(hold)).granted);
+    const [before] = await queue.enqueue([other]);
+    assert("granted" in before && !before.granted);
+    const answer = await queue.release(hold, next);
+    assertEquals(answer.verdict, "done");
+    const behind = answer.next;
+    assert(behind !== undefined && !behind.granted);
+    assertEquals(behind.position, 1);
+    assert(behind.ticket! > before.ticket!);
+    assertEquals((await backend.inquire(other)).verdict, "done");
+    // With nobody else there, it has the key by its own release.
+    assertEquals((await queue.release(other, undefined)).verdict, "done");
+    const last = await queue.release(next, hold);
+    assert(last.next?.granted);
+    assertEquals(await backend.release(hold), "done");
+  });
+}
+
+test("a release through a minimal client finds the queue behind a prefix", async () => {
+  await using it = await ioredis.open(server.url);
+  const client = it.client as unknown as Redis;
+  const [key, queue] = ["app:k", "app:{k}:line"];
+  const hold = { key: "k", owner: "me" };
+  // As a wrapper sends it, which puts the prefix before keys and nothing else.
+  const wrapper = {
+    set: () => Promise.resolve(null),
+    get: () => Promise.resolve(null),
+    del: () => Promise.resolve(0),
+    eval: (lua: string, count: number, ...words: string[]) => {
+      const keys = words.slice(0, count).map((key) => `app:${key}`);
+      return client.eval(lua, count, ...keys, ...words.slice(count));
+    },
+  };
+  await client.set(key, "me");
+  await client.zadd(queue, 1, `30000 0 ${drawOwner()}`);
+  assertEquals(await redis(wrapper).release(hold), "done");
+  // It went to the one who waited.
+  assert(await client.get(key) !== "me" && await client.exists(key) === 1);
+  await client.del(key, queue);
+});
+
+test("prolong() gives no expiry to a key that has none", async () => {
+  await using it = await ioredis.open(server.url);
+  const on = redis(it.client as IoredisClient);
+  const claim = { key: "without end", owner: drawOwner(), ttlMs: 5_000 };
+  await on.tryAcquire(claim);
+  await server.command("PERSIST", claim.key);
+  for (const byMs of [1_000, -1_000]) {
+    const standing = await on.prolong!(claim, byMs);
+    assertEquals([standing.verdict, standing.leftMs], ["done", Infinity]);
+  }
+  assertEquals(await server.command("PTTL", claim.key), -1);
+  assertEquals(await on.release(claim), "done");
+});
+
+const DAY_MS = 86_400_000;
+
+test("the fencing counter of a queued request expires in a day", async () => {
+  await using server = await startRedis();
+  const client = new Redis(server.url);
+  const { queue } = redis(client);
+  const wish = { key: "k", owner: drawOwner(), ttlMs: 10_000, fencing: true };
+  // As it is given, and as its tokens are drawn anew.
+  for (let times = 0; times < 2; times++) {
+    const [turn] = await queue!.enqueue([wish]);
+    assert("granted" in turn && turn.granted);
+    const leftMs = Number(await server.command("PTTL", "{k}:fence"));
+    assert(leftMs > DAY_MS - 60_000 && leftMs <= DAY_MS, `${leftMs} ms`);
+    await server.command("DEL", "{k}:fence");
+  }
+  client.disconnect();
+});
+
+/** The lock "k" has a holder, and so many dead waiters that polled. Their notes end soon. */
+async function withDead(count: number, holder = drawOwner()) {
+  const server = await startRedis();
+  const { command } = server;
+  await command("SET", "k", holder, "PX", 60_000);
+  const dead = Array.from({ length: count }, () => [1, requestOf()]).flat();
+  await command("ZADD", "{k}:line", ...dead);
+  await command("ZADD", "{k}:asked", ...dead);
+  await command("PEXPIRE", "{k}:asked", 9_000);
+  const keys = ["k", "{k}:line", "{k}:fence", "{k}:holders"];
+  return Object.assign(server, {
+    holder,
+    run: ({ lua }: { lua: string }, ...args: string[]) =>
+      command("EVAL", lua, keys.length, ...keys, ...args),
+    async areNotesKept() {
+      const notesMs = Number(await command("PTTL", "{k}:asked"));
+      return notesMs > Number(await command("PTTL", "{k}:line"));
+    },
+  });
+}
+
+const requestOf = (inbox?: string) => `60000 0 ${drawOwner(undefined, inbox)}`;
+
+test("a dead writer that polled does not keep a reader out", async () => {
+  await using server = await withDead(1, `${drawOwner()}&`);
+  await using client = await ioredis.open(server.url);
+  const reader = await acquireLock(client.client, "k", { shared: true });
+  assertEquals(await reader.release(), true);
+});
+
+test("after a short wait, the poll times of dead waiters outlive their queue", async () => {
+  await using server = await withDead(1);
+  const request = requestOf("abc");
+  await server.run(ENQUEUE, request, "", "");
+  await server.run(RELEASE_TO_NEXT, drawOwner(), "", "", request);
+  assert(await server.areNotesKept());
+});
+
+test("poll times outlive the queue if one poll can't drop all dead waiters", async () => {
+  await using server = await withDead(101);
+  await server.run(ENQUEUE, requestOf("abc"), "2", "");
+  assert(await server.areNotesKept());
+});
+
+test("a request that comes with a release gets a poll time", async () => {
+  await using server = await withDead(1);
+  await server.run(RELEASE_TO_NEXT, server.holder, "", requestOf(), "");
+  assertEquals(await server.command("ZCOUNT", "{k}:asked", 2, "+inf"), 1);
+});

@@ -1,0 +1,637 @@
+/** Invalid arguments are refused with a clear message, before anything is sent. */
+import {
+  assert,
+  assertEquals,
+  assertInstanceOf,
+  assertMatch,
+  assertRejects,
+  assertStrictEquals,
+  assertThrows,
+} from "@std/assert";
+import { Buffer } from "node:buffer";
+
+import {
+  acquireLock,
+  type CommandFunction,
+  DistributedLock,
+  fencedSet,
+  forceRelease,
+  inspectLock,
+  lockKey,
+  type LockTarget,
+  redis,
+  redlock,
+  withLock,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
+import { Redlock } from "@dreamer/utils/lock/redlock";
+import { Lock } from "@dreamer/utils/lock/upstash";
+import {
+  assertNoSecrets,
+  caught,
+  neverCalled,
+  wrong,
+} from "../support/errors.ts";
+import { FakeClock } from "../support/fake_clock.ts";
+import { test } from "../support/test.ts";
+
+const sent: string[][] = [];
+const send: CommandFunction = (args) => {
+  sent.push(args);
+  return Promise.resolve(null);
+};
+const targets = [memory(), send];
+
+/** Runs `fn`, and fails if it sends a command. */
+async function sendsNothing(fn: () => Promise<void>): Promise<void> {
+  await fn();
+  assertEquals(sent.splice(0), []);
+}
+
+let serial = 0;
+const newKey = () => `errors:${++serial}`;
+
+/** Fails unless `fn` ends in exactly this error. */
+async function assertRefused(
+  fn: () => unknown,
+  kind: ErrorConstructor,
+  message: string,
+): Promise<void> {
+  const error = await caught(fn);
+  assertEquals([error.constructor, error.message], [kind, message]);
+}
+
+const LONG_LABEL = "x".repeat(201);
+
+const NAMES = "ttl, ttlMs, waitMs, signal, throwOnFail, " +
+  "errorMessage, autoExtend, maxHoldMs, graceMs, localTurns, permits, shared, replicas, fencing, label";
+
+const badOptions: [
+  options: unknown,
+  kind: ErrorConstructor,
+  rule: string,
+  value: string,
+][] = [
+  [{ ttl: NaN }, RangeError, "ttl must be greater than 0", "NaN"],
+  [{ ttl: 0 }, RangeError, "ttl must be greater than 0", "0"],
+  [{ ttl: -1 }, RangeError, "ttl must be greater than 0", "-1"],
+  [{ ttl: -Infinity }, RangeError, "ttl must be greater than 0", "-Infinity"],
+  [
+    { ttl: Infinity },
+    RangeError,
+    "ttl must be at most 9007199254740",
+    "Infinity",
+  ],
+  [{ ttl: 1e300 }, RangeError, "ttl must be at most 9007199254740", "1e+300"],
+  [
+    { ttl: 9007199254741 },
+    RangeError,
+    "ttl must be at most 9007199254740",
+    "9007199254741",
+  ],
+  [{ ttl: 0.0004 }, RangeError, "ttl must be at least 0.001", "0.0004"],
+  [
+    { ttl: Number.MIN_VALUE },
+    RangeError,
+    "ttl must be at least 0.001",
+    "5e-324",
+  ],
+  [{ ttl: "10" }, TypeError, "ttl must be a number of seconds", '"10"'],
+  [{ ttl: null }, TypeError, "ttl must be a number of seconds", "null"],
+  [{ ttl: 10n }, TypeError, "ttl must be a number of seconds", "10n"],
+  [
+    { ttl: new Date(0) },
+    TypeError,
+    "ttl must be a number of seconds",
+    "an object (Date)",
+  ],
+  [{ tll: 10 }, TypeError, NAMES, '"tll"'],
+  [{ TTL: 10 }, TypeError, NAMES, '"TTL"'],
+  [null, TypeError, "options must be an object", "null"],
+  ["ttl=10", TypeError, "options must be an object", "a string"],
+  [10, TypeError, "options must be an object", "a number"],
+  [
+    Promise.resolve({ ttl: 10 }),
+    TypeError,
+    "options must be an object",
+    "an object (Promise)",
+  ],
+  [{ throwOnFail: 0 }, TypeError, "throwOnFail must be a boolean", "0"],
+  [
+    { throwOnFail: "false" },
+    TypeError,
+    "throwOnFail must be a boolean",
+    '"false"',
+  ],
+  [{ throwOnFail: null }, TypeError, "throwOnFail must be a boolean", "null"],
+  [{ errorMessage: 7 }, TypeError, "errorMessage must be a string", "7"],
+  [
+    { errorMessage: new Error("taken") },
+    TypeError,
+    "errorMessage must be a string",
+    "an object (Error)",
+  ],
+  [{ label: 7 }, TypeError, "label must be a string", "7"],
+  [
+    { label: LONG_LABEL },
+    RangeError,
+    "label must be of at most 200 characters",
+    `"${"x".repeat(80)}…"`,
+  ],
+  [
+    { signal: new AbortController() },
+    TypeError,
+    "signal must be an AbortSignal",
+    "an object (AbortController)",
+  ],
+  [
+    { signal: { aborted: false } },
+    TypeError,
+    "signal must be an AbortSignal",
+    "an object",
+  ],
+  [{ signal: 5000 }, TypeError, "signal must be an AbortSignal", "5000"],
+  [{ autoExtend: 1 }, TypeError, "autoExtend must be a boolean", "1"],
+  [{ fencing: "yes" }, TypeError, "fencing must be a boolean", '"yes"'],
+  [{ maxHoldMs: "1" }, TypeError, "maxHoldMs must be a number", '"1"'],
+  [{ maxHoldMs: 0 }, RangeError, "maxHoldMs must be greater than 0", "0"],
+  [{ maxHoldMs: NaN }, RangeError, "maxHoldMs must be greater than 0", "NaN"],
+  [{ graceMs: -1 }, RangeError, "graceMs must be at least 0", "-1"],
+  [
+    { ttl: 9, graceMs: 5_000 },
+    RangeError,
+    "graceMs must be at most half of ttl, which is 9000 ms",
+    "5000",
+  ],
+  [{ waitMs: "1000" }, TypeError, "waitMs must be a number", '"1000"'],
+  [{ waitMs: -1 }, RangeError, "waitMs must be at least 0", "-1"],
+  [{ waitMs: NaN }, RangeError, "waitMs must be at least 0", "NaN"],
+  [{ localTurns: true }, TypeError, "localTurns must be a number", "true"],
+  [
+    { localTurns: -1 },
+    RangeError,
+    "localTurns must be a whole number of at least 0",
+    "-1",
+  ],
+  [
+    { localTurns: 1.5 },
+    RangeError,
+    "localTurns must be a whole number of at least 0",
+    "1.5",
+  ],
+  [
+    { localTurns: Infinity },
+    RangeError,
+    "localTurns must be a whole number of at least 0",
+    "Infinity",
+  ],
+  [[], TypeError, "options must be an object", "an array"],
+];
+
+/** Options as the name of a test shows them. */
+function shown(options: unknown): string {
+  if (
+    typeof options !== "object" || options === null || Array.isArray(options)
+  ) {
+    return JSON.stringify(options);
+  }
+  if (options instanceof Promise) return "a Promise";
+  const [[name, value]] = Object.entries(options);
+  const text = typeof value === "string"
+    ? `"${value.length > 20 ? `${value.slice(0, 3)}…` : value}"`
+    : typeof value === "object" && value !== null
+    ? value.constructor.name
+    : `${value}${typeof value === "bigint" ? "n" : ""}`;
+  return `{ ${name}: ${text} }`;
+}
+
+for (const [options, kind, rule, value] of badOptions) {
+  test(`the options ${shown(options)} are refused: ${rule}`, () =>
+    sendsNothing(async () => {
+      for (const on of targets) {
+        const key = newKey();
+        const message = `Cannot acquire "${key}": ` +
+          (rule === NAMES
+            ? `unknown option ${value}; expected one of ${rule}`
+            : `${rule}, got ${value}`);
+        const bad = wrong(options);
+        await assertRefused(() => acquireLock(on, key, bad), kind, message);
+        await assertRefused(
+          () => withLock(on, key, neverCalled, bad),
+          kind,
+          message.replace(NAMES, `${NAMES}, ifTaken`),
+        );
+      }
+    }));
+}
+
+const badKeys: [
+  key: unknown,
+  kind: ErrorConstructor,
+  rule: string,
+  value: string,
+][] = [
+  ["", RangeError, "key must not be empty", '""'],
+  [undefined, TypeError, "key must be a string", "undefined"],
+  [null, TypeError, "key must be a string", "null"],
+  [7, TypeError, "key must be a string", "7"],
+  [Symbol("key"), TypeError, "key must be a string", "Symbol(key)"],
+  [
+    Buffer.from("key"),
+    TypeError,
+    "key must be a string",
+    "an object (Buffer)",
+  ],
+  [new String("key"), TypeError, "key must be a string", "an object (String)"],
+];
+
+for (const [key, kind, rule, value] of badKeys) {
+  test(`a key that is ${value} is refused: ${rule}`, () =>
+    sendsNothing(async () => {
+      const ending = `: ${rule}, got ${value}`;
+      for (const on of targets) {
+        await assertRefused(
+          () => acquireLock(on, wrong(key)),
+          kind,
+          `Cannot acquire a lock${ending}`,
+        );
+        await assertRefused(
+          () => withLock(on, wrong(key), neverCalled),
+          kind,
+          `Cannot acquire a lock${ending}`,
+        );
+        await assertRefused(
+          () => new DistributedLock(on, wrong(key), "owner", 10),
+          kind,
+          `Cannot make a lock${ending}`,
+        );
+      }
+    }));
+}
+
+/** What somebody might pass for a client, and what it is called then. */
+const noClients: [what: string, on: () => unknown, value: string][] = [
+  ["undefined", () => undefined, "undefined"],
+  ["null", () => null, "null"],
+  [
+    "a URL",
+    () => "redis://user:s3cret@cache.example:6379/0",
+    "a string",
+  ],
+  ["an empty URL", () => "", "an empty string"],
+  ["a URL object", () => new URL("redis://:s3cret@cache"), "an object (URL)"],
+  [
+    "the options of a client",
+    () => ({ url: "redis://:s3cret@cache" }),
+    "an object",
+  ],
+  ["an empty object", () => ({}), "an object"],
+  ["an object without a prototype", () => Object.create(null), "an object"],
+  ["a list of clients", () => [send], "an array"],
+  [
+    "the promise of a client",
+    () => Promise.resolve(send),
+    "an object (Promise)",
+  ],
+  ["the class of a client", () => class Redis {}, "a class"],
+  ["a Map, which has set and get", () => new Map(), "an object (Map)"],
+  [
+    "an Upstash client",
+    () => new FakeClient("createScript"),
+    "an object (FakeClient)",
+  ],
+  [
+    "a GLIDE client",
+    () => new FakeClient("customCommand"),
+    "an object (FakeClient)",
+  ],
+  ["a client of Bun", () => new FakeClient("send"), "an object (FakeClient)"],
+  [
+    "a node-redis client that replies through callbacks",
+    () =>
+      Object.assign(new FakeClient("evalSha"), {
+        isOpen: true,
+        options: { legacyMode: true },
+      }),
+    "an object (FakeClient)",
+  ],
+];
+
+/** A client that has what others have, but is called otherwise. */
+class FakeClient {
+  [own: string]: unknown;
+
+  constructor(own: string) {
+    for (const name of [own, "set", "get", "del", "eval", "evalsha"]) {
+      this[name] = () => {
+        throw new Error("It was called");
+      };
+    }
+  }
+}
+
+for (const [what, on, value] of noClients) {
+  test(`${what} is refused in place of a client`, () =>
+    sendsNothing(async () => {
+      const target = wrong(on());
+      const doings = [
+        () => acquireLock(target, "errors:k"),
+        () => withLock(target, "errors:k", neverCalled),
+        () => new DistributedLock(target, "errors:k", "owner", 10),
+      ];
+      for (const doing of doings) {
+        const error = await caught(doing);
+        assertEquals(error.constructor, TypeError);
+        assert(error.message.startsWith("Cannot find the server: `on` must"));
+        assert(error.message.endsWith(`, got ${value}`));
+        assertNoSecrets(error, "cache");
+      }
+    }));
+}
+
+for (
+  const [fn, value] of [
+    [undefined, "undefined"],
+    ["fn", '"fn"'],
+    [Promise.resolve(), "an object (Promise)"],
+  ]
+) {
+  test(`withLock() refuses ${value} for a function`, () =>
+    sendsNothing(async () => {
+      for (const on of targets) {
+        await assertRefused(
+          () => withLock(on, newKey(), wrong(fn)),
+          TypeError,
+          "Cannot run with a lock: fn must be a function, " +
+            `got ${value}`,
+        );
+      }
+    }));
+}
+
+const badLocks: [
+  value: unknown,
+  ttl: unknown,
+  kind: ErrorConstructor,
+  ending: string,
+][] = [
+  [
+    undefined,
+    10,
+    TypeError,
+    "value must be a string, got undefined",
+  ],
+  [7, 10, TypeError, "value must be a string, got a number"],
+  ["", 10, RangeError, 'value must not be empty, got ""'],
+  [
+    "owner",
+    undefined,
+    TypeError,
+    "ttl must be a number of seconds, got undefined",
+  ],
+  ["owner", 0, RangeError, "ttl must be greater than 0, got 0"],
+  [
+    "owner",
+    Infinity,
+    RangeError,
+    "ttl must be at most 9007199254740, got Infinity",
+  ],
+];
+
+for (const [value, ttl, kind, ending] of badLocks) {
+  test(`new DistributedLock() throws: ${ending}`, () =>
+    sendsNothing(async () => {
+      for (const on of targets) {
+        await assertRefused(
+          () => new DistributedLock(on, newKey(), wrong(value), wrong(ttl)),
+          kind,
+          `Cannot make a lock: ${ending}`,
+        );
+      }
+    }));
+}
+
+const badTtls = [
+  ...badOptions,
+  [
+    { ttl: false },
+    TypeError,
+    "ttl must be a number of seconds",
+    "false",
+  ] as const,
+].filter(([options]) =>
+  Object.hasOwn(Object(options), "ttl") &&
+  !Object.hasOwn(Object(options), "graceMs")
+);
+
+for (const [options, kind, rule, value] of badTtls) {
+  const { ttl } = options as { ttl: unknown };
+  test(`extend() refuses a ttl of ${value}, and the lock stays held: ${rule}`, async () => {
+    const key = newKey();
+    const lock = await acquireLock(memory(), key);
+    await assertRefused(
+      () => lock.extend(wrong(ttl)),
+      kind,
+      `Cannot extend "${key}": ${rule}, got ${value}`,
+    );
+    assert(lock.isAcquired());
+    assertEquals(await lock.release(), true);
+  });
+}
+
+test("lockKey() joins what it is given, and nothing else", () => {
+  const good: [parts: [string, ...(string | number)[]], key: string][] = [
+    [["order", "user123", 456], "lock:order:user123:456"],
+    // As the original had it: a prefix alone keeps its colon.
+    [["order"], "lock:order:"],
+    [["order", 0, -1.5, " "], "lock:order:0:-1.5: "],
+    [["a:b", "c:d"], "lock:a:b:c:d"],
+    [["Zürich", "\u{1F512}"], "lock:Zürich:\u{1F512}"],
+  ];
+  for (const [parts, key] of good) assertEquals(lockKey(...parts), key);
+});
+
+const badParts: [
+  parts: unknown[],
+  kind: typeof TypeError | typeof RangeError,
+  ending: string,
+][] = [
+  [[], TypeError, "prefix must be a string, got undefined"],
+  [[7], TypeError, "prefix must be a string, got 7"],
+  [[null, "a"], TypeError, "prefix must be a string, got null"],
+  [["", "a"], RangeError, 'prefix must not be empty, got ""'],
+  [
+    ["p", undefined],
+    TypeError,
+    "part 1 must be a string, a finite number or a bigint, got undefined",
+  ],
+  [
+    ["p", "a", null],
+    TypeError,
+    "part 2 must be a string, a finite number or a bigint, got null",
+  ],
+  [
+    ["p", NaN],
+    TypeError,
+    "part 1 must be a string, a finite number or a bigint, got NaN",
+  ],
+  [
+    ["p", -Infinity],
+    TypeError,
+    "part 1 must be a string, a finite number or a bigint, got -Infinity",
+  ],
+  [
+    ["p", true],
+    TypeError,
+    "part 1 must be a string, a finite number or a bigint, got true",
+  ],
+  [
+    ["p", {}],
+    TypeError,
+    "part 1 must be a string, a finite number or a bigint, got an object",
+  ],
+  [
+    ["p", ["a"]],
+    TypeError,
+    "part 1 must be a string, a finite number or a bigint, got an array",
+  ],
+  [["p", ""], RangeError, 'part 1 must not be empty, got ""'],
+  [["p", 7, ""], RangeError, 'part 2 must not be empty, got ""'],
+  [
+    ["p", "cut \ud83d"],
+    RangeError,
+    "the key must not contain half of a surrogate pair, " +
+    'got "lock:p:cut \\ud83d"',
+  ],
+];
+
+for (const [parts, kind, ending] of badParts) {
+  test(`lockKey() throws: ${ending}`, () => {
+    const build = lockKey as (...parts: unknown[]) => string;
+    const error = assertThrows(() => build(...parts), kind);
+    assertEquals(error.message, `Cannot build a key: ${ending}`);
+  });
+}
+
+test("a key that would be another one on the server is refused", () =>
+  sendsNothing(async () => {
+    const key = "half \udd12";
+    const calls: ((on: LockTarget) => unknown)[] = [
+      (on) => acquireLock(on, key),
+      (on) => acquireLock(on, ["a", key]),
+      (on) => withLock(on, key, neverCalled),
+      (on) => inspectLock(on, key),
+      (on) => forceRelease(on, key),
+      (on) => fencedSet(on, key, "value", 1),
+      (on) => new DistributedLock(on, key, "owner", 10),
+      (on) => new DistributedLock(on, "key", key, 10),
+      (on) => new Lock({ id: key, redis: on }),
+      (on) => new Redlock([on]).acquire(key, 1_000),
+      (on) => new RedisMutex({ client: on }).lock(key),
+    ];
+    for (const on of targets) {
+      for (const call of calls) {
+        const error = await caught(() => call(on));
+        assertInstanceOf(error, RangeError, `${call} ${error}`);
+        assertMatch(
+          error.message,
+          / must not contain half of a surrogate pair/,
+        );
+      }
+    }
+  }));
+
+for (const reason of [new Error("enough"), "enough", undefined, null]) {
+  test(`a signal that was aborted with ${reason} rejects before anything is sent`, () =>
+    sendsNothing(async () => {
+      const signal = AbortSignal.abort(reason);
+      for (const on of targets) {
+        const outcomes = await Promise.allSettled([
+          acquireLock(on, newKey(), { signal }),
+          acquireLock(on, newKey(), { signal, throwOnFail: false }),
+          withLock(on, newKey(), neverCalled, { signal }),
+        ]);
+        for (const outcome of outcomes) {
+          assertEquals(outcome.status, "rejected");
+          const given = (outcome as PromiseRejectedResult).reason;
+          assertStrictEquals(given, signal.reason);
+        }
+      }
+    }));
+}
+
+test("a backend factory is refused in place of a backend", async () => {
+  const makers = [memory, redis, redlock] as unknown as LockTarget[];
+  for (const on of makers) {
+    for (const options of [{}, { waitMs: 1_000 }, { fencing: true }]) {
+      await assertRejects(
+        () => acquireLock(on, "k", options),
+        TypeError,
+        "`on` must be a backend, such as memory(), got the function that makes one",
+      );
+    }
+    await assertRejects(() => inspectLock(on, "k"), TypeError, "`on` must be");
+  }
+});
+
+test("lockKey() accepts a bigint", () => {
+  assertEquals(lockKey("row", 2n ** 64n), "lock:row:18446744073709551616");
+});
+
+test("a lock can have 20,000 keys, but no more", async () => {
+  const keys = Array.from({ length: 20_001 }, (_, i) => `many:${i}`);
+  await sendsNothing(() =>
+    assertRefused(
+      () => acquireLock(send, keys),
+      RangeError,
+      "Cannot acquire a lock: there must be at most 20000 keys, got 20001",
+    )
+  );
+  const lock = await acquireLock(memory(), keys.slice(1));
+  assertEquals([lock.keys.length, await lock.release()], [20_000, true]);
+});
+
+test("an ORM in place of a client is told to pass postgres(pool)", async () => {
+  const transaction = neverCalled;
+  const orms = {
+    Knex: Object.assign(() => neverCalled(), { transaction }),
+    Drizzle: { select: neverCalled, transaction },
+    TypeORM: { query: neverCalled, transaction },
+    Prisma: { $transaction: transaction },
+  };
+  for (const orm of Object.values(orms)) {
+    await assertRejects(
+      () => acquireLock(wrong(orm), "k"),
+      TypeError,
+      "pass postgres(pool)",
+    );
+  }
+});
+
+test("a lost lock names the option that would have kept it", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const unrenewed = await acquireLock(on, "a", { ttl: 1 });
+  const limited = await acquireLock(on, "b", { maxHoldMs: 500 });
+  await clock.advance(1_000);
+  assertThrows(
+    () => unrenewed.assertHeld(),
+    Error,
+    "raise ttl or set autoExtend",
+  );
+  assertThrows(() => limited.assertHeld(), Error, "maxHoldMs (500 ms)");
+});
+
+test("redis() and memory() check their arguments immediately", () => {
+  assertThrows(
+    () => redis(wrong(memory())),
+    TypeError,
+    "client must be a client, got a backend",
+  );
+  assertThrows(
+    () => memory({ clock: wrong(Date) }),
+    TypeError,
+    "clock.wall must be a function, got undefined",
+  );
+});
