@@ -361,6 +361,21 @@ for (const { name, open } of runtimePostgresClients) {
     await timersEnd();
   });
 
+  test(`${name}: the error for a refused row does not show its owner`, async () => {
+    await using it = await open(database.url);
+    const on = postgres(it.client);
+    await (await acquireLock(on, newKey())).release();
+    const alter = (how: string) =>
+      it.query(`ALTER TABLE dreamer_lock.locks ${how}`);
+    await alter("ADD CONSTRAINT refuse CHECK (holders = '{}') NOT VALID");
+    try {
+      await assertAttemptsFail(on);
+    } finally {
+      await alter("DROP CONSTRAINT refuse");
+    }
+    await timersEnd();
+  });
+
   test(`${name}: an unreachable server is an error, and never a taken lock`, async () => {
     await using wire = await startProxy(database.port);
     await using it = await open(

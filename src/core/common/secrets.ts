@@ -48,12 +48,22 @@ function isError(value: unknown): value is Error {
     typeof (value as Partial<Error> | undefined)?.stack === "string";
 }
 
+/**
+ * Whether PostgreSQL quotes a refused value or row in this member of its error. The text can be in
+ * any language, so this goes by the SQLSTATE, which Bun calls `errno`.
+ */
+function quotesData(error: Error, name: PropertyKey): boolean {
+  if (name !== "detail" && name !== "where") return false;
+  const { code, errno } = error as { code?: unknown; errno?: unknown };
+  return [code, errno].some((state) => /^2[23]\w{3}$/.test(String(state)));
+}
+
 function cleanError(error: Error, depth: number): Error {
   const members = new Map<PropertyKey, unknown>();
   let isClean = true;
   for (const name of Reflect.ownKeys(error)) {
     const before = Reflect.get(error, name);
-    const after = clean(before, depth);
+    const after = quotesData(error, name) ? undefined : clean(before, depth);
     isClean &&= after === before;
     if (after !== undefined) members.set(name, after);
   }
