@@ -62,7 +62,8 @@ export const CHECKS = [
   check(
     "slow",
     "test-types",
-    "deno check examples tools tests/stress",
+    "deno check examples tools",
+    ...inPackages("tests"),
   ),
   check("slow", "install", "deno run -A tools/release/try_install.ts"),
   check(
