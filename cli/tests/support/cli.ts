@@ -21,10 +21,13 @@ export const ROOT = fileURLToPath(new URL("../../../", import.meta.url));
 
 const scratch = mkdtempSync(join(tmpdir(), "lock-cli-"));
 const running = new Set<ChildProcess>();
-process.on("exit", () => {
+function cleanUp(): void {
   for (const child of running) child.kill("SIGKILL");
   rmSync(scratch, { recursive: true, force: true });
-});
+}
+process.on("exit", cleanUp);
+// With --parallel, Bun gives each file its own globals, and emits no "exit" in them.
+if (process.env.BUN_TEST_WORKER_ID !== undefined) after(cleanUp);
 
 // By this, the program would take itself for started by `nohup` if the tests were.
 delete process.env._;
