@@ -63,7 +63,8 @@ export function subscriptionFaults(kinds: ClientKind[]): void {
           const holder = await acquireLock(on, key, { waitMs });
           const next = startWaiting(there, key);
           await untilQueued(server, key, 1);
-          assertEquals(proxy.connections, 1);
+          // The connection of the previous round may still be closing.
+          await until("one connection is open", () => proxy.connections === 1);
           const lost = proxy.loseNext();
           await holder.release();
           await lost;
