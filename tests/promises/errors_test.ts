@@ -213,7 +213,7 @@ for (const { what, reply, toHolder, spoil, mend } of refusals) {
   });
 }
 
-for (const { name, open, hidesEnd } of runtimeClients) {
+for (const { name, open, hidesEnd, givesUp } of runtimeClients) {
   // A wrapper does not show that its client was closed.
   if (hidesEnd) continue;
 
@@ -267,10 +267,12 @@ for (const { name, open, hidesEnd } of runtimeClients) {
           "127.0.0.1",
           "an owner",
         );
+        const why = givesUp
+          ? "the client is closed"
+          : "no answer from the server";
         assert(
-          error.message.startsWith(
-            `Cannot acquire "errors:k": no answer from the server`,
-          ),
+          error.message.startsWith(`Cannot acquire "errors:k": ${why}`),
+          error.message,
         );
       }
 
