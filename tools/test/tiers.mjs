@@ -52,7 +52,7 @@ const entryPoints = packages
 
 /** Commands that pass if they exit with 0. */
 export const CHECKS = [
-  check("quick", "types", "deno check --doc", ...sources, "tests/types"),
+  check("quick", "types", "deno check -q --doc", ...sources, "tests/types"),
   check("quick", "format", "deno fmt --check"),
   check("quick", "lint", "deno lint"),
   check("quick", "doc-lint", "deno doc --lint", ...new Set(entryPoints)),
@@ -62,7 +62,7 @@ export const CHECKS = [
   check(
     "slow",
     "test-types",
-    "deno check examples tools",
+    "deno check -q examples tools",
     ...inPackages("tests"),
   ),
   check("slow", "install", "deno run -A tools/release/try_install.ts"),
