@@ -40,7 +40,10 @@ export async function bringWorkerd() {
 
 /** What only the demo needs. */
 export async function bringDemoPackages() {
-  await install(join(ROOT, "tools", "demo"), "a client and a compiler");
+  await install(
+    join(ROOT, "tools", "demo", "packages"),
+    "a client and a compiler",
+  );
 }
 
 /** What only the benchmark needs: the peers, and a bundler. */

@@ -16,7 +16,10 @@ const script = isPage ? "tools/demo/page.ts" : "tools/demo/main.ts";
 await bringDemoPackages();
 // Where none can be had, it runs in memory and says why.
 if (!isPage && !process.env.REDIS_URL) await bringRedis().catch(() => {});
-const places = await compile([script, "tools/demo/worker.ts"], "tools/demo");
+const places = await compile(
+  [script, "tools/demo/worker.ts"],
+  "tools/demo/packages",
+);
 const child = spawn(
   process.execPath,
   ["--enable-source-maps", places[script], ...args],
