@@ -258,9 +258,8 @@ test("a refused release is not mistaken for a logout", async () => {
 test("a page without locks names its pattern, and how to change it", async () => {
   const on = memory();
   await using _ = await acquireLock(on, "account:ann");
-  const { promise: scanned, resolve: finishScan } = Promise.withResolvers<
-    void
-  >();
+  let finishScan = () => {};
+  const scanned = new Promise<void>((resolve) => finishScan = resolve);
   const scan = on.scan!.bind(on);
   on.scan = async function* (pattern) {
     await scanned;

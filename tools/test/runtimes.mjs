@@ -16,6 +16,15 @@ const PROGRAMS = {
   node: () => process.execPath,
 };
 
+/** The scripts that tests start as processes. Node needs them compiled, like the tests. */
+const SPAWNED = [
+  ...filesIn("tests/support/programs"),
+  "tests/stress/comparison/client_process.ts",
+  "tests/stress/soak/worker_process.ts",
+  "tools/demo/main.ts",
+  "tools/demo/worker.ts",
+];
+
 /** For each runtime, the command that runs `files`. */
 const COMMANDS = {
   deno: (files) => ({
@@ -40,10 +49,7 @@ const COMMANDS = {
     ],
   }),
   async node(files) {
-    const compiled = await compile([
-      ...files,
-      ...filesIn("tests/support/programs"),
-    ]);
+    const compiled = await compile([...files, ...SPAWNED]);
     return {
       args: [
         "--enable-source-maps",
