@@ -122,6 +122,10 @@ export class QuorumBackend implements Backend {
     return new QuorumBackend(members, this);
   }
 
+  get resendCount(): number {
+    return this.servers.reduce((sum, it) => sum + (it.resendCount ?? 0), 0);
+  }
+
   shardOf(key: string): string {
     return this.servers.map((member) => member.shardOf?.(key)).join();
   }

@@ -35,7 +35,14 @@ export function withMistake(
   sources: Sources,
   name: keyof typeof MISTAKES,
 ): Sources {
-  const [right, wrong] = MISTAKES[name];
-  if (!right.test(sources.library)) throw new Error(`Cannot plant: ${name}`);
+  return plant(sources, MISTAKES[name]);
+}
+
+/** Returns `sources` with the text that matches `right` replaced by `wrong`. */
+export function plant(
+  sources: Sources,
+  [right, wrong]: readonly [RegExp, string],
+): Sources {
+  if (!right.test(sources.library)) throw new Error(`Cannot find ${right}`);
   return { ...sources, library: sources.library.replace(right, wrong) };
 }

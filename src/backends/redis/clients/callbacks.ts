@@ -48,10 +48,21 @@ export function callbacks(client: CallbackClient): RedisAdapter {
     scan: (pattern) => scan(send, pattern, keyPrefix),
     isClosed: () => extras.closing === true,
     ...extras.options?.retry_unfulfilled_commands &&
-      { resends: () => extras.stream },
+      { resends: socketCounter(extras) },
     ...extras.on === undefined ? {} : {
       onReady: (fn) => void extras.on!("ready", fn),
     },
+  };
+}
+
+/** Returns a function that counts the sockets of `client`, which resends on each new one. */
+function socketCounter(client: Extras): () => number {
+  let last: unknown;
+  let count = 0;
+  return () => {
+    if (client.stream !== last) count++;
+    last = client.stream;
+    return count;
   };
 }
 
