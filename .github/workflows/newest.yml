@@ -1,4 +1,4 @@
-# The whole suite with the newest clients, on the newest servers.
+# Each week: the whole suite with the newest clients and servers, and the exploration.
 name: newest
 
 on:
@@ -37,3 +37,13 @@ jobs:
           sudo apt-get install -y postgresql
       - run: node tools/release/newest.mjs
       - run: npm run test:full
+
+  explore:
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-node@v7
+        with:
+          node-version: latest
+      - run: npm run explore
