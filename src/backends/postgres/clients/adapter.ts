@@ -11,6 +11,8 @@ export interface PostgresAdapter {
    * last one.
    */
   run(sql: string): Promise<string | null | undefined>;
+  /** How many statements the client can run concurrently. Without it, no calls are combined. */
+  readonly poolSize?: number | undefined;
   /** Listens on a channel by a connection of its own. Absent if the client can't. */
   listen?(channel: string, listener: Listener): () => void;
   /**
@@ -32,6 +34,11 @@ export interface PostgresAdapter {
 export function noFreeConnection(when: string): string {
   return `the pool had no free connection ${when}: raise its max, or give ` +
     "locks a pool of their own";
+}
+
+/** Returns the `max` option of a pool. All supported pools default to 10 connections. */
+export function poolSizeOf(pool: object): number {
+  return Number((pool as { options?: { max?: unknown } }).options?.max) || 10;
 }
 
 /** One row of an answer. */

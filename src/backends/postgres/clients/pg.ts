@@ -9,6 +9,7 @@ import {
   ignore,
   lastOf,
   noFreeConnection,
+  poolSizeOf,
   type PostgresAdapter,
   valueOf,
 } from "./adapter.ts";
@@ -98,6 +99,7 @@ export function pgPool(client: PgPool): PostgresAdapter {
   return {
     call: async (sql, argument) => valueOf(await query(pool, sql, [argument])),
     run: async (sql) => lastOf(await query(pool, sql)),
+    poolSize: poolSizeOf(client),
     isAfterLogin: (error) => afterLogin.has(Object(error)),
     isClosed: () => isClosed(pool),
     describeTimeout: (when) =>
