@@ -8,6 +8,7 @@ import {
 import { noAnswer, STALL_MS } from "../../core/backend/timeout.ts";
 import {
   asLasting,
+  asOutage,
   asTransient,
   callAsync,
   hasNoReply,
@@ -204,7 +205,10 @@ export function failureOf(
   const [{ reply }] = errors;
   const common = errors.every((it) => it.reply === reply) ? reply : undefined;
   const failure = new LockBackendError(key, message, cause, common);
-  if (errors.some(hasNoReply)) return failure;
+  if (errors.some(hasNoReply)) {
+    const usable = heard.length - count(errors, (it) => !it.isTransient);
+    return usable >= majorityOf(heard.length) ? asOutage(failure) : failure;
+  }
   // The others may work soon, or agree at the next attempt.
   const others = heard.length - count(errors, isLasting);
   const mayPass = others >= majorityOf(heard.length);

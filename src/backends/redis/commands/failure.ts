@@ -1,10 +1,11 @@
 /** Turns the errors of Redis and its clients into `LockBackendError`s. */
 
-import { disconnection } from "../../../core/backend/timeout.ts";
+import { disconnection, mayReconnect } from "../../../core/backend/timeout.ts";
 import { isWrongType } from "../../../core/common/checks.ts";
 import {
   asCut,
   asLasting,
+  asOutage,
   asTransient,
   LockBackendError,
 } from "../../../core/common/errors.ts";
@@ -146,14 +147,18 @@ export function failure(
   if (name === "UnexpectedReply" || cause instanceof RangeError) {
     return asLasting(error);
   }
-  const isCut = reply === undefined &&
-    CUT.test(`${constructor?.name} ${code} ${text}`);
+  if (reply !== undefined) return error;
+  if (what.startsWith(NO_REPLY) && mayReconnect(redis)) asOutage(error);
+  const isCut = CUT.test(`${constructor?.name} ${code} ${text}`);
   return isCut ? asCut(error) : error;
 }
 
 /** Matches the errors of a connection that is missing, broken or unresponsive. */
 const OF_NETWORK =
   /timed? ?out|conn|\bE(?:HOST|NET|NOTFOUND|NOENT|AI_|PIPE)|socket|stream|fetch|network|max ?retries|offline|closed|abort|no answer|slots|terminated/i;
+
+/** How the explanation starts if the network or the server is at fault, rather than the client. */
+const NO_REPLY = "no answer from the server";
 
 /** Explains an error that is not a reply from the server. */
 function whyNoReply(cause: unknown, redis: RedisAdapter): string {
@@ -169,7 +174,7 @@ function whyNoReply(cause: unknown, redis: RedisAdapter): string {
   }
   const state = disconnection(redis);
   return state !== "" || OF_NETWORK.test(`${kind} ${String(cause)}`)
-    ? `no answer from the server${hint}${state}`
+    ? NO_REPLY + hint + state
     : `the client has failed${hint}: see the cause of this error`;
 }
 
