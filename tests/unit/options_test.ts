@@ -24,6 +24,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { postgres } from "@dreamer/utils/lock/postgres";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Redlock } from "@dreamer/utils/lock/redlock";
 import { Lock } from "@dreamer/utils/lock/upstash";
@@ -592,7 +593,8 @@ test("a lock can have 20,000 keys, but no more", async () => {
   assertEquals([lock.keys.length, await lock.release()], [20_000, true]);
 });
 
-test("an ORM in place of a client is told to pass postgres(pool)", async () => {
+test("an ORM in place of a client or a pool gets the advice to pass its pool", async () => {
+  const ADVICE = "an ORM can't hold locks, so pass its pg or postgres.js pool";
   const transaction = neverCalled;
   const orms = {
     Knex: Object.assign(() => neverCalled(), { transaction }),
@@ -604,8 +606,9 @@ test("an ORM in place of a client is told to pass postgres(pool)", async () => {
     await assertRejects(
       () => acquireLock(wrong(orm), "k"),
       TypeError,
-      "pass postgres(pool)",
+      ADVICE,
     );
+    assertThrows(() => postgres(wrong(orm)), TypeError, ADVICE);
   }
 });
 

@@ -1,6 +1,7 @@
 /** Recognises a PostgreSQL client by its methods, and creates its adapter. */
 
 import { kindOf, wrongType } from "../../../core/common/checks.ts";
+import { refuseOrm } from "../../shared/orms.ts";
 import type { PostgresAdapter } from "./adapter.ts";
 import { type PgPool, pgPool } from "./pg.ts";
 import { type PgLite, pgLite } from "./pglite.ts";
@@ -34,11 +35,12 @@ export function adapterOf(client: PostgresClient): PostgresAdapter {
       return pgPool(client as PgPool);
     }
   }
+  const action = "keep locks in PostgreSQL";
+  refuseOrm(action, client);
   const isOne = isSingle || has("query", "connect");
   wrongType(
-    "keep locks in PostgreSQL",
-    "`pool` must be a Pool of pg, the function of postgres.js or Bun.sql, or a " +
-      "database of PGlite",
+    action,
+    "`pool` must be a pg Pool, a postgres.js or Bun.sql client, or PGlite",
     client,
     isOne ? "a single connection or a transaction" : kindOf(client),
   );

@@ -1,0 +1,21 @@
+/** Recognizes an ORM that was passed in place of a client, and explains what to pass instead. */
+
+import { kindOf, wrongType } from "../../core/common/checks.ts";
+
+/** Members that identify Knex, Drizzle, Kysely, Sequelize, TypeORM, Prisma and MikroORM. */
+const OF_ORMS = ["transaction", "$transaction", "transactional", "em"];
+
+/** Whether `value` is an ORM or a query builder. */
+export function isOrm(value: unknown): boolean {
+  const has = (name: string) => Object(value)[name] !== undefined;
+  // PGlite and Bun.sql have `transaction` too.
+  return OF_ORMS.some(has) && !has("execProtocol") && !has("unsafe");
+}
+
+/** Throws a `TypeError` if `value` is an ORM. */
+export function refuseOrm(action: string, value: unknown): void {
+  if (!isOrm(value)) return;
+  const rule = "an ORM can't hold locks, so pass its pg or postgres.js pool " +
+    "to postgres(pool) from @dreamer/utils/lock/postgres";
+  wrongType(action, rule, value, kindOf(value));
+}
