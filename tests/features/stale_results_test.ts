@@ -1,0 +1,112 @@
+/** `once()` with `stale`: the refresh in the background, also on platforms that freeze a process. */
+import { assert, assertEquals, assertRejects } from "@std/assert";
+
+import {
+  forceRelease,
+  inspectLock,
+  LockLostError,
+  once,
+  type OnceOptions,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { twoOnRedis } from "../contracts/feature_worlds.ts";
+import { runtimeClients } from "../support/clients.ts";
+import { wrong } from "../support/errors.ts";
+import { FakeClock, settle } from "../support/fake_clock.ts";
+import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
+import { postgresWorlds } from "./postgres_worlds.ts";
+
+let server: RedisServer;
+before(async () => void (server = await startRedis()));
+const worlds = [
+  ...runtimeClients.map((kind) => ({
+    name: kind.name,
+    open: () => twoOnRedis(kind, server),
+  })),
+  ...postgresWorlds(),
+];
+after(async () => {
+  await server.stop();
+  await timersEnd();
+});
+
+/** A result is stale as soon as it is stored. */
+const ALWAYS_STALE = { keepMs: 0, staleMs: 600_000 };
+
+for (const { name, open } of worlds) {
+  test(`${name}: keepMs and staleMs are in milliseconds`, async () => {
+    await using world = await open();
+    const [{ on }, key] = [world.here, `${name} units`];
+    await once(on, key, () => 1, { keepMs: 300_000, staleMs: 300_000 });
+    const { resultMs = 0 } = await inspectLock(on, key);
+    assert(resultMs > 300_000 && resultMs <= 600_000, `${resultMs} ms`);
+    assertEquals(await once(on, key, () => 2), 1);
+  });
+
+  test(`${name}: waitUntil gets a promise that resolves when the refresh is stored`, async () => {
+    await using world = await open();
+    const [{ on }, key] = [world.here, `${name} waitUntil`];
+    const refreshes: Promise<void>[] = [];
+    const waitUntil = (refresh: Promise<void>) => refreshes.push(refresh);
+    const get = (fn: () => string) =>
+      once(on, key, fn, { ...ALWAYS_STALE, waitUntil });
+    assertEquals([await get(() => "old"), refreshes.length], ["old", 0]);
+    assertEquals([await get(() => "new"), refreshes.length], ["old", 1]);
+    assertEquals(await refreshes[0], undefined);
+    const fail = () => {
+      throw new Error("The refresh fails");
+    };
+    assertEquals(await get(fail), "new");
+    assertEquals(await refreshes[1], undefined);
+  });
+
+  test(`${name}: after a refresh has lost its lock, one call waits for the new result`, async () => {
+    await using world = await open();
+    const [{ on }, key] = [world.here, `${name} lost`];
+    let refresh: Promise<void> | undefined;
+    const waitUntil = (it: Promise<void>) => refresh = it;
+    const options = { ...ALWAYS_STALE, waitUntil };
+    await once(on, key, () => "old", options);
+    await once(on, key, async (lock) => {
+      await forceRelease(on, key);
+      await assertRejects(() => lock.extend(), LockLostError);
+      return "never stored";
+    }, options);
+    await refresh;
+    assertEquals(await once(on, key, () => "new", options), "new");
+    assertEquals(await once(on, key, () => "newer", options), "new");
+    await refresh;
+  });
+}
+
+test("a process that is frozen before its refresh gets the lock refreshes in its next call", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  await once(on, "k", () => "old", ALWAYS_STALE);
+  const { tryAcquire } = on;
+  on.tryAcquire = (claim) => {
+    on.tryAcquire = tryAcquire;
+    return on.tryAcquire(claim).finally(() => clock.stall(60_000));
+  };
+  assertEquals(await once(on, "k", () => "never run", ALWAYS_STALE), "old");
+  await settle();
+  assertEquals(await once(on, "k", () => "new", ALWAYS_STALE), "new");
+});
+
+test("once() refuses both spellings of a duration, and invalid values", async () => {
+  const invalid: [OnceOptions, ErrorConstructor, string][] = [
+    [{ keep: 1, keepMs: 1 }, TypeError, "give either keep or keepMs"],
+    [{ stale: 0, staleMs: 1 }, TypeError, "give either stale or staleMs"],
+    [{ keepMs: -1 }, RangeError, "keepMs must be at least 0"],
+    [{ staleMs: wrong("1") }, TypeError, "staleMs must be a number"],
+    [{ waitUntil: wrong({}) }, TypeError, "waitUntil must be a function"],
+  ];
+  for (const [options, type, text] of invalid) {
+    await assertRejects(
+      () => once(memory(), "k", () => 1, options),
+      type,
+      text,
+    );
+  }
+});
