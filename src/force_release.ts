@@ -32,6 +32,9 @@ export interface ForceReleaseOptions {
  * `release()`. Prefer this function to deleting the key yourself: a deletion notifies nobody, so
  * waiters only notice it at their next poll, after up to 1.2 seconds, or later on a quorum.
  *
+ * It ends the lease of a holder with an open guarded transaction, but nobody can acquire the lock
+ * until that transaction ends. {@linkcode inspectLock} shows its session as `guardPid`.
+ *
  * With `permits` or `shared`, this releases the lock of all holders, unless `id` names one. It
  * never releases a lock that is acquired after the call has settled, even if the call failed.
  *

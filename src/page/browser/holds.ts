@@ -28,6 +28,8 @@ export interface Hold {
   readonly isRenewed: boolean;
   /** Whether a renewal is overdue, which suggests that the holder has crashed. */
   readonly isOverdue: boolean;
+  /** The open transaction that keeps the lock even without a lease, if there is one. */
+  readonly guard: { readonly pid: number | undefined } | undefined;
 }
 
 /** A hold that has ended. */
@@ -95,5 +97,11 @@ function holdOf(
     leaseMs,
     isRenewed,
     isOverdue: isRenewed && remainingMs < leaseMs * OVERDUE,
+    guard: holder.isGuarded ? { pid: holder.guardPid } : undefined,
   };
+}
+
+/** Whether only a transaction keeps the lock, so that releasing it would change nothing. */
+export function isOnlyGuarded({ guard, endsAt }: Hold, now: number): boolean {
+  return guard !== undefined && endsAt <= now;
 }

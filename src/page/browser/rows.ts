@@ -1,11 +1,18 @@
 /** Renders the list of locks: a summary of each lock, and the details of the open one. */
 
 import { type Child, make } from "./dom.ts";
-import { type Hold, type Known, type SeenRow, UNLABELLED } from "./holds.ts";
+import {
+  type Hold,
+  isOnlyGuarded,
+  type Known,
+  type SeenRow,
+  UNLABELLED,
+} from "./holds.ts";
 import { drawLane, type Scale } from "./lane.ts";
 import {
   clock,
   counted,
+  guardAdvice,
   held,
   lease,
   LONG_MS,
@@ -107,10 +114,11 @@ function detailsOf(
           `${hold.isExact ? "since" : "since before"} ${clock(hold.since)}, ${
             lease(hold, now)
           }`,
+          hold.guard && guardNote(hold),
         ),
-        freeButton(hold),
+        !isOnlyGuarded(hold, now) && freeButton(hold),
       ]),
-      !canRelease && holds.length > 0 &&
+      !canRelease && holds.some((hold) => !isOnlyGuarded(hold, now)) &&
         make(
           "p",
           { class: "dim" },
@@ -143,9 +151,14 @@ function detailsOf(
   );
 }
 
-/** Renders a name, with an optional line of details below it. */
-function named(name: string, more?: string): HTMLElement {
-  return make("div", {}, name, more !== undefined && make("p", {}, more));
+/** Renders a name, with optional details below it. */
+function named(name: string, more?: string, note?: Child): HTMLElement {
+  return make("div", {}, name, more !== undefined && make("p", {}, more), note);
+}
+
+function guardNote(hold: Hold): HTMLElement {
+  const [text, sql] = guardAdvice(hold);
+  return make("p", {}, text, make("code", {}, sql));
 }
 
 function section(title: string, items: Child[][], more?: Child): HTMLElement {

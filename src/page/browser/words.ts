@@ -1,7 +1,7 @@
 /** Decides what the status page says about the locks, and puts it into words. */
 
 import type { View } from "../view.ts";
-import { type Hold, type SeenRow, UNLABELLED } from "./holds.ts";
+import { type Hold, isOnlyGuarded, type SeenRow, UNLABELLED } from "./holds.ts";
 
 const UNITS: readonly (readonly [ms: number, unit: string])[] = [
   [86_400_000, "days"],
@@ -38,10 +38,23 @@ export function held({ since, isExact }: Hold, now: number): string {
 /** Describes the state of a lease: `renewing`, `expires in 52 s`. */
 export function lease(hold: Hold, now: number): string {
   const { endsAt, isRenewed, isOverdue } = hold;
+  if (isOnlyGuarded(hold, now)) return "kept by an open transaction";
   if (endsAt === Infinity) return "never expires";
   if (isRenewed && !isOverdue) return "renewing";
   const expiry = `expires in ${time(endsAt - now)}`;
   return isOverdue ? `renewal overdue, ${expiry}` : expiry;
+}
+
+/** Explains that a transaction keeps the lock of `hold`, and how to end it. */
+export function guardAdvice({ guard }: Hold): [text: string, sql: string] {
+  const text = "An open transaction keeps the lock until it ends, even " +
+    "without a lease. To roll it back, ";
+  return guard?.pid === undefined
+    ? [
+      `${text}find its pid in pg_stat_activity, and run `,
+      "SELECT pg_terminate_backend(pid);",
+    ]
+    : [`${text}run `, `SELECT pg_terminate_backend(${guard.pid});`];
 }
 
 /** Shorter waits are normal, so the page doesn't highlight them. */
@@ -144,6 +157,8 @@ export function why(
       return `The holder is waiting for ${row.waitsFor}, whose holder is ` +
         "waiting for this lock. This deadlock lasts until one of them gives up.";
     }
+    const guarded = holds.find(({ guard }) => guard !== undefined);
+    if (guarded !== undefined) return guardAdvice(guarded).join("");
     if (hold.endsAt === Infinity) return "The lock never expires.";
     const left = time(hold.endsAt - now);
     if (hold.isOverdue) {
@@ -167,7 +182,9 @@ export function effects(
   const who = next?.label === undefined ? "" : `, ${next.label},`;
   const when = isLast ? "immediately" : "after the other holders release it";
   return [
-    next === undefined
+    hold.guard !== undefined
+      ? guardAdvice(hold).join("")
+      : next === undefined
       ? "The next caller can acquire the lock."
       : `The next waiter${who} will acquire the lock ${when}.`,
     `Releasing the lock does not stop ${

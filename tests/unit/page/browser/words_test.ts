@@ -162,3 +162,15 @@ test("the tab remembers who held a lock, and since when it saw them", () => {
   const [past] = known.past;
   assertEquals([past.name, past.isExact, past.until], ["a", false, 3_000]);
 });
+
+test("the page says that a transaction keeps a guarded lock, and how to end it", () => {
+  const guarded = row({ remainingMs: 0, isGuarded: true, guardPid: 4711 });
+  const advice = "An open transaction keeps the lock until it ends, even " +
+    "without a lease. To roll it back, run SELECT pg_terminate_backend(4711);";
+  assertEquals(
+    sentence(guarded),
+    `The first waiter has waited 4 min. a has held the lock for 5 min. ${advice}`,
+  );
+  const { holds } = learn(undefined, guarded);
+  assertEquals(effects(guarded, holds, holds[0])[0], advice);
+});
