@@ -1,5 +1,5 @@
 /** What happens to a held lock when the machine sleeps or the program is suspended. */
-import { assertEquals } from "@std/assert";
+import { assertEquals, assertFalse } from "@std/assert";
 
 import {
   acquireLock,
@@ -11,9 +11,13 @@ import { FakeClock } from "../../tests/support/fake_clock.ts";
 import { stall } from "../../tests/support/stall.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
+import type { Command } from "../src/child/command.ts";
+import { handleSuspension, UNCERTAIN_MS } from "../src/child/suspension.ts";
 import { storeAndRelease } from "../src/commands/keep.ts";
 import { lossOf, release } from "../src/lock/hold.ts";
 import { watchLease } from "../src/lock/lease_watch.ts";
+import process from "../src/process.ts";
+import { after } from "../src/timers.ts";
 
 const SLEEPS = [
   { what: "within the lease", leftMs: 10_000, failures: 0 },
@@ -72,6 +76,24 @@ test("after a sleep beyond the lease, `once` reports a failed release as a loss"
   clock.suspend(60_000);
   const loss = await storeAndRelease(lock, () => Promise.resolve());
   assertEquals(loss?.reason, "unreachable");
+});
+
+test("after Ctrl-Z and a sleep, the command doesn't continue before the server has replied", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, "k");
+  on.inquire = () => new Promise(() => {});
+  let isResumed = false;
+  const suspension = handleSuspension(lock, "stop");
+  suspension.begin({
+    suspend: () => Promise.resolve(clock.suspend(3_600_000)),
+    resume: () => void (isResumed = true),
+  } as Command);
+  process.emit("SIGTSTP", "SIGTSTP");
+  await after(4 * UNCERTAIN_MS);
+  await clock.advance(60_000);
+  suspension.end();
+  assertFalse(isResumed);
 });
 
 test("an answer counts that came while the program was suspended", async () => {
