@@ -26,7 +26,9 @@ const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
     /\b(READONLY|LOADING|MASTERDOWN) /.test(e.message) && 2,
 });
 try {
-  const date = new Date().toISOString().slice(0, 10);
+  // Cron uses local time, so the key needs the local date, and all hosts need the same time zone.
+  // In UTC, two runs can have the same date when summer time begins. Sweden writes YYYY-MM-DD.
+  const date = new Date().toLocaleDateString("sv-SE");
   const { pages } = await once(
     redis,
     lockKey("cron", "report", date),
