@@ -119,7 +119,12 @@ testFew([
     const calls: [args: string[], says: RegExp][] = [
       [["acquire", "k"], /acquire needs --ttl TIME, because/],
       [["extend", "k", "0".repeat(32)], /extend needs --ttl TIME/],
-      [["release", "k"], /release needs a TOKEN/],
+      [
+        ["release", "k"],
+        /release needs a TOKEN\. To release someone else's lock, use `lock-cli free KEY`\.\n$/,
+      ],
+      [["release"], /release needs a KEY\n$/],
+      [["extend", "k"], /extend needs a TOKEN\n$/],
       [["release", "k", "hello"], /invalid token/],
     ];
     for (const [args, says] of calls) {

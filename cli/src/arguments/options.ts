@@ -7,6 +7,7 @@ import { isTypo, readDuration, redact, toLine } from "../terminal/text.ts";
 
 /** Ten years. Longer times are probably typing errors. */
 const LONGEST_MS = 3_652 * 86_400_000;
+const USE_FREE = ". To release someone else's lock, use `lock-cli free KEY`.";
 
 /** The parsed arguments. */
 export interface Said {
@@ -137,7 +138,9 @@ export function readArguments(
   const { values, positionals } = parsed;
   if (values.help !== true) {
     if (positionals.length < least) {
-      misused(`${name} needs a ${operands[positionals.length]}`);
+      const missing = operands[positionals.length];
+      const hint = name === "release" && missing === "TOKEN" ? USE_FREE : "";
+      misused(`${name} needs a ${missing}${hint}`);
     }
     const line = values.command as string | undefined;
     if (line !== undefined) {
