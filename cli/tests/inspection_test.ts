@@ -233,11 +233,11 @@ testFew([
         assertMatch(
           stdout,
           new RegExp(
-            `^key        shown\nholder     web-1\n` +
-              `held       \\S+, since [\\d :-]+\n` +
-              `remaining  \\S+, (renewed while its process runs|not renewed)\n` +
-              `token      ${token}\nqueue      1\n` +
-              `  1        web-2, for \\S+, since [\\d:]+\n$`,
+            `^key            shown\nholder         web-1\n` +
+              `held           \\S+, since [\\d :-]+\n` +
+              `remaining      \\S+, (renewed while its process runs|not renewed)\n` +
+              `fencing token  ${token}\nqueue          1\n` +
+              `  1            web-2, for \\S+, since [\\d:]+\n$`,
           ),
         );
         const info = JSON.parse(
@@ -249,7 +249,7 @@ testFew([
       const { code, stdout } = await look("show", "nothing");
       assertEquals([code, stdout], [
         1,
-        "key        nothing\nholder     nobody\nqueue      nobody\n",
+        "key            nothing\nholder         nobody\nqueue          nobody\n",
       ]);
     },
   ],
@@ -260,7 +260,7 @@ testFew([
     assertEquals(code, 1);
     assertMatch(
       stdout,
-      /^result {5}stored by once\(\), expires in \d+s$/m,
+      /^result {9}stored by once\(\), expires in \d+s$/m,
     );
   }],
 

@@ -17,7 +17,7 @@ testFew([
     const { stdout } = await ask("show", "three");
     assertMatch(
       stdout,
-      /^holders {4}2\n {2}1 +web-\d for \w+, \d+s left\n/m,
+      /^holders {8}2\n {2}1 +web-\d for \w+, \d+s left\n/m,
     );
     await using third = start("run", "-v", ...args, "--", "true");
     await third.says(/waiting for "three", position 1/);
@@ -46,7 +46,7 @@ testFew([
     assertEquals((await ask("release", "slots", second)).code, 0);
     assertEquals((await ask("release", "slots", second)).code, 76);
     const { stdout } = await ask("show", "slots");
-    assertMatch(stdout, /^holder {5}a b\n(.*\n)*remaining {2}59m /m);
+    assertMatch(stdout, /^holder {9}a b\n(.*\n)*remaining {6}59m /m);
   }],
 
   ["they are for one key, on one server, and not for both", async () => {

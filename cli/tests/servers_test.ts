@@ -66,7 +66,7 @@ const silent = { code: 0, stdout: "", stderr: "" };
 /** What `at` comes to where nobody has it. */
 const free = {
   code: 1,
-  stdout: "key        key\nholder     nobody\nqueue      nobody\n",
+  stdout: "key            key\nholder         nobody\nqueue          nobody\n",
   stderr: "",
 };
 

@@ -296,7 +296,9 @@ export function page(info: LockInfo): string[] {
     const left = showDuration(info.resultMs);
     rows.push(["result", `stored by once(), expires in ${left}`]);
   }
-  if (fencingToken !== undefined) rows.push(["token", `${fencingToken}`]);
+  if (fencingToken !== undefined) {
+    rows.push(["fencing token", `${fencingToken}`]);
+  }
   if (waiting !== undefined) {
     rows.push(["queue", waiting === 0 ? "nobody" : `${waiting}`]);
     for (const [i, { label, waitedMs }] of (line ?? []).entries()) {
@@ -306,7 +308,7 @@ export function page(info: LockInfo): string[] {
     }
     if (waiting > (line?.length ?? 0)) rows.push(["  …", ""]);
   }
-  return rows.map(([name, value]) => `${name.padEnd(11)}${value}`.trimEnd());
+  return rows.map(([name, value]) => `${name.padEnd(15)}${value}`.trimEnd());
 }
 
 /** Whether the lock lasts longer than what is left of its lease. */
