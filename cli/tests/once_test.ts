@@ -249,7 +249,8 @@ testFew([
     await redis("DEL", "freed");
     freed.write("0\n");
     assertEquals(await freed.exited, 76, freed.stderr);
-    const lost = "was lost (deleted) before the command finished";
+    const lost =
+      "was lost before the command finished, because it was deleted on the server";
     assertEquals(freed.stderr, `lock-cli: "freed" ${lost}\n`);
     // One that failed had nothing to keep: its own code says more.
     const failed = await hold("failed", env.REDIS_URL, "--ttl", "10m");

@@ -311,17 +311,29 @@ testFew([
       assertEquals(await cli.exited, 76);
       assertMatch(
         cli.stderr,
-        /^lock-cli: "forced" was lost \((deleted|taken)\): stopping the command\n$/,
+        /^lock-cli: "forced" was lost, because [^:]+: stopping the command\n$/,
       );
       assertEquals(isAlive(cli.command), false, "it was inherited SIG_IGN");
     },
   ],
 
+  ["a lock that someone else now holds is reported as such", async () => {
+    await using cli = await hold("replaced", "--ttl", "9s");
+    await redis("SET", "replaced", "another owner", "EX", 60);
+    assertEquals(await cli.exited, 76);
+    assertEquals(
+      cli.stderr,
+      'lock-cli: "replaced" was lost, because someone else now holds it: stopping the command\n',
+    );
+  }],
+
   ["--on-lost ignore lets the command go on, and says so", async () => {
     const args = ["run", "--on-lost", "ignore", "--ttl", "900ms", "ignored"];
     await using cli = await holdOn(env, args, "echo up $$; read x; exit 5");
     await ask("free", "--yes", "ignored");
-    await cli.says(/"ignored" was lost \(\w+\); the command continues\n/);
+    await cli.says(
+      /"ignored" was lost, because [^;]+; the command continues\n/,
+    );
     assertEquals(await cli.end(), 5);
   }],
 

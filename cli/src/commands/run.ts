@@ -18,7 +18,7 @@ import { keep, storeAndRelease, whenReady } from "./keep.ts";
 import { SPARE_MS, watchLease } from "../lock/lease_watch.ts";
 import { lastPartOf, storeExitCode } from "./once.ts";
 import { hearsCtrlC, type Process, programOf } from "../child/processes.ts";
-import { Reporter } from "../terminal/report.ts";
+import { BECAUSE, Reporter } from "../terminal/report.ts";
 import { Interruption, Signals } from "../child/signals.ts";
 import { handleSuspension } from "../child/suspension.ts";
 import { plain } from "../terminal/text.ts";
@@ -115,10 +115,11 @@ async function runUnder(
   const neededMs = onLost === "stop" ? graceMs + spareMs : 0;
   const endWatch = watchLease(lock, neededMs, (reason) => {
     const leftMs = lock.remainingMs;
+    const lost = `was lost, ${BECAUSE[reason]}`;
     if (onLost === "ignore") {
-      return sayLost(`was lost (${reason}); the command continues`, reason);
+      return sayLost(`${lost}; the command continues`, reason);
     }
-    const what = leftMs > 0 ? "could not be renewed" : `was lost (${reason})`;
+    const what = leftMs > 0 ? "could not be renewed" : lost;
     sayLost(`${what}: stopping the command`, reason);
     // If the lease has not ended yet, the command has to end before it does.
     const givenMs = leftMs > 0
@@ -188,7 +189,7 @@ async function runUnder(
     sayLost(
       reason === "unreachable" && isToBeKept
         ? "may expire before --keep is over: the server is unavailable"
-        : `was lost (${reason}) before the command finished`,
+        : `was lost before the command finished, ${BECAUSE[reason]}`,
       reason,
     );
   }

@@ -15,6 +15,7 @@ import { codeOf } from "../child/command.ts";
 import { EXIT, Failure } from "../failure.ts";
 import { acquireOnce, RunByAnother } from "../commands/once.ts";
 import {
+  BECAUSE,
   ENDLESS,
   isEndless,
   nameOf,
@@ -330,11 +331,10 @@ export async function lostEarly(
   const { keys, signal } = lock;
   const reason = (signal.reason as LockLostError | undefined)?.reason ??
     "unreachable";
-  reporter.say(`${quoted(keys)} was lost (${reason}) before it could be used`, {
-    event: "lost",
-    keys,
-    reason,
-  });
+  reporter.say(
+    `${quoted(keys)} was lost before it could be used, ${BECAUSE[reason]}`,
+    { event: "lost", keys, reason },
+  );
   // Its other keys may still be held.
   await release(lock, LAST_MS);
   return EXIT.lost;

@@ -1,5 +1,9 @@
 /** Decides when a command must be stopped so that it exits before its lease expires. */
-import type { DistributedLock, LockLostError } from "@dreamer/utils/lock";
+import type {
+  DistributedLock,
+  LockLostError,
+  LossReason,
+} from "@dreamer/utils/lock";
 
 import { UNCERTAIN_MS } from "../child/suspension.ts";
 
@@ -24,7 +28,7 @@ const AHEAD_AT_START_MS = aheadMs();
 export function watchLease(
   lock: DistributedLock,
   neededMs: number,
-  then: (reason: string) => void,
+  then: (reason: LossReason) => void,
 ): () => void {
   let timer: ReturnType<typeof setTimeout>;
   let isOver = false;

@@ -1,6 +1,6 @@
 /** Writes progress messages to stderr, as text or JSON, and describes the holder of a lock. */
 
-import type { LockInfo } from "@dreamer/utils/lock";
+import type { LockInfo, LossReason } from "@dreamer/utils/lock";
 
 import process from "../process.ts";
 import { isInForeground } from "../child/processes.ts";
@@ -137,6 +137,15 @@ export function nameOf(
   if (name !== "") return safe(name);
   return isForeign ? "another program" : "an unlabeled holder";
 }
+
+/** Why a lock was lost, as the end of a sentence. */
+export const BECAUSE: Readonly<Record<LossReason, string>> = {
+  taken: "because someone else now holds it",
+  deleted: "because it was deleted on the server",
+  expired: "because its lease expired",
+  unreachable: "because the server was unreachable",
+  "max-hold": "because it was held for too long",
+};
 
 /** What is said of a key that {@linkcode isEndless}. */
 export const ENDLESS = "has no expiry, so it may hold data rather than a lock";
