@@ -17,7 +17,6 @@ import {
 } from "./arguments/options.ts";
 import process from "./process.ts";
 import { programOf } from "./child/processes.ts";
-import type { Verbosity } from "./terminal/report.ts";
 import { type Errand, run } from "./commands/run.ts";
 import { type Place, readPlaces } from "./servers/places.ts";
 import { connectTo } from "./servers/servers.ts";
@@ -179,10 +178,7 @@ function readTtl(said: Said, name: string, defaultMs?: number): number {
 }
 
 /** Reads the common options of `run`, `once` and `acquire`. */
-function readWanted(
-  said: Said,
-  name: string,
-): Omit<Wanted, "ttlMs" | "label"> & Verbosity {
+function readWanted(said: Said, name: string): Omit<Wanted, "ttlMs" | "label"> {
   // For `once`, a taken lock means that another host does the work.
   const isOnce = name === "once";
   const code = said.text("conflict-exit-code") ?? `${isOnce ? 0 : EXIT.taken}`;
@@ -240,7 +236,7 @@ function readLabel(said: Said): string | undefined {
     : misused(`--label must be at most ${LONGEST_LABEL} characters`);
 }
 
-function readAcquire(said: Said): Wanted & Verbosity {
+function readAcquire(said: Said): Wanted {
   return {
     ttlMs: readTtl(said, "acquire"),
     // The process id of the calling script, as this program ends at once.

@@ -79,8 +79,13 @@ const SHARING: Record<string, Option> = {
   shared: { short: "s", help: "share the lock with other --shared holders" },
 };
 
-const LABEL: Option = { value: "TEXT", help: "holder name that others see" };
-const VERBOSE: Option = { short: "v", help: "print progress to stderr" };
+/** The options of every subcommand that acquires a lock. */
+const ACQUIRING: Record<string, Option> = {
+  wait: WAIT,
+  label: { value: "TEXT", help: "holder name that others see" },
+  "conflict-exit-code": CONFLICT,
+  verbose: { short: "v", help: "print progress to stderr" },
+};
 
 const COMMAND: Record<string, Option> = {
   command: {
@@ -88,7 +93,6 @@ const COMMAND: Record<string, Option> = {
     value: "LINE",
     help: "run LINE with /bin/sh instead of -- COMMAND",
   },
-  wait: WAIT,
   ttl: {
     value: "TIME",
     help: "lock expiry if this host crashes",
@@ -105,9 +109,7 @@ const COMMAND: Record<string, Option> = {
     help: "time from SIGTERM to SIGKILL",
     preset: "5s",
   },
-  label: LABEL,
-  "conflict-exit-code": CONFLICT,
-  verbose: VERBOSE,
+  ...ACQUIRING,
 };
 
 const ALL: Option = { short: "a", help: "include keys set by other programs" };
@@ -157,12 +159,9 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     ],
     options: {
       ttl: { value: "TIME", help: "time until the lock expires" },
-      wait: WAIT,
+      ...ACQUIRING,
       "no-wait": NO_WAIT,
       ...SHARING,
-      label: LABEL,
-      "conflict-exit-code": CONFLICT,
-      verbose: VERBOSE,
       ...ANYWHERE,
     },
     operands: ["KEY"],

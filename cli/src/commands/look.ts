@@ -272,13 +272,9 @@ export function page(info: LockInfo): string[] {
   if (holders.length > 1) {
     rows.push(["holders", `${holders.length}`]);
     for (const [i, holder] of holders.entries()) {
-      const { heldMs, remainingMs } = holder;
-      const held = heldMs === undefined ? "" : ` for ${showDuration(heldMs)}`;
-      const left = showDuration(remainingMs);
-      rows.push([
-        `  ${i + 1}`,
-        `${nameOf(holder)}${held}, ${left} left`,
-      ]);
+      const who = showHolder({ key, held, ...holder });
+      const left = showDuration(holder.remainingMs);
+      rows.push([`  ${i + 1}`, `${who}, ${left} left`]);
     }
   } else rows.push(["holder", held ? nameOf(info) : "nobody"]);
   if (heldMs !== undefined) {

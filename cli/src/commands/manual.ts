@@ -43,9 +43,7 @@ function ownerOf(token: string): string {
 }
 
 /** Acquires a lock, and prints its token for `extend` and `release`. */
-export async function acquire(
-  wanted: Wanted & Verbosity,
-): Promise<number> {
+export async function acquire(wanted: Wanted): Promise<number> {
   const signals = new Signals();
   const reporter = new Reporter(wanted);
   const obtained = await obtain(wanted, signals, reporter);

@@ -30,8 +30,6 @@ export interface Errand extends Wanted {
   readonly onLost: "stop" | "ignore";
   /** For `once`: whether to do that also if the command fails. */
   readonly keepFailed: boolean;
-  readonly json: boolean;
-  readonly verbose: boolean;
 }
 
 /** The signals that ask a command to end. */
@@ -104,10 +102,9 @@ async function runUnder(
   const sayLost = (text: string, reason: string) => {
     isTold = true;
     const cause = reason === "unreachable" ? whyRefused() : undefined;
+    const refusal = cause ? `; the server refused to extend it: ${cause}` : "";
     reporter.say(
-      `${quoted(keys)} ${text}${
-        cause ? `; the server refused to extend it: ${cause}` : ""
-      }`,
+      `${quoted(keys)} ${text}${refusal}`,
       { event: "lost", keys, reason, cause },
     );
   };
@@ -137,19 +134,15 @@ async function runUnder(
   // What a command leaves in the background is on purpose, unless a signal ended it.
   if (wasToEnd || signal !== undefined) {
     isFinishing = true;
-    await command.finish((left) =>
+    await command.finish((left) => {
+      const held = "is held until all processes of the command have exited";
+      const offersCtrlC = reporter.isWatched && hearsCtrlC();
+      const advice = offersCtrlC ? " (Ctrl-C terminates them)" : "";
       reporter.say(
-        `${
-          quoted(keys)
-        } is held until all processes of the command have exited` +
-          `${
-            reporter.isWatched && hearsCtrlC()
-              ? " (Ctrl-C terminates them)"
-              : ""
-          }: ${listed(left)}`,
+        `${quoted(keys)} ${held}${advice}: ${listed(left)}`,
         { event: "finishing", keys, pids: left.map(({ pid }) => pid) },
-      )
-    );
+      );
+    });
   }
   endWatch();
   await stopped;

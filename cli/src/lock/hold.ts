@@ -21,6 +21,7 @@ import {
   nameOf,
   type Reporter,
   showHolderSince,
+  type Verbosity,
 } from "../terminal/report.ts";
 import type { Place } from "../servers/places.ts";
 import { cleanUp, type Servers } from "../servers/connected.ts";
@@ -33,7 +34,7 @@ import { within } from "../timers.ts";
 import { findHeld, Waiting } from "./waiting.ts";
 
 /** The lock to acquire, and its options. */
-export interface Wanted {
+export interface Wanted extends Verbosity {
   readonly places: readonly Place[];
   readonly cacert: string | undefined;
   readonly keys: readonly string[];
