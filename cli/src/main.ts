@@ -201,6 +201,7 @@ function readWanted(said: Said, name: string): Omit<Wanted, "ttlMs" | "label"> {
     takenCode: Number(code),
     json: said.has("json"),
     verbose: said.has("verbose"),
+    quiet: said.has("quiet"),
   };
 }
 

@@ -85,6 +85,7 @@ const ACQUIRING: Record<string, Option> = {
   label: { value: "TEXT", help: "holder name that others see" },
   "conflict-exit-code": CONFLICT,
   verbose: { short: "v", help: "print progress to stderr" },
+  quiet: { short: "q", help: "print nothing if the lock is taken" },
 };
 
 const COMMAND: Record<string, Option> = {
@@ -120,8 +121,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     usage: "KEY... -- COMMAND [ARGS]",
     help: "run a command while holding a lock",
     more: [
-      "Exits with the command's code, or with 64 (usage), 69 (server unavailable),",
-      "75 (lock taken), 76 (lock lost), 126 or 127 (cannot run), 128+N (signal N).",
+      "Exits with the command's code, 75 if the lock is taken, or 76 if it is lost.",
       "The command receives LOCK_KEY, LOCK_FENCING_TOKEN and LOCK_DEADLINE_MS.",
       "If the lock is lost, the command is stopped. --grace is at most --ttl / 3.",
     ],

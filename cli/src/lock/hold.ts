@@ -227,7 +227,9 @@ async function refused(
       ...{ event: "taken", key, label, heldMs, remainingMs, place },
       waitedMs,
     };
-    if (isOnce && !isLate) reporter.mention(text, happening);
+    // A key without an expiry keeps every later run out too, so --quiet doesn't hide it.
+    const isExpected = wanted.quiet ? !isEndless(info) : isOnce && !isLate;
+    if (isExpected) reporter.mention(text, happening);
     else reporter.say(text, happening);
     // After a timeout, the request is just being withdrawn from the queue.
     if (wanted.waitMs > 0) await within(WITHDRAW_MS, cleanUp(servers));

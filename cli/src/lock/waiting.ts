@@ -105,7 +105,7 @@ export class Waiting {
 
   begin(servers: Servers): void {
     this.#begunAt = performance.now();
-    if (!this.#isPatient) return;
+    if (!this.#isPatient || this.#reporter.isQuiet) return;
     const look = async () => {
       // The job may be moved to the foreground at any time.
       if (this.#reporter.isWatched) {

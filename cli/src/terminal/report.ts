@@ -14,6 +14,8 @@ export type Happening = { event: string } & Record<string, unknown>;
 export interface Verbosity {
   readonly json: boolean;
   readonly verbose: boolean;
+  /** Whether to report only warnings, failures and a lost lock. It overrides `verbose`. */
+  readonly quiet: boolean;
 }
 
 const REDRAW_MS = 500;
@@ -24,13 +26,15 @@ const FINISH_MS = 100;
 export class Reporter {
   readonly #json: boolean;
   readonly isVerbose: boolean;
+  readonly isQuiet: boolean;
   #line: ((columns: number) => string) | undefined;
   #isDrawn = false;
   #redraw: ReturnType<typeof setInterval> | undefined;
 
-  constructor({ json, verbose }: Verbosity) {
+  constructor({ json, verbose, quiet }: Verbosity) {
     this.#json = json;
-    this.isVerbose = verbose;
+    this.isVerbose = verbose && !quiet;
+    this.isQuiet = quiet;
   }
 
   /** Whether stderr is a terminal in the foreground. */
@@ -51,9 +55,11 @@ export class Reporter {
     );
   }
 
-  /** Reports only with `--verbose` or `--json`. */
+  /** Reports only with `--verbose` or `--json`, and never with `--quiet`. */
   mention(text: string, happening: Happening): void {
-    if (this.isVerbose || this.#json) this.say(text, happening);
+    if (this.isVerbose || this.#json && !this.isQuiet) {
+      this.say(text, happening);
+    }
   }
 
   /** Reports only with `--verbose`. */
