@@ -277,6 +277,7 @@ function readErrand(name: string, said: Said): Errand {
     graceMs,
     onLost,
     label: readLabel(said) ?? labelFor(process.pid, basename(command[0])),
+    isSingleChild: said.has("single-child"),
     keepMs,
     keepFailed: said.has("keep-failed"),
     ...readWanted(said, name),

@@ -352,6 +352,7 @@ testFew([
     const offers = [
       [["o"], ["once"]],
       [["run", "--on"], ["--on-lost"]],
+      ...["run", "once"].map((name) => [[name, "--si"], ["--single-child"]]),
       ...["run", "once", "acquire"].map((name) => [[name, "--q"], ["--quiet"]]),
       [["run", "--on-lost", ""], ["stop", "ignore"]],
       [["run", "--ttl", ""], []],

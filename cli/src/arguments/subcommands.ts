@@ -110,6 +110,7 @@ const COMMAND: Record<string, Option> = {
     help: "time from SIGTERM to SIGKILL",
     preset: "5s",
   },
+  "single-child": { help: "signal the command first, the rest when it exits" },
   ...ACQUIRING,
 };
 
@@ -123,7 +124,6 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     more: [
       "Exits with the command's code, 75 if the lock is taken, or 76 if it is lost.",
       "The command receives LOCK_KEY, LOCK_FENCING_TOKEN and LOCK_DEADLINE_MS.",
-      "If the lock is lost, the command is stopped. --grace is at most --ttl / 3.",
     ],
     options: { ...COMMAND, "no-wait": NO_WAIT, ...SHARING, ...ANYWHERE },
     operands: ["KEY"],

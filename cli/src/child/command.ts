@@ -21,6 +21,7 @@ import {
   isStopped,
   ownGroup,
   type Process,
+  send,
   watchForNew,
   windows,
 } from "./processes.ts";
@@ -36,8 +37,10 @@ export interface Ending {
 /** A running command. */
 export interface Command {
   readonly exited: Promise<Ending>;
-  /** Passes a signal to all processes of the command. */
-  tell(signal: NodeJS.Signals): Delivery;
+  /** Whether the command itself has exited. Its other processes may still be running. */
+  hasExited(): boolean;
+  /** Passes a signal to all processes of the command, or only to the command itself. */
+  tell(signal: NodeJS.Signals, isForAll?: boolean): Delivery;
   /**
    * A signal to the whole job may be reported after the end of the command that it caused.
    * Waits a moment for that, if it matters: if the command has left processes behind.
@@ -136,12 +139,15 @@ export async function start(
   let isFinishing = false;
   let stopping: Promise<void> | undefined;
 
-  /** Passes a signal on to all processes that have not got it from the terminal. */
-  function tell(signal: NodeJS.Signals): Delivery {
+  /** Passes a signal on, except to the processes that have received it from the terminal. */
+  function tell(signal: NodeJS.Signals, isForAll: boolean = true): Delivery {
     const isFromTerminal = isAtTerminal && OF_THE_TERMINAL.includes(signal) &&
       isInForeground();
     const told = isFromTerminal ? ownGroup() : undefined;
-    return job.tell(signal, ({ group }) => group === told);
+    if (isForAll) return job.tell(signal, ({ group }) => group === told);
+    const signalled = job.find().filter(({ group }) => group === told);
+    if (signalled.some((one) => one.pid === pid)) return "sent";
+    return send(pid, signal);
   }
 
   async function stop(graceMs: number, onDenied: () => void): Promise<void> {
@@ -158,6 +164,7 @@ export async function start(
 
   return {
     exited: ended,
+    hasExited: () => hasEnded,
     tell,
     async waitForSignal() {
       // Among hundreds of processes, a search would add a third to a short run.

@@ -28,6 +28,8 @@ export interface Errand extends Wanted {
   readonly command: readonly string[];
   readonly graceMs: number;
   readonly onLost: "stop" | "ignore";
+  /** Whether the command's other processes get a signal only after the command has exited. */
+  readonly isSingleChild: boolean;
   /** For `once`: whether to do that also if the command fails. */
   readonly keepFailed: boolean;
 }
@@ -87,11 +89,16 @@ async function runUnder(
   }
   let wasToEnd = false;
   let isFinishing = false;
+  /** With `--single-child`: the signal that only the command itself has received so far. */
+  let withheld: NodeJS.Signals | undefined;
   signals.passOn((signal) => {
+    const isForAll = !errand.isSingleChild || command.hasExited();
+    // A request to stop must not be replaced by a later signal such as SIGUSR1.
+    if (!isForAll && (TO_END.includes(signal) || !wasToEnd)) withheld = signal;
     wasToEnd ||= TO_END.includes(signal);
     // Processes that a shell has started in the background ignore Ctrl-C.
     const sent = isFinishing && signal === "SIGINT" ? "SIGTERM" : signal;
-    if (command.tell(sent) !== "denied") return;
+    if (command.tell(sent, isForAll) !== "denied") return;
     reporter.say(
       `cannot send ${signal} to the command: ${OTHER_USER}`,
       { event: "denied", keys, signal },
@@ -134,6 +141,8 @@ async function runUnder(
   // What a command leaves in the background is on purpose, unless a signal ended it.
   if (wasToEnd || signal !== undefined) {
     isFinishing = true;
+    // After a loss, all processes have already received SIGTERM.
+    if (withheld !== undefined && stopped === undefined) command.tell(withheld);
     await command.finish((left) => {
       const held = "is held until all processes of the command have exited";
       const offersCtrlC = reporter.isWatched && hearsCtrlC();
