@@ -17,6 +17,7 @@ import {
 } from "./arguments/options.ts";
 import process from "./process.ts";
 import { programOf } from "./child/processes.ts";
+import { report } from "./terminal/report.ts";
 import { type Errand, run } from "./commands/run.ts";
 import { type Place, readPlaces } from "./servers/places.ts";
 import { connectTo } from "./servers/servers.ts";
@@ -32,7 +33,7 @@ import {
   SUBCOMMANDS,
   takesCommand,
 } from "./arguments/subcommands.ts";
-import { isTypo, jsonLine, redact, toLine } from "./terminal/text.ts";
+import { isTypo, redact, toLine } from "./terminal/text.ts";
 import { watch } from "./commands/watch.ts";
 
 /** The same as in deno.json and package.json, as a test checks. */
@@ -52,11 +53,7 @@ export async function main(args: readonly string[]): Promise<number> {
   } catch (error) {
     if (!(error instanceof Failure)) throw error;
     const { exitCode, message } = error;
-    stderr.write(
-      wantsJson(args)
-        ? jsonLine({ event: "failed", exitCode, message })
-        : `lock-cli: ${message}\n`,
-    );
+    report(message, { event: "failed", exitCode, message }, wantsJson(args));
     return exitCode;
   }
 }
@@ -128,20 +125,15 @@ async function dispatch(all: readonly string[]): Promise<number> {
     yes: said.has("yes"),
     limitMs: limitMs - (performance.now() - begunAt),
   };
-  switch (name) {
-    case "ls":
-      return await ls(servers, operand, view);
-    case "show":
-      return await show(servers, operand, view);
-    case "free":
-      return await free(servers, operand, view);
-    case "extend":
-      return await extend(servers, operand, token, ttlMs, view);
-    case "release":
-      return await release(servers, operand, token, view);
-    default:
-      return await watch(servers, operand, everyMs, view);
-  }
+  const handlers: Record<string, () => Promise<number>> = {
+    ls: () => ls(servers, operand, view),
+    show: () => show(servers, operand, view),
+    watch: () => watch(servers, operand, everyMs, view),
+    free: () => free(servers, operand, view),
+    extend: () => extend(servers, operand, token, ttlMs, view),
+    release: () => release(servers, operand, token, view),
+  };
+  return await handlers[name]();
 }
 
 /** What to call instead of the unknown command `name`. */

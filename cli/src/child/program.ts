@@ -29,12 +29,7 @@ function isFile(path: string): boolean {
 }
 
 function isExecutable(path: string): boolean {
-  try {
-    accessSync(path, constants.X_OK);
-    return true;
-  } catch {
-    return false;
-  }
+  return errorOf(() => accessSync(path, constants.X_OK)) === undefined;
 }
 
 /** The first line of a file, or its beginning. */
@@ -63,7 +58,8 @@ export function mayLackInterpreter(path: string): boolean {
 export function whyNot(program: string): Failure | undefined {
   const path = findProgram(program);
   if (path === undefined) {
-    const code = program.includes("/") ? errorOf(program) : "ENOENT";
+    const isPath = program.includes("/");
+    const code = isPath ? errorOf(() => statSync(program)) ?? "" : "ENOENT";
     return code === "ENOENT" || code === "ENAMETOOLONG"
       ? failure(
         program,
@@ -121,10 +117,11 @@ function failure(
   return new Failure(exitCode, `cannot run "${redact(program)}": ${why}`);
 }
 
-function errorOf(path: string): string {
+/** The code of the error that a system call fails with, or `undefined` if it succeeds. */
+function errorOf(call: () => unknown): string | undefined {
   try {
-    statSync(path);
-    return "";
+    call();
+    return undefined;
   } catch (error) {
     return (error as NodeJS.ErrnoException).code ?? "";
   }

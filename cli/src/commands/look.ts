@@ -19,6 +19,7 @@ import {
   heldMsOf,
   isEndless,
   nameOf,
+  report,
   showHolder,
 } from "../terminal/report.ts";
 import type { Servers } from "../servers/connected.ts";
@@ -109,11 +110,8 @@ async function hintAt(
   if (other === "") return false;
   const info = await inspectLock(servers.on, other).catch(() => undefined);
   if (!info?.held || info.isForeign) return false;
-  stderr.write(
-    json
-      ? jsonLine({ event: "hint", key: other })
-      : `lock-cli: did you mean "${plain(other)}"? That lock is held\n`,
-  );
+  const text = `did you mean "${plain(other)}"? That lock is held`;
+  report(text, { event: "hint", key: other }, json);
   return true;
 }
 
@@ -259,10 +257,8 @@ export function tableOf(locks: readonly LockInfo[], width: number): string[] {
       : showDuration(info.remainingMs),
     info.waiting === undefined ? "" : `${info.waiting}`,
   ]);
-  return table([["KEY", "HOLDER", "HELD", "LEFT", "QUEUE"], ...rows], width, [
-    0,
-    1,
-  ]);
+  const header = ["KEY", "HOLDER", "HELD", "LEFT", "QUEUE"];
+  return table([header, ...rows], width, [0, 1]);
 }
 
 export function page(info: LockInfo): string[] {

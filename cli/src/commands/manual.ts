@@ -19,10 +19,10 @@ import {
 } from "../lock/hold.ts";
 import { setLease } from "../lock/lease.ts";
 import { ask } from "../servers/unavailable.ts";
-import { Reporter, type Verbosity } from "../terminal/report.ts";
+import { report, Reporter, type Verbosity } from "../terminal/report.ts";
 import { cleanUp, type Servers } from "../servers/connected.ts";
 import { Signals } from "../child/signals.ts";
-import { print, stderr } from "../terminal/streams.ts";
+import { print } from "../terminal/streams.ts";
 import { jsonLine } from "../terminal/text.ts";
 
 /** The length of the random part at the start of an owner. */
@@ -135,10 +135,7 @@ function conclude(
   const why = verdict === "taken"
     ? "someone else holds the lock"
     : "the lock has expired or was released";
-  stderr.write(
-    json
-      ? jsonLine({ event: "lost", keys: [key], reason })
-      : `lock-cli: ${quoted([key])} is not held by that token: ${why}\n`,
-  );
+  const text = `${quoted([key])} is not held by that token: ${why}`;
+  report(text, { event: "lost", keys: [key], reason }, json);
   return EXIT.lost;
 }

@@ -138,7 +138,8 @@ export class Waiting {
     const { key, place } = event;
     this.#position = place;
     this.#key = key;
-    if (this.#reporter.isLive) return;
+    // The redrawn line already shows the position.
+    if (this.#reporter.isWatched && canRedraw()) return;
     this.#reporter.mention(
       `waiting for "${plain(key)}", position ${place}`,
       { event: "waiting", key, place },

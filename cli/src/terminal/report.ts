@@ -22,6 +22,11 @@ const REDRAW_MS = 500;
 /** How long `finish()` waits at most, as stderr may be blocked. */
 const FINISH_MS = 100;
 
+/** Writes one message to stderr: `text`, or `event` with `--json`. */
+export function report(text: string, event: Happening, json: boolean): void {
+  stderr.write(json ? jsonLine(event) : `lock-cli: ${text}\n`);
+}
+
 /** Reports the events of one call, as text or as lines of JSON. */
 export class Reporter {
   readonly #json: boolean;
@@ -42,17 +47,10 @@ export class Reporter {
     return !this.#json && stderr.isTTY === true && isInForeground();
   }
 
-  /** Whether that terminal can redraw a line. */
-  get isLive(): boolean {
-    return this.isWatched && canRedraw();
-  }
-
   /** Always reports. */
   say(text: string, happening: Happening): void {
     this.endLine();
-    stderr.write(
-      this.#json ? jsonLine(happening) : `lock-cli: ${text}\n`,
-    );
+    report(text, happening, this.#json);
   }
 
   /** Reports only with `--verbose` or `--json`, and never with `--quiet`. */
