@@ -2,7 +2,7 @@
 
 /** Exit codes, from sysexits.h where it has one. */
 export const EXIT = {
-  /** Nobody holds the lock. */
+  /** Nobody holds the lock, or `forget` found no result. */
   notHeld: 1,
   /** Wrong usage. */
   usage: 64,

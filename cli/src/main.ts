@@ -6,6 +6,7 @@ import { EXIT, Failure, misused } from "./failure.ts";
 import { helpOf } from "./arguments/help.ts";
 import { labelFor, LONGEST_LABEL, type Wanted } from "./lock/hold.ts";
 import { passesDescriptors } from "./child/inherited.ts";
+import { forget } from "./commands/forget.ts";
 import { free, ls, show } from "./commands/look.ts";
 import { after } from "./timers.ts";
 import { acquire, extend, release } from "./commands/manual.ts";
@@ -130,6 +131,7 @@ async function dispatch(all: readonly string[]): Promise<number> {
     show: () => show(servers, operand, view),
     watch: () => watch(servers, operand, everyMs, view),
     free: () => free(servers, operand, view),
+    forget: () => forget(servers, operand, view),
     extend: () => extend(servers, operand, token, ttlMs, view),
     release: () => release(servers, operand, token, view),
   };

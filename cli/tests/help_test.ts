@@ -352,6 +352,8 @@ testFew([
     const offers = [
       [["o"], ["once"]],
       [["run", "--on"], ["--on-lost"]],
+      [["fo"], ["forget"]],
+      [["forget", "--j"], ["--json"]],
       ...["run", "once"].map((name) => [[name, "--si"], ["--single-child"]]),
       ...["run", "once", "acquire"].map((name) => [[name, "--q"], ["--quiet"]]),
       [["run", "--on-lost", ""], ["stop", "ignore"]],
@@ -365,6 +367,7 @@ testFew([
     }
     const keys = [
       [["free", "d"], "dep:1"],
+      [["forget", "d"], "dep:1"],
       [["free", "a["], "a[b"],
       // Bash takes a colon for the end of a word.
       [["free", "dep", ":", ""], "1"],

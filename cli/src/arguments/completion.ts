@@ -47,7 +47,7 @@ ${cases("        ")}
       esac ;;
     *)
       case "$name" in
-        show|watch|free|run|once|acquire|extend|release)
+        show|watch|free|forget|run|once|acquire|extend|release)
           # As a pattern that matches what was typed, and not for long.
           cur="$(printf %s "$cur" | sed 's/[][*?\\\\]/\\\\&/g')"
           offer="$(${NAME} ls -q --limit 1s "$cur*" 2>/dev/null)" ;;

@@ -234,6 +234,13 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     },
     operands: ["KEY"],
   },
+  forget: {
+    usage: "KEY",
+    help: "remove a result that once() has stored",
+    more: ["Exits with 1 if there is no result. The lock stays as it is."],
+    options: ANYWHERE,
+    operands: ["KEY"],
+  },
   completion: {
     usage: "bash|zsh",
     help: "print a shell completion script",

@@ -32,6 +32,7 @@ import {
   showDuration,
   showSince,
   table,
+  toLine,
 } from "../terminal/text.ts";
 import { after } from "../timers.ts";
 
@@ -93,6 +94,7 @@ export async function show(
   const info = await stateOf(servers, key);
   if (json) print(jsonLine(info));
   else print(`${page(info).join("\n")}\n`);
+  if (!json) hintAtForget(info);
   if (!info.held) await hintAt(servers, key, json);
   return info.held ? 0 : EXIT.notHeld;
 }
@@ -113,6 +115,13 @@ async function hintAt(
   const text = `did you mean "${plain(other)}"? That lock is held`;
   report(text, { event: "hint", key: other }, json);
   return true;
+}
+
+/** Points to `forget` if the key has a stored result, because `free` doesn't remove that. */
+function hintAtForget({ key, resultMs }: LockInfo): void {
+  if (resultMs === undefined) return;
+  const command = `lock-cli forget ${toLine([key])}`;
+  stderr.write(`lock-cli: to remove the stored result, use \`${command}\`\n`);
 }
 
 /** Releases one lock by force, after a confirmation. */
@@ -146,6 +155,7 @@ export async function free(
   else if (freed) print(`freed ${name}, which was held by ${holder}\n`);
   else if (before.held) print(`${name} was already released by its holder\n`);
   else print(`nobody holds ${name}\n`);
+  if (!json) hintAtForget(before);
   if (!before.held) await hintAt(servers, key, json);
   return freed ? 0 : EXIT.notHeld;
 }
