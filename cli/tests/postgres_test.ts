@@ -11,8 +11,8 @@ import { execFileSync } from "node:child_process";
 import { chmodSync, chownSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 
-import { withLock } from "@dreamer/utils/lock";
-import { postgres } from "@dreamer/utils/lock/postgres";
+import { acquireLock, withLock } from "@dreamer/utils/lock";
+import { guard, postgres } from "@dreamer/utils/lock/postgres";
 import { pgKind } from "../../tests/support/postgres_clients.ts";
 import {
   type PostgresServer,
@@ -74,6 +74,36 @@ function refusalOfPooler(message: string): Buffer {
 }
 
 testFew([
+  [
+    "ls, show and free say that a guarded transaction keeps a lock",
+    async () => {
+      await using db = await pgKind.open(server.url);
+      const on = postgres(db.client);
+      const lock = await acquireLock(on, "guarded", { label: "web-3" });
+      await db.transaction(async (tx, query) => {
+        await guard(tx, lock);
+        const [{ pid }] = await query("SELECT pg_backend_pid() AS pid");
+        const advice = "an open transaction keeps the lock; to roll it back, " +
+          `run SELECT pg_terminate_backend(${pid});`;
+        const free = await ask("free", "guarded", "--yes");
+        assertEquals(
+          [free.code, free.stdout],
+          [75, `ended the lease of "guarded", but ${advice}\n`],
+        );
+        const show = await ask("show", "guarded");
+        assertEquals(show.code, 0);
+        assertMatch(show.stdout, /^holder +web-3$/m);
+        assertStringIncludes(show.stdout, advice);
+        const ls = await ask("ls", "guard*");
+        assertMatch(ls.stdout, /^guarded +web-3 .* in transaction /m);
+        const { stdout } = await ask("free", "guarded", "--yes", "--json");
+        const { freed, guardPid } = JSON.parse(stdout);
+        assertEquals([freed, guardPid], [false, pid]);
+      });
+      assertEquals((await ask("show", "guarded")).code, 1);
+    },
+  ],
+
   ["run holds a lock that ls, show, watch and free know", async () => {
     const { port } = server;
     await using holder = await holdOn(env, ["run", "a", "--label", "web-1"]);

@@ -20,6 +20,7 @@ import {
   isEndless,
   nameOf,
   report,
+  showGuard,
   showHolder,
 } from "../terminal/report.ts";
 import type { Servers } from "../servers/connected.ts";
@@ -151,6 +152,16 @@ export async function free(
   // The waiters of a quorum may be on a server that has not answered yet.
   if (freed) await releaseAll(servers.on);
   const [name, holder] = [`"${plain(key)}"`, showHolder(before)];
+  // A transaction can also have started while the user was confirming.
+  const mayBeGuarded = freed && servers.on.name === "postgres";
+  const state = mayBeGuarded ? await stateOf(servers, key) : undefined;
+  if (state?.isGuarded && state.remainingMs === 0) {
+    const { label, isGuarded, guardPid } = state;
+    if (json) {
+      print(jsonLine({ key, freed: false, label, isGuarded, guardPid }));
+    } else print(`ended the lease of ${name}, but ${showGuard(state)}\n`);
+    return EXIT.taken;
+  }
   if (json) print(jsonLine({ key, freed, label: before.label }));
   else if (freed) print(`freed ${name}, which was held by ${holder}\n`);
   else if (before.held) print(`${name} was already released by its holder\n`);
@@ -262,7 +273,9 @@ export function tableOf(locks: readonly LockInfo[], width: number): string[] {
     plain(info.key),
     nameOf(info),
     heldFor(info),
-    info.remainingMs === undefined
+    info.isGuarded
+      ? "in transaction"
+      : info.remainingMs === undefined
       ? "no expiry"
       : showDuration(info.remainingMs),
     info.waiting === undefined ? "" : `${info.waiting}`,
@@ -286,7 +299,8 @@ export function page(info: LockInfo): string[] {
   if (heldMs !== undefined) {
     rows.push(["held", `${showDuration(heldMs)}, since ${showSince(heldMs)}`]);
   }
-  if (held) {
+  if (info.isGuarded) rows.push(["guarded", showGuard(info)]);
+  if (held && !(info.isGuarded && remainingMs === 0)) {
     rows.push([
       "remaining",
       remainingMs === undefined

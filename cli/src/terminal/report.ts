@@ -109,7 +109,16 @@ export function showHolder(info: LockInfo | undefined): string {
   if (info === undefined || !info.held) return "somebody";
   const who = nameOf(info);
   const heldMs = heldMsOf(info);
-  return heldMs === undefined ? who : `${who} for ${showDuration(heldMs)}`;
+  const time = heldMs === undefined ? "" : ` for ${showDuration(heldMs)}`;
+  return who + time + (info.isGuarded ? " in an open transaction" : "");
+}
+
+/** Explains how to end the guarded transaction that keeps a lock. */
+export function showGuard({ guardPid }: LockInfo): string {
+  const how = guardPid === undefined
+    ? "find its pid in pg_stat_activity, and run SELECT pg_terminate_backend(pid);"
+    : `run SELECT pg_terminate_backend(${guardPid});`;
+  return `an open transaction keeps the lock; to roll it back, ${how}`;
 }
 
 /** The same with the time of day at which it acquired the lock. */
