@@ -1,26 +1,56 @@
-/** Tracks whether a request for an entry can still reach the server, and grant the lock again. */
+/**
+ * Records what this process has sent for an entry. The state machine reads this record, and
+ * `queue_commands.ts` updates it through its methods.
+ */
 
-/** The requests that were sent with the owner of one entry. */
+import type { Moment } from "../util/clock.ts";
+
+/** The requests that were sent with one owner. */
 export class EntryRequests {
-  /** Called when the requests become settled. */
-  onSettled: (() => void) | undefined;
+  /** When the first request was sent. No lease can have started earlier. */
+  firstSentAt: Moment | undefined;
+  /** The reply to the last request, until a reply arrives. */
+  pendingReply: Promise<unknown> | undefined;
+  /** The number of the last request: see `backlog.ts`. */
+  lastNumber = 0;
+  /** The release of the entry's lock, once it has been sent. */
+  release: Promise<unknown> | undefined;
   #pending = 0;
   #mayBeDelayed = false;
+  #onSettled: (() => void) | undefined;
 
   /** Whether every request has had its reply, and no copy of one can still be on its way. */
   get areSettled(): boolean {
     return this.#pending === 0 && !this.#mayBeDelayed;
   }
 
-  /** Counts a request that is being sent. */
-  begin(): void {
+  /** Calls `listener` when the requests become settled. It replaces any earlier listener. */
+  whenSettled(listener: () => void): void {
+    this.#onSettled = listener;
+  }
+
+  /** Counts a request that is about to be sent. */
+  begin(sentAt: Moment): void {
+    this.firstSentAt ??= sentAt;
     this.#pending++;
+  }
+
+  /** Records the reply that the last request is waiting for. */
+  expect(reply: Promise<unknown>, number: number): void {
+    this.pendingReply = reply;
+    this.lastNumber = number;
   }
 
   /** Stops counting a request. `mayBeDelayed` means that it got no reply, or was sent twice. */
   end(mayBeDelayed: boolean): void {
+    this.pendingReply = undefined;
     this.#pending--;
     this.#mayBeDelayed ||= mayBeDelayed;
-    if (this.areSettled) this.onSettled?.();
+    if (this.areSettled) this.#onSettled?.();
+  }
+
+  /** Records the release of the entry's lock, and returns it. */
+  noteRelease<T>(release: Promise<T>): Promise<T> {
+    return this.release = release;
   }
 }

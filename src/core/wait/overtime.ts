@@ -40,8 +40,8 @@ export class Overtime {
    * Records a grant to `entry` as too late, if the entry was withdrawn without holding the lock.
    */
   noteGrant(key: string, entry: QueueEntry, now: number): void {
-    const { owner, state, releasing } = entry;
-    if (state !== "over" || releasing !== undefined) return;
+    const { owner, state, requests } = entry;
+    if (state !== "over" || requests.release !== undefined) return;
     for (const [other, { until }] of this.#missed) {
       if (until > now) break;
       this.#missed.delete(other);

@@ -98,7 +98,7 @@ test(`few waiters get the same overtime, even if there is little room for it (se
   const overtime = new Overtime(randomOf(SEED));
   overtime.roundTripMs = 100;
   for (const owner of ["a", "b"]) {
-    overtime.noteGrant("k", { owner, state: "over" } as never, 0);
+    overtime.noteGrant("k", { owner, state: "over", requests: {} } as never, 0);
   }
   const waiters = Array.from(
     { length: 1_000 },

@@ -60,8 +60,13 @@ test("a request that got no reply for a whole lease trusts no notification", asy
 });
 
 test("a request without a reply is not repeated just because others ask", () => {
-  const entry = { isNotifiable: true, answered: {}, nextAskAt: 100 };
+  const entry = {
+    isNotifiable: true,
+    answered: {},
+    nextAskAt: 100,
+    requests: {},
+  };
   assertEquals(goesAlong(entry as never, 0), true);
-  const asking = Promise.resolve();
-  assertEquals(goesAlong({ ...entry, asking } as never, 0), false);
+  const requests = { pendingReply: Promise.resolve() };
+  assertEquals(goesAlong({ ...entry, requests } as never, 0), false);
 });

@@ -46,8 +46,7 @@ function begin(changes: {
   /** The server puts the present entry into its queue. */
   const queued = (now: number, leftMs = 30_000, serverTime = 5e6 + now) => {
     const entry = queue.entry!;
-    entry.firstAskedAt ??= at(now);
-    entry.mayBeThere = true;
+    entry.requests.begin(at(now));
     return feed(now, {
       ...{ type: "queued", entry, askedAt: at(now), serverTime },
       ...{ ticket: 7, position: 1, retryAfterMs: leftMs, isExternal: false },
@@ -91,7 +90,7 @@ test("the first waiter of a quiet process makes a plain attempt, and then waits"
 test("a plain attempt without a reply is given up for a request of another owner", () => {
   const { queue, join, feed, granted } = begin({ isQuiet: () => true });
   const { entry } = only(join(0).did, "ask");
-  entry.mayBeThere = true;
+  entry.requests.begin(at(0));
   const { owner } = entry;
   assertEquals(feed(1, { type: "resync" }), [], "its answer is to come");
   const [withdrawn, asked] = feed(1_200, { type: "tick" });
@@ -181,7 +180,7 @@ function held(ttlMs = TTL_MS, waiter: Partial<Waiter> = {}) {
   const it = begin();
   it.join(0, { ttlMs });
   const entry = it.queue.entry!;
-  entry.firstAskedAt = at(0);
+  entry.requests.begin(at(0));
   const grant = { type: "granted", entry, askedAt: at(0), leftMs: ttlMs };
   const { lease } = only(it.feed(0, grant as QueueEvent<Waiter>), "grant");
   it.join(1, { ttlMs, ...waiter });
@@ -391,7 +390,7 @@ test("a request that has yet to replace another is not replaced itself", () => {
   queued(0);
   process.isNotifiable = false;
   const { entry } = only(feed(10, { type: "resync" }), "ask");
-  entry.mayBeThere = true;
+  entry.requests.begin(at(0));
   process.isNotifiable = true;
   assertStrictEquals(only(feed(20, { type: "resync" }), "ask").entry, entry);
   const next = only(queued(30), "ask").entry;
@@ -408,7 +407,7 @@ test("a release does not enqueue a request that has yet to replace another", () 
   only(feed(15, { type: "tick" }), "ask");
   queued(16);
   const { entry } = only(feed(20, { type: "leave", waiter }), "ask");
-  entry.mayBeThere = true;
+  entry.requests.begin(at(0));
   // The question had no answer, and the timer to repeat it is late.
   const now = entry.nextAskAt;
   const did = feed(now, { type: "released", entry: held, lease: undefined });
@@ -439,7 +438,7 @@ test("a lease that is over for its holder is not passed on", () => {
   // Half of the lease is for stopping, and as much has passed before the answer.
   const { waiter } = join(0, { graceMs: TTL_MS / 2 });
   const entry = queue.entry!;
-  entry.firstAskedAt = at(0);
+  entry.requests.begin(at(0));
   const late = (now: number) => granted(now, entry, now - TTL_MS * 0.495);
   assertEquals(types(late(TTL_MS)), []);
   assertStrictEquals(queue.waiters[0], waiter);
