@@ -1,8 +1,7 @@
 /** The library's timers work on older runtimes and after a stall. */
 import { assertEquals } from "@std/assert";
 
-import { lookAfter, systemClock } from "../../../../src/core/util/clock.ts";
-import { FakeClock } from "../../../support/fake_clock.ts";
+import { systemClock } from "../../../../src/core/util/clock.ts";
 import { test } from "../../../support/test.ts";
 
 test("numeric timers, as in Deno before 2.8, don't keep the process alive", () => {
@@ -27,17 +26,4 @@ test("numeric timers, as in Deno before 2.8, don't keep the process alive", () =
     if (!isDeno) delete world.Deno;
   }
   assertEquals([unrefed, cleared], [[7], [7]]);
-});
-
-test("after a stall, a shared timer is checked only after replies have been read", async () => {
-  const clock = new FakeClock();
-  const order: string[] = [];
-  const end = lookAfter(clock, () => 0, () => order.push("look"));
-  // Runs in the same turn of the event loop, before anything is read.
-  clock.setTimer(() => order.push("timer"), 300);
-  clock.stall(1_000);
-  await clock.advance(0);
-  assertEquals(order, ["timer", "look"]);
-  end();
-  assertEquals(clock.pending, 0);
 });

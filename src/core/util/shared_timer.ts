@@ -1,0 +1,75 @@
+/** One timer that serves many locks or calls, so that none of them pays for a timer of its own. */
+
+import { type Clock, whenLate } from "./clock.ts";
+
+/** How often a backup checks that the timer is still alive. */
+const BACKUP_MS = 250;
+
+const doNothing = () => {};
+
+/** A timer that can be moved. It notices fake timers, and can be backed up. */
+export class SharedTimer {
+  /** When the timer fires, on the monotonic clock. */
+  #dueAt = Infinity;
+  readonly #clock: Clock;
+  readonly #fire: () => void;
+  readonly #schedule: typeof whenLate;
+  /** `clock.timers` when the timer was set. */
+  #timers: unknown;
+  #cancel = doNothing;
+
+  /**
+   * @param fire Does the work. It has to set the timer again, if only to `Infinity`.
+   * @param schedule Starts a single timer. By default, the process reads the replies that arrived
+   * during a stall before `fire` is called.
+   */
+  constructor(clock: Clock, fire: () => void, schedule = whenLate) {
+    this.#clock = clock;
+    this.#fire = fire;
+    this.#schedule = schedule;
+  }
+
+  get dueAt(): number {
+    return this.#dueAt;
+  }
+
+  /** Whether the timer will never fire, because fake timers were installed or removed since. */
+  get isStale(): boolean {
+    return this.#timers !== this.#clock.timers;
+  }
+
+  /** Whether the timer has to be set again in order to fire by the time `at`. */
+  isTooLateFor(at: number): boolean {
+    return at < this.#dueAt || this.isStale;
+  }
+
+  /**
+   * Moves the timer to the time `at`, or stops it if that is `Infinity`.
+   *
+   * @param isAwaited Whether the timer keeps the process alive.
+   */
+  set(at: number, isAwaited = false, now?: number): void {
+    this.#cancel();
+    this.#dueAt = at;
+    this.#timers = this.#clock.timers;
+    if (at === Infinity) return void (this.#cancel = doNothing);
+    const ms = Math.max(0, at - (now ?? this.#clock.now()));
+    this.#cancel = this.#schedule(this.#clock, this.#fire, ms, isAwaited);
+  }
+
+  /**
+   * Backs the timer up with one that belongs to the caller, until the returned function is called.
+   * Some platforms cancel a timer when the request that set it finishes: see `Clock.endsTimers`.
+   */
+  backUp(): () => void {
+    let cancel = doNothing;
+    const next = () => {
+      cancel = whenLate(this.#clock, () => {
+        next();
+        if (this.#clock.now() > this.#dueAt + BACKUP_MS / 2) this.#fire();
+      }, BACKUP_MS);
+    };
+    next();
+    return () => cancel();
+  }
+}

@@ -1,0 +1,44 @@
+/** A shared timer can be moved, notices fake timers, and has a backup. */
+import { assertEquals } from "@std/assert";
+
+import { SharedTimer } from "../../../../src/core/util/shared_timer.ts";
+import { FakeClock } from "../../../support/fake_clock.ts";
+import { test } from "../../../support/test.ts";
+
+test("a timer fires only at the last time that it was set to", async () => {
+  const clock = new FakeClock();
+  const firedAt: number[] = [];
+  const timer = new SharedTimer(clock, () => firedAt.push(clock.now()));
+  timer.set(100);
+  timer.set(300);
+  await clock.advance(1_000);
+  assertEquals(firedAt, [300]);
+});
+
+test("a timer has to be set again once fake timers have replaced its own", () => {
+  const clock = Object.assign(new FakeClock(), { timers: "real" });
+  const timer = new SharedTimer(clock, () => {});
+  timer.set(100);
+  assertEquals([timer.isTooLateFor(50), timer.isTooLateFor(200)], [
+    true,
+    false,
+  ]);
+  clock.timers = "fake";
+  assertEquals(timer.isTooLateFor(200), true);
+});
+
+test("after a stall, the backup of a dead timer fires once replies have been read", async () => {
+  const clock = new FakeClock();
+  const order: string[] = [];
+  const neverFire = () => () => {};
+  const timer = new SharedTimer(clock, () => order.push("backup"), neverFire);
+  timer.set(0);
+  const end = timer.backUp();
+  // This runs in the same turn of the event loop, before anything is read.
+  clock.setTimer(() => order.push("timer"), 300);
+  clock.stall(1_000);
+  await clock.advance(0);
+  assertEquals(order, ["timer", "backup"]);
+  end();
+  assertEquals(clock.pending, 0);
+});
