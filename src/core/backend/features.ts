@@ -1,0 +1,183 @@
+/** Defines the optional members with which a backend supports more than exclusive locks. */
+
+import type { Clock } from "../util/clock.ts";
+import type { LockEvent } from "../common/events.ts";
+import type {
+  Claim,
+  Grant,
+  Hold,
+  Refusal,
+  Standing,
+  Verdict,
+} from "./claim.ts";
+import type { Debouncer } from "./debouncer.ts";
+import type { Results } from "./results.ts";
+import type { ServerQueue } from "./server_queue.ts";
+
+/** The members that describe a backend's process and the state of its client. */
+export interface ClientHooks {
+  /** The clock for leases and timers. Default: the machine's clock. */
+  readonly clock?: Clock | undefined;
+  /** Whether the backend runs inside this process, so that its calls need no time limit. */
+  readonly isLocal?: boolean | undefined;
+  /** Receives the events of all locks on this backend. */
+  readonly onEvent?: ((event: LockEvent) => void) | undefined;
+  /** The default label for locks that have none of their own. */
+  readonly label?: string | undefined;
+  /** Returns whether the client was closed. */
+  isClosed?: (() => boolean) | undefined;
+  /**
+   * Returns why the client has no connection, such as `ECONNREFUSED`, or an empty string if the
+   * reason is unknown. Returns `undefined` if the client is connected.
+   */
+  disconnected?: (() => string | undefined) | undefined;
+  /**
+   * Returns the message for a call that timed out, if the cause may be the client rather than the
+   * server. `when` is the time limit in words, such as `in 5000 ms`.
+   */
+  describeTimeout?: ((when: string) => string | undefined) | undefined;
+  /**
+   * Calls `listener` each time the client reconnects, because the server may have lost some locks.
+   * Returns a function that removes the listener.
+   */
+  onReconnect?: ((listener: () => void) => () => void) | undefined;
+  /**
+   * A number that changes whenever the client may have sent requests a second time, usually after a
+   * reconnect. The first copy of such a request can still arrive later, and grant a lock again.
+   */
+  readonly resendCount?: number | undefined;
+  /**
+   * Resolves when the work of all `discard()` calls is done. With `limitMs`, it resolves after that
+   * time at the latest, and sooner if the server is unresponsive.
+   */
+  discarded?: ((limitMs?: number) => Promise<unknown>) | undefined;
+  /**
+   * Returns a name that two keys share only if they are certain to be on the same server. Keys with
+   * different names are renewed and enqueued by separate calls. Without this method, one call can
+   * contain any keys.
+   */
+  shardOf?: ((key: string) => string) | undefined;
+}
+
+/** The members that options and functions such as `waitMs`, `permits` and `once()` build on. */
+export interface LockFeatures {
+  // Waiting in order, without polling.
+
+  /** The server's wait queues. */
+  readonly queue?: ServerQueue | undefined;
+  /** Finds out whether the server has queues, if that isn't known yet. It may probe `key`. */
+  findQueue?: ((key?: string) => Promise<ServerQueue | undefined>) | undefined;
+
+  // Changing a lease.
+
+  /**
+   * Makes the lease expire `ttlMs` from now, which may be sooner than before, and returns the new
+   * state. A delayed duplicate of the command must change nothing. Without this method, the library
+   * uses `extend()`.
+   */
+  shorten?: ((claim: Claim) => Promise<Standing>) | undefined;
+  /**
+   * Adds `byMs`, which may be negative, to the rest of the lease, and returns the new state. It
+   * must be safe to send twice. If no time would be left, it changes nothing and returns a `leftMs`
+   * of 0.
+   */
+  prolong?: ((hold: Hold, byMs: number) => Promise<Standing>) | undefined;
+
+  // Handing a lock to another process: `toJSON()` and `resume()`.
+
+  /** Gives the lock another owner, without changing its lease. */
+  rename?: ((hold: Hold, owner: string) => Promise<Verdict>) | undefined;
+
+  // Several holders: `permits` and `shared`.
+
+  /**
+   * Acquires a lock that others can hold concurrently. The number after the `&` in the owner is the
+   * number of permits, and a bare `&` means no limit. All other operations on such a lock use the
+   * ordinary members.
+   *
+   * @param isFenced Whether to issue a fencing token.
+   */
+  tryAcquireShared?:
+    | ((claim: Claim, isFenced: boolean) => Promise<Grant | Refusal>)
+    | undefined;
+
+  // Several keys in one step.
+
+  /**
+   * Acquires several keys atomically, with a fencing token for each if `isFenced` is true. A key
+   * that has waiters counts as taken. Returns a grant for each key, or one refusal.
+   */
+  tryAcquireAll?:
+    | ((
+      claims: readonly Claim[],
+      isFenced: boolean,
+    ) => Promise<readonly Grant[] | Refusal>)
+    | undefined;
+  /** Returns whether `tryAcquireAll()` works for these keys. Omit it if any keys work. */
+  areTogether?: ((keys: readonly string[]) => boolean) | undefined;
+
+  // Fencing tokens.
+
+  /** Like `tryAcquire()`, but also issues a fencing token in the same round trip. */
+  tryAcquireFenced?: ((claim: Claim) => Promise<Grant | Refusal>) | undefined;
+  /** Writes `value`, unless a greater token has been used for `key`. Returns whether it wrote. */
+  writeFenced?: ((write: FencedWrite) => Promise<boolean>) | undefined;
+
+  // Replicas.
+
+  /**
+   * In a Cluster, returns a name for the master that has `key`, as far as the client knows. The
+   * library throttles calls and confirms locks separately for each master.
+   */
+  masterOf?: ((key: string) => string | undefined) | undefined;
+  /**
+   * Makes each lock that is still held expire `ttlMs` from now, and waits up to `ms` for `replicas`
+   * replicas to confirm that. The wait delays other commands on the same connection.
+   *
+   * @returns How many replicas confirmed, or the verdict if one of the locks is no longer held.
+   */
+  confirm?:
+    | ((
+      claims: readonly Claim[],
+      replicas: number,
+      ms: number,
+    ) => Promise<number | Exclude<Verdict, "done">>)
+    | undefined;
+
+  // Functions that run once.
+
+  /** The store for the results of `once()`. */
+  readonly results?: Results | undefined;
+  /** Debounces calls across processes. */
+  readonly debouncer?: Debouncer | undefined;
+}
+
+/** The members with which a backend serves as one server of a quorum. */
+export interface QuorumMember {
+  /**
+   * When it last sent a reply that led to a follow-up request, on its
+   * backend's clock. The server's timeout counts from that time.
+   */
+  readonly heardAt?: number | undefined;
+  /** Like `release()`, but may reserve the lock for the waiter whose turn it is. */
+  releaseAsMember?: ((hold: Hold) => Promise<Verdict>) | undefined;
+  /** Called when the waiter whose turn it is stops trying for `key`. */
+  endTurn?: ((key: string) => void) | undefined;
+  /**
+   * Raises the key's last fencing token to at least `token`, if the lock
+   * is still held. This makes all servers remember the same token.
+   */
+  raiseFence?: ((hold: Hold, token: number) => Promise<Verdict>) | undefined;
+}
+
+/** A write that the server rejects if a later holder has already written. */
+export interface FencedWrite {
+  /** The key to write to. */
+  readonly key: string;
+  /** The string to write. */
+  readonly value: string;
+  /** The writer's fencing token. */
+  readonly fencingToken: number;
+  /** How long to keep the value and its token, in milliseconds. Default: forever. */
+  readonly ttlMs?: number | undefined;
+}

@@ -1,0 +1,102 @@
+/** Defines the optional members with which a backend shows, lists and frees locks. */
+
+import type { LockBackendError } from "../common/errors.ts";
+import type { Hold } from "./claim.ts";
+import type { WaitingOwner } from "./server_queue.ts";
+
+/** Shows that a holder has an open transaction that `guard()` has bound to the lock. */
+export interface GuardInfo {
+  /**
+   * `true` if such a transaction keeps the lock. Nobody else can acquire the lock until it ends, even
+   * after the lease has expired or the lock was released by force.
+   */
+  isGuarded?: boolean;
+  /**
+   * The process ID of that transaction's session on the PostgreSQL server, if your role may see it.
+   * `SELECT pg_terminate_backend(pid)` ends the session, and rolls the transaction back.
+   */
+  guardPid?: number;
+}
+
+/** One of several holders of a lock. */
+export interface Holder extends Readonly<GuardInfo> {
+  /** The holder's owner. */
+  readonly owner: string;
+  /** The rest of the holder's lease, in milliseconds. */
+  readonly leftMs: number;
+  /** How long the holder has had the lock, in milliseconds, if that is known. */
+  readonly heldMs?: number | undefined;
+}
+
+/** The state of a key on a server. */
+export interface Entry extends Readonly<GuardInfo> {
+  /** The owner, or `undefined` if nobody holds the lock. */
+  readonly owner?: string | undefined;
+  /** The rest of the lease in milliseconds, or `undefined` if the key has no expiry. */
+  readonly leftMs?: number | undefined;
+  /** The first 100 holders, if the lock allows several. */
+  readonly holders?: readonly Holder[] | undefined;
+  /** The last fencing token issued for the key, if the server still has it. */
+  readonly fencingToken?: number | undefined;
+  /** How long the owner has held the lock, in milliseconds, if that is known. */
+  readonly heldMs?: number | undefined;
+  /** The number of requests in the wait queue, if that is known. */
+  readonly waiting?: number | undefined;
+  /** The first waiters, in the order of the queue. */
+  readonly line?: readonly WaitingOwner[] | undefined;
+  /** How much longer the result of `once()` is remembered, in milliseconds. */
+  readonly resultMs?: number | undefined;
+}
+
+/** How many holders, and how many waiters, `inspect()` returns at most. */
+export const MOST_SHOWN = 100;
+
+/** The members for `inspectLock()`, `listLocks()` and `forceRelease()`. */
+export interface Inspection {
+  /** Returns the state of a key, whoever holds it. */
+  inspect?: ((key: string) => Promise<Entry>) | undefined;
+  /**
+   * Like `inspect()`, for many keys in one call. A key that is not a lock gets an error instead of
+   * an entry. Without this method, the library inspects each key separately.
+   */
+  inspectAll?:
+    | ((
+      keys: readonly string[],
+    ) => Promise<readonly (Entry | LockBackendError)[]>)
+    | undefined;
+  /**
+   * Returns the keys of locks that have had a waiter for more than a second. It may also return
+   * keys that no longer have waiters. `listLocks()` needs it for its `waiting` option.
+   */
+  queued?: (() => Promise<readonly string[]>) | undefined;
+  /** Yields each key that matches a glob pattern at least once. */
+  scan?: ((pattern: string) => AsyncIterable<string>) | undefined;
+  /**
+   * Like `scan()`, but yields the keys in pages, as the server returns them. A page can be empty.
+   * Without this method, the library uses `scan()`.
+   *
+   * @param isForeignIncluded If `false`, the backend may leave out keys that other programs have
+   * set.
+   */
+  scanPages?:
+    | ((
+      pattern: string,
+      isForeignIncluded: boolean,
+    ) => AsyncIterable<readonly string[]>)
+    | undefined;
+  /**
+   * Releases a lock for all its holders. Returns whether the lock was held.
+   *
+   * @param isMeant Call this for each holder that the server reports, and leave the holder alone if
+   * it returns `false`. That happens once the call has timed out, because the holder may then be a
+   * later one.
+   */
+  forceRelease?:
+    | ((key: string, isMeant?: (owner: string) => boolean) => Promise<boolean>)
+    | undefined;
+  /**
+   * Releases the lock only if this owner holds it, and notifies the owner's process if possible.
+   * Returns whether the lock was held. Without this method, the library uses `release()`.
+   */
+  forceReleaseOwner?: ((hold: Hold) => Promise<boolean>) | undefined;
+}
