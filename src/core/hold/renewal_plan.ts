@@ -8,7 +8,7 @@ export interface HoldTerms extends Margin {
   /** Whether to renew the lock in the background. */
   readonly autoExtend: boolean;
   /** The longest time between two renewals. It applies if it is less than a third of the lease. */
-  readonly renewEveryMs?: number | undefined;
+  readonly maxRenewalPeriodMs?: number | undefined;
   /** After how many milliseconds the hold ends, however often the lock was renewed. */
   readonly maxHoldMs: number;
 }
@@ -33,6 +33,11 @@ export function endOf({ lease, terms }: RenewalPlan): number {
   return lease.asked.now + validMs(lease.ms, terms);
 }
 
+/** Returns the time between two renewals of a lease of `leaseMs`. */
+export function renewalPeriodMs(leaseMs: number, terms?: HoldTerms): number {
+  return Math.min(leaseMs / 3, terms?.maxRenewalPeriodMs ?? Infinity);
+}
+
 /** Returns a third of the lease. Retry pauses and time limits are fractions of this unit. */
 export function retryUnitMs({ lease, ttlMs }: RenewalPlan): number {
   return Math.min(lease.ms, ttlMs) / 3;
@@ -55,8 +60,7 @@ export function planRenewal(
     askedAt + validMs(ms, terms) < since + terms.maxHoldMs &&
     // Don't renew a key that has no expiry, because the renewal would give it one.
     lease.ms < Number.MAX_SAFE_INTEGER;
-  const periodMs = Math.min(ms / 3, terms.renewEveryMs ?? Infinity);
-  lock.renewAt = isWanted ? askedAt + periodMs : Infinity;
+  lock.renewAt = isWanted ? askedAt + renewalPeriodMs(ms, terms) : Infinity;
 }
 
 /**

@@ -1,5 +1,6 @@
 /** Tracks the current and earlier holders of each lock across the server's replies. */
 
+import { renewalPeriodMs } from "../../core/hold/renewal_plan.ts";
 import type { LockHolder } from "../../inspect.ts";
 import { holdersOf, type Row } from "../view.ts";
 
@@ -45,11 +46,8 @@ export interface Known {
 
 /** How many ended holds to remember for each lock. */
 const MOST_PAST = 20;
-/**
- * Holders renew after a third of the lease. If less than this fraction remains, the
- * holder has missed a renewal.
- */
-const OVERDUE = 0.55;
+/** A holder has missed a renewal if this many renewal periods have passed since its last one. */
+const OVERDUE_PERIODS = 1.35;
 
 /** Merges the server's latest reply into what is known about the lock. */
 export function learn(before: Known | undefined, row: SeenRow): Known {
@@ -96,7 +94,8 @@ function holdOf(
     endsAt,
     leaseMs,
     isRenewed,
-    isOverdue: isRenewed && remainingMs < leaseMs * OVERDUE,
+    isOverdue: isRenewed &&
+      leaseMs - remainingMs > OVERDUE_PERIODS * renewalPeriodMs(leaseMs),
     guard: holder.isGuarded ? { pid: holder.guardPid } : undefined,
   };
 }
