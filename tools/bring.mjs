@@ -154,6 +154,26 @@ export async function bringPostgres() {
   );
 }
 
+/** Installs PgBouncer, for the tests of a pooler in transaction mode. */
+export async function bringPgBouncer() {
+  if (findPgBouncer()) return;
+  if (which("apt-get")) {
+    await installByApt("pgbouncer");
+    // The package starts a service, which the tests don't use.
+    await asRoot("systemctl", ["disable", "--now", "pgbouncer"]);
+  } else if (process.platform === "darwin" && which("brew")) {
+    say("pgbouncer, by brew");
+    await run("brew", ["install", "pgbouncer"]);
+  }
+  if (findPgBouncer()) return;
+  throw new Error("PgBouncer is missing. Install it, and add it to PATH");
+}
+
+/** Returns the path of PgBouncer. Debian installs it outside the PATH of ordinary users. */
+export function findPgBouncer() {
+  return which("pgbouncer") ?? ["/usr/sbin/pgbouncer"].find(existsSync);
+}
+
 /** One at a time: a second apt-get fails while the first one runs. */
 let installing = Promise.resolve();
 const installByApt = (name) => installing = installing.then(() => apt(name));

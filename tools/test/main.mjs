@@ -31,6 +31,7 @@ const CONCURRENT_JOBS = isFull ? 1 : 3;
 const EXTRAS = {
   browser: bring.bringBrowser,
   workerd: bring.bringWorkerd,
+  pgbouncer: bring.bringPgBouncer,
   cliBinary: buildCliBinary,
 };
 

@@ -19,7 +19,7 @@ export const FOLDERS = {
   "tests/types": { tier: "quick", runtimes: ["bun"] },
 
   "tests/faults": { tier: "slow", runtimes: ["deno"] },
-  "tests/setups": { tier: "slow", runtimes: ["bun"] },
+  "tests/setups": { tier: "slow", runtimes: ["bun"], needs: ["pgbouncer"] },
   "cli/tests": { tier: "slow", runtimes: ["bun"], needs: ["cliBinary"] },
   "tests/timing": { tier: "slow", runtimes: ["bun"] },
   "tests/stress": { tier: "slow", runtimes: ["bun"] },
