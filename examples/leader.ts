@@ -21,8 +21,8 @@ const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
 });
 redis.on("error", (error) => console.error(error.message));
 const shutdown = new AbortController();
-process.once("SIGTERM", () => shutdown.abort());
-process.once("SIGINT", () => shutdown.abort());
+process.on("SIGTERM", () => shutdown.abort());
+process.on("SIGINT", () => shutdown.abort());
 
 /** Stands in for the leader's work, which must be safe to repeat after a crash. */
 async function startWhatIsDue(): Promise<void> {

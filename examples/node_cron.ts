@@ -40,5 +40,5 @@ async function stop(): Promise<void> {
   await task.stop();
   redis.disconnect();
 }
-process.once("SIGINT", stop);
-process.once("SIGTERM", stop);
+process.on("SIGINT", stop);
+process.on("SIGTERM", stop);
