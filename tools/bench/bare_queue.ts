@@ -23,13 +23,13 @@ export interface Subscriber {
 export type Hold = (inside: () => Promise<void> | void) => Promise<void>;
 
 /** Takes the lock, or enters the queue. The expiry only cleans up. */
-const TAKE = `if redis.call("SET", KEYS[1], ARGV[1], "NX", "PX", 60000) then
+const ACQUIRE = `if redis.call("SET", KEYS[1], ARGV[1], "NX", "PX", 60000) then
 return 1 end
 redis.call("RPUSH", KEYS[2], ARGV[1])
 return 0`;
 
 /** Grants it to the next waiter. An owner begins with its channel. */
-const PASS_ON = `local next = redis.call("LPOP", KEYS[2])
+const HAND_OVER = `local next = redis.call("LPOP", KEYS[2])
 if not next then return redis.call("DEL", KEYS[1]) end
 redis.call("SET", KEYS[1], next, "PX", 60000)
 return redis.call("PUBLISH", string.match(next, "^%S+"), next)`;
@@ -38,21 +38,21 @@ return redis.call("PUBLISH", string.match(next, "^%S+"), next)`;
 export class BareQueue {
   readonly #commands: Commands;
   readonly #channel: string;
-  readonly #take: string;
-  readonly #passOn: string;
+  readonly #acquireSha: string;
+  readonly #handOverSha: string;
   readonly #waiting = new Map<string, () => void>();
   #count = 0;
 
   private constructor(
     commands: Commands,
     channel: string,
-    take: string,
-    passOn: string,
+    acquireSha: string,
+    handOverSha: string,
   ) {
     this.#commands = commands;
     this.#channel = channel;
-    this.#take = take;
-    this.#passOn = passOn;
+    this.#acquireSha = acquireSha;
+    this.#handOverSha = handOverSha;
   }
 
   static async open(
@@ -60,10 +60,10 @@ export class BareQueue {
     subscriber: Subscriber,
   ): Promise<BareQueue> {
     const channel = `bench:queue:${crypto.randomUUID()}`;
-    const take = String(await commands.script("LOAD", TAKE));
-    const passOn = String(await commands.script("LOAD", PASS_ON));
-    const queue = new BareQueue(commands, channel, take, passOn);
-    subscriber.on("message", (_, owner) => queue.#granted(owner));
+    const acquireSha = String(await commands.script("LOAD", ACQUIRE));
+    const handOverSha = String(await commands.script("LOAD", HAND_OVER));
+    const queue = new BareQueue(commands, channel, acquireSha, handOverSha);
+    subscriber.on("message", (_, owner) => queue.#grant(owner));
     await subscriber.subscribe(channel);
     return queue;
   }
@@ -74,7 +74,7 @@ export class BareQueue {
       await this.#acquire(key);
       const during = inside();
       if (during) await during;
-      await this.#commands.evalsha(this.#passOn, 2, key, `${key}:line`);
+      await this.#commands.evalsha(this.#handOverSha, 2, key, `${key}:queue`);
     };
   }
 
@@ -83,14 +83,14 @@ export class BareQueue {
     return new Promise((resolve, reject) => {
       // Before it is asked for: the notification may come before the answer.
       this.#waiting.set(owner, resolve);
-      this.#commands.evalsha(this.#take, 2, key, `${key}:line`, owner)
-        .then((taken) => {
-          if (taken === 1) this.#granted(owner);
+      this.#commands.evalsha(this.#acquireSha, 2, key, `${key}:queue`, owner)
+        .then((reply) => {
+          if (reply === 1) this.#grant(owner);
         }, reject);
     });
   }
 
-  #granted(owner: string): void {
+  #grant(owner: string): void {
     const resolve = this.#waiting.get(owner);
     this.#waiting.delete(owner);
     resolve?.();

@@ -38,10 +38,10 @@ export async function cold({ url, quick }: Settings): Promise<Report> {
   const rounds = quick ? 1 : 15;
   const { Redis } = await load<IoredisPackage>("ioredis");
   const client = new Redis(url);
-  const far = await startProxy(Number(new URL(url).port));
-  far.delayReplies(DELAY_MS);
+  const slowProxy = await startProxy(Number(new URL(url).port));
+  slowProxy.delayReplies(DELAY_MS);
   let serial = 0;
-  const take = async (subject: string, url: string, isTaken = false) => {
+  const measure = async (subject: string, url: string, isTaken = false) => {
     const key = `bench:cold:${process.pid}:${++serial}`;
     // redis-semaphore puts a word before the key.
     for (const name of isTaken ? [key, `mutex:${key}`] : []) {
@@ -56,14 +56,16 @@ export async function cold({ url, quick }: Settings): Promise<Report> {
   try {
     const costs = new Map<string, Cost[]>(SUBJECTS.map((name) => [name, []]));
     const imports = await inRounds(SUBJECTS, rounds, async (subject) => {
-      const cost = await take(subject, url);
+      const cost = await measure(subject, url);
       costs.get(subject)!.push(cost);
       return cost.importMs;
     });
     const rows: Record<string, Cell>[] = [];
     for (const [i, lock] of SUBJECTS.entries()) {
       const trips = async (isTaken: boolean) =>
-        Math.round((await take(lock, far.url, isTaken)).lockMs / DELAY_MS);
+        Math.round(
+          (await measure(lock, slowProxy.url, isTaken)).lockMs / DELAY_MS,
+        );
       rows.push({
         lock,
         "import, CPU ms": imports[i].absolute.median,
@@ -80,7 +82,7 @@ export async function cold({ url, quick }: Settings): Promise<Report> {
       `New processes that take one lock; medians of ${rounds} rounds`;
     return { name: "cold", title, rows };
   } finally {
-    await far.stop();
+    await slowProxy.stop();
     client.disconnect();
   }
 }

@@ -41,12 +41,12 @@ const { Redis } = await import("ioredis");
 const client = new Redis(url);
 // So that the connection is not part of the first lock.
 await client.ping();
-const begunAt = performance.now();
+const startedAt = performance.now();
 const isTaken = await acquire(client).then(() => false, () => true);
 const endedAt = performance.now();
 console.log(JSON.stringify({
   importMs: (user + system) / 1000,
-  lockMs: endedAt - begunAt,
+  lockMs: endedAt - startedAt,
   sinceStartMs: endedAt,
   isTaken,
 }));

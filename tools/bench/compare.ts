@@ -3,15 +3,15 @@
  * The table of it, for any one measure.
  */
 import { type Cell, inRounds, type Outcome, type Settings } from "./harness.ts";
-import { fields, type Subject } from "./subjects.ts";
+import { openGroups, type Subject } from "./subjects.ts";
 
 /** What is measured, and how often. */
-export interface Measure {
+export interface Comparison {
   readonly rounds: number;
   /** Before anything counts, once for each subject: code, scripts, buffers. */
   warmUp(subject: Subject): Promise<unknown>;
   /** One round's value of one subject. */
-  take(subject: Subject): Promise<number>;
+  measure(subject: Subject): Promise<number>;
   /** The column with the value itself. */
   readonly unit: string;
 }
@@ -19,12 +19,12 @@ export interface Measure {
 /** One row for each subject, and for each that cannot run here. */
 export async function compare(
   { url }: Settings,
-  { rounds, warmUp, take, unit }: Measure,
+  { rounds, warmUp, measure, unit }: Comparison,
 ): Promise<Record<string, Cell>[]> {
   const rows: Record<string, Cell>[] = [];
-  for await (const { client, subjects, absent } of fields(url)) {
+  for await (const { client, subjects, unavailable } of openGroups(url)) {
     for (const subject of subjects) await warmUp(subject);
-    const outcomes: Outcome[] = await inRounds(subjects, rounds, take);
+    const outcomes: Outcome[] = await inRounds(subjects, rounds, measure);
     outcomes.forEach(({ ratio, absolute }, index) =>
       rows.push({
         client,
@@ -33,7 +33,7 @@ export async function compare(
         [unit]: absolute.median,
       })
     );
-    for (const { name, reason } of absent) {
+    for (const { name, reason } of unavailable) {
       rows.push({ client, lock: name, "times bare": `not here: ${reason}` });
     }
   }

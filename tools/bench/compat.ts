@@ -23,7 +23,7 @@ interface Subject {
 interface Pair {
   readonly api: string;
   /** Set where it would take hours until the last of many had it. */
-  readonly isEndless?: true;
+  readonly isTooSlowToWait?: true;
   readonly subjects: readonly [Subject, Subject];
   close(): Promise<unknown>;
 }
@@ -34,20 +34,20 @@ export async function compat(
   const alone: Record<string, Cell>[] = [];
   const waiting: Record<string, Cell>[] = [];
   for (const open of [upstash, redisKit, redisMutex]) {
-    const { api, isEndless, subjects, close } = await open(url);
+    const { api, isTooSlowToWait, subjects, close } = await open(url);
     try {
-      const uncontended = (subject: Subject) => pairs(subject, 100);
-      for (const subject of subjects) await pairs(subject, 2_000);
-      const took = await inRounds(subjects, quick ? 5 : 61, uncontended);
+      const uncontended = (subject: Subject) => meanLatency(subject, 100);
+      for (const subject of subjects) await meanLatency(subject, 2_000);
+      const durations = await inRounds(subjects, quick ? 5 : 61, uncontended);
       for (const [i, { name }] of subjects.entries()) {
-        const { ratio, absolute } = took[i];
+        const { ratio, absolute } = durations[i];
         alone.push({
           ...{ api, lock: name },
           "times the original": i === 0 ? 1 : ratio,
           "µs": absolute.median,
         });
       }
-      if (isEndless) continue;
+      if (isTooSlowToWait) continue;
       const served = await inRounds(subjects, quick ? 1 : 5, lastServed);
       for (const [i, { name }] of subjects.entries()) {
         const lock = { api, lock: name };
@@ -79,30 +79,30 @@ export async function compat(
 }
 
 /** The mean of so many pairs in a row, in microseconds. */
-async function pairs(subject: Subject, count: number): Promise<number> {
-  const begun = performance.now();
+async function meanLatency(subject: Subject, count: number): Promise<number> {
+  const startedAt = performance.now();
   for (let i = 0; i < count; i++) await subject.hold("bench:compat");
-  return (performance.now() - begun) / count * 1_000;
+  return (performance.now() - startedAt) / count * 1_000;
 }
 
 /** Until the last of many has had the lock, in milliseconds. */
 async function lastServed(subject: Subject): Promise<number> {
-  const begun = performance.now();
+  const startedAt = performance.now();
   const all = Array.from(
     { length: WAITERS },
-    () => subject.hold("bench:compat:line"),
+    () => subject.hold("bench:compat:queue"),
   );
   await Promise.all(all);
-  return performance.now() - begun;
+  return performance.now() - startedAt;
 }
 
-function sure(isSo: boolean): void {
-  if (!isSo) throw new Error("The lock is not held");
+function assertHeld(isHeld: boolean): void {
+  if (!isHeld) throw new Error("The lock is not held");
 }
 
 /** The original by its own calling style, on the connection that ours has. */
 async function upstash(url: string): Promise<Pair> {
-  const { Redis } = await imported<IoredisPackage>("ioredis");
+  const { Redis } = await importPackage<IoredisPackage>("ioredis");
   const client = new Redis(url);
   const redis = {
     set: (key: string, value: string, { px }: { px: number }) =>
@@ -116,14 +116,14 @@ async function upstash(url: string): Promise<Pair> {
     async hold(id: string) {
       const retry = { attempts: MANY, delay: 100 };
       const lock = new Lock({ id, redis, lease: TTL_MS, retry });
-      sure(await lock.acquire());
-      sure(await lock.release());
+      assertHeld(await lock.acquire());
+      assertHeld(await lock.release());
     },
   });
   return {
     api: "@upstash/lock on ioredis 6",
     subjects: [
-      subject("the original", await imported("@upstash/lock"), redis),
+      subject("the original", await importPackage("@upstash/lock"), redis),
       subject("ours", await load("../../src/compat/upstash.ts"), client),
     ],
     close: () => client.quit(),
@@ -131,7 +131,7 @@ async function upstash(url: string): Promise<Pair> {
 }
 
 async function redisKit(url: string): Promise<Pair> {
-  const { createClient } = await imported<NodeRedisPackage>("redis");
+  const { createClient } = await importPackage<NodeRedisPackage>("redis");
   const client = createClient({ url });
   await client.connect();
   const subject = (name: string, { Redlock }: RedisKitPackage) => {
@@ -140,14 +140,14 @@ async function redisKit(url: string): Promise<Pair> {
       name,
       async hold(key: string) {
         const lock = await redlock.acquire(key, TTL_MS);
-        sure(await lock?.release() === true);
+        assertHeld(await lock?.release() === true);
       },
     };
   };
   return {
     api: "@redis-kit/lock on node-redis 5",
     subjects: [
-      subject("the original", await imported("@redis-kit/lock")),
+      subject("the original", await importPackage("@redis-kit/lock")),
       subject("ours", await load("../../src/compat/redlock.ts")),
     ],
     close: () => client.close(),
@@ -160,7 +160,7 @@ async function redisKit(url: string): Promise<Pair> {
  * keep up with. Who waits asks after 1, 2, 4, 8 … seconds, all at the same time.
  */
 async function redisMutex(url: string): Promise<Pair> {
-  const { Redis } = await imported<IoredisPackage>("ioredis");
+  const { Redis } = await importPackage<IoredisPackage>("ioredis");
   const client = new Redis(url);
   const lua = `
     if redis.call("exists", KEYS[1]) == 1 then return 0 end
@@ -173,14 +173,14 @@ async function redisMutex(url: string): Promise<Pair> {
   const mutex = new RedisMutex({ client, lockTimeout: TTL_MS });
   return {
     api: "@trellisorg/distributed-lock on ioredis 6",
-    isEndless: true,
+    isTooSlowToWait: true,
     subjects: [
       {
         name: "its two commands, bare",
         async hold(key) {
           const id = crypto.randomUUID();
-          sure(await client.evalsha(sha, 1, key, id, TTL_MS) === 1);
-          sure(await client.del(key) === 1);
+          assertHeld(await client.evalsha(sha, 1, key, id, TTL_MS) === 1);
+          assertHeld(await client.del(key) === 1);
         },
       },
       {
@@ -196,7 +196,7 @@ async function redisMutex(url: string): Promise<Pair> {
 }
 
 /** By a computed name, so that type-checking takes none of them. */
-async function imported<Package>(name: string): Promise<Package> {
+async function importPackage<Package>(name: string): Promise<Package> {
   return await import(name);
 }
 

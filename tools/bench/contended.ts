@@ -6,8 +6,8 @@
 import { Buffer } from "node:buffer";
 import process from "node:process";
 
-import type { Answer } from "./contended_worker.ts";
-import { Crew } from "./crew.ts";
+import type { Reply } from "./contended_worker.ts";
+import { WorkerPool } from "./worker_pool.ts";
 import { type Cell, quantile, type Report, type Settings } from "./harness.ts";
 
 export const PROCESSES = 4;
@@ -53,8 +53,8 @@ export async function contended(
   { url, quick }: Settings,
 ): Promise<readonly Report[]> {
   // Polling libraries leave waiters behind and are restarted; the queues stay warm.
-  await using queues = await Crew.of(url);
-  await using peers = await Crew.of(url);
+  await using queues = await WorkerPool.create(url);
+  await using peers = await WorkerPool.create(url);
   const rounds = quick ? 1 : 3;
   const rows: Record<string, Cell>[] = [];
   for (const holdMs of HOLDS_MS) {
@@ -65,9 +65,9 @@ export async function contended(
       for (const subject of orderOf(round + 1, SUBJECTS)) {
         if (failures.has(subject)) continue;
         try {
-          const crew = PEERS.includes(subject) ? peers : queues;
+          const pool = PEERS.includes(subject) ? peers : queues;
           const leastMs = round < 0 && !quick ? WARM_UP_MS : 0;
-          const figures = await take(crew, subject, holdMs, quick, leastMs);
+          const figures = await runTurn(pool, subject, holdMs, quick, leastMs);
           if (round >= 0) found.get(subject)!.push(figures);
         } catch (error) {
           failures.set(subject, String(error).split("\n")[0]);
@@ -110,8 +110,8 @@ export const nextKey = (): string =>
   `{bench:contended:${process.pid}:${keys++}}`;
 
 /** One round of one subject. */
-async function take(
-  crew: Crew,
+async function runTurn(
+  pool: WorkerPool,
   subject: string,
   holdMs: number,
   isShort: boolean,
@@ -126,11 +126,11 @@ async function take(
     cycleMs * (isShort ? 2 : 7),
   );
   const workers = Array.from({ length: PROCESSES }, (_, i) => i);
-  await crew.open(subject, workers);
-  const startAt = crew.now() + 20;
+  await pool.open(subject, workers);
+  const startAt = pool.now() + 20;
   const from = startAt + leadMs;
   const to = from + windowMs;
-  const order = {
+  const job = {
     subject,
     key: nextKey(),
     waiters: WAITERS / PROCESSES,
@@ -139,44 +139,54 @@ async function take(
     // On for a while, so that the end of the window is like the rest of it.
     ...{ startAt, from, to, stopAt: to + 20 },
     // In a queue everybody is served; who polls may never be.
-    patienceMs: PEERS.includes(subject) ? 300 : 10_000,
+    drainMs: PEERS.includes(subject) ? 300 : 10_000,
   };
-  let answers: Answer[];
+  let replies: Reply[];
   try {
-    answers = await Promise.all(workers.map((it) => crew.order(it, order)));
+    replies = await Promise.all(workers.map((it) => pool.run(it, job)));
   } catch (error) {
-    await crew.restart();
+    await pool.restart();
     throw error;
   }
   // Whoever still polls would disturb the next subject.
-  if (answers.some(({ left }) => left > 0)) await crew.restart();
-  return figuresOf(answers, from, to);
+  if (replies.some(({ stillWaiting }) => stillWaiting > 0)) {
+    await pool.restart();
+  }
+  return figuresOf(replies, from, to);
 }
 
 /** One time that somebody had the lock. */
 export interface Held {
   readonly waiter: number;
-  readonly asked: number;
-  readonly got: number;
-  readonly letGo: number;
+  readonly requestedAt: number;
+  readonly acquiredAt: number;
+  readonly releasedAt: number;
 }
 
 /** Everybody who had the lock, one after the other; throws if two had it. */
-export function holdersOf(answers: readonly Answer[]): Held[] {
+export function holdersOf(replies: readonly Reply[]): Held[] {
   const all: Held[] = [];
-  answers.forEach(({ log }, worker) => {
+  replies.forEach(({ log }, worker) => {
     // A copy, as it has to begin where a number may.
     const rows = new Float64Array(
       new Uint8Array(Buffer.from(log, "base64")).buffer,
     );
     for (let at = 0; at < rows.length; at += COLUMNS) {
-      const [waiter, asked, got, letGo] = rows.subarray(at, at + COLUMNS);
-      all.push({ waiter: waiter * PROCESSES + worker, asked, got, letGo });
+      const [waiter, requestedAt, acquiredAt, releasedAt] = rows.subarray(
+        at,
+        at + COLUMNS,
+      );
+      all.push({
+        waiter: waiter * PROCESSES + worker,
+        requestedAt,
+        acquiredAt,
+        releasedAt,
+      });
     }
   });
-  all.sort((one, other) => one.got - other.got);
+  all.sort((one, other) => one.acquiredAt - other.acquiredAt);
   for (let i = 1; i < all.length; i++) {
-    const overlapMs = all[i - 1].letGo - all[i].got;
+    const overlapMs = all[i - 1].releasedAt - all[i].acquiredAt;
     if (overlapMs > 0) {
       throw new Error(`Two held it at once, for ${overlapMs.toFixed(3)} ms`);
     }
@@ -185,19 +195,19 @@ export function holdersOf(answers: readonly Answer[]): Held[] {
 }
 
 function figuresOf(
-  answers: readonly Answer[],
+  replies: readonly Reply[],
   from: number,
   to: number,
 ): Figures {
   const times = new Map<number, number>();
   const waits: number[] = [];
-  for (const { waiter, asked, got } of holdersOf(answers)) {
-    if (got < from || got >= to) continue;
+  for (const { waiter, requestedAt, acquiredAt } of holdersOf(replies)) {
+    if (acquiredAt < from || acquiredAt >= to) continue;
     times.set(waiter, (times.get(waiter) ?? 0) + 1);
-    waits.push(got - asked);
+    waits.push(acquiredAt - requestedAt);
   }
   const sum = (what: "commands" | "acquisitions") =>
-    answers.reduce((sum, answer) => sum + answer[what], 0);
+    replies.reduce((sum, reply) => sum + reply[what], 0);
   const starved = WAITERS - times.size;
   const least = starved > 0 ? 0 : Math.min(...times.values());
   return {
@@ -211,22 +221,22 @@ function figuresOf(
 }
 
 /** What it costs to wait while nothing happens, one subject after the other. */
-async function idle(crew: Crew): Promise<Report> {
+async function idle(pool: WorkerPool): Promise<Report> {
   const rows: Record<string, Cell>[] = [];
   for (const lock of [OURS[0], ...PEERS]) {
-    await crew.open(lock, [0, 1]);
-    const startAt = crew.now() + 50;
+    await pool.open(lock, [0, 1]);
+    const startAt = pool.now() + 50;
     const stopAt = startAt + IDLE_MS;
-    const order = { subject: lock, key: nextKey(), patienceMs: 20_000, stopAt };
+    const job = { subject: lock, key: nextKey(), drainMs: 20_000, stopAt };
     const [waiting, holding] = await Promise.all([
-      crew.order(0, {
-        ...order,
+      pool.run(0, {
+        ...job,
         ...{ waiters: IDLE_WAITERS, holdMs: 0, isOnce: true },
         ...{ startAt: startAt + 200, from: startAt + 700, to: stopAt - 50 },
       }),
       // By a process whose commands are not counted.
-      crew.order(1, {
-        ...order,
+      pool.run(1, {
+        ...job,
         ...{ waiters: 1, holdMs: IDLE_MS, isOnce: true },
         ...{ startAt, from: startAt, to: stopAt },
       }),
@@ -235,8 +245,8 @@ async function idle(crew: Crew): Promise<Report> {
     rows.push({
       lock,
       "commands/s": waiting.commands / waiting.seconds,
-      "first awake, ms": others[0].got - holder.letGo,
-      "last awake, ms": others.at(-1)!.got - holder.letGo,
+      "first awake, ms": others[0].acquiredAt - holder.releasedAt,
+      "last awake, ms": others.at(-1)!.acquiredAt - holder.releasedAt,
     });
   }
   const title = `${IDLE_WAITERS} waiters in one process, behind a lock that ` +

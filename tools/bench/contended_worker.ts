@@ -9,7 +9,7 @@ import { Buffer } from "node:buffer";
 import process from "node:process";
 
 import { acquireLock } from "../../mod.ts";
-import { lines as orders, say } from "../../tests/support/child.ts";
+import { lines as jobs, say } from "../../tests/support/child.ts";
 import { BareQueue, type Hold } from "./bare_queue.ts";
 import {
   type Ioredis,
@@ -25,7 +25,7 @@ import {
 } from "./packages.ts";
 
 /** What to do. All times are in milliseconds of the shared clock. */
-export interface Order {
+export interface Job {
   /** Repeated in the answer. */
   readonly id: number;
   readonly subject: string;
@@ -41,11 +41,11 @@ export interface Order {
   /** When to stop asking for it again. */
   readonly stopAt: number;
   /** For how long after that to wait for those who still do. */
-  readonly patienceMs: number;
+  readonly drainMs: number;
 }
 
 /** What came of it. */
-export interface Answer {
+export interface Reply {
   readonly id: number;
   /** In base 64 the rows of a Float64Array: waiter, asked, got, let go. */
   readonly log: string;
@@ -54,7 +54,7 @@ export interface Answer {
   readonly acquisitions: number;
   readonly seconds: number;
   /** How many still waited when it was time to answer. */
-  readonly left: number;
+  readonly stillWaiting: number;
   /** Why one of them gave up. */
   readonly failure: string | undefined;
 }
@@ -104,7 +104,7 @@ const subjects: Record<string, () => Promise<(key: string) => Hold>> = {
       await mutex.acquire();
       const during = inside();
       if (during) await during;
-      sure(mutex.isAcquired);
+      assertHeld(mutex.isAcquired);
       await mutex.release();
     };
   },
@@ -126,7 +126,7 @@ const subjects: Record<string, () => Promise<(key: string) => Hold>> = {
       await semaphore.acquire();
       const during = inside();
       if (during) await during;
-      sure(semaphore.isAcquired);
+      assertHeld(semaphore.isAcquired);
       await semaphore.release();
     };
   },
@@ -154,7 +154,7 @@ const subjects: Record<string, () => Promise<(key: string) => Hold>> = {
         const handle = await lock.acquire();
         const during = inside();
         if (during) await during;
-        sure(await lock.release(handle));
+        assertHeld(await lock.release(handle));
       };
     };
   },
@@ -167,7 +167,7 @@ const subjects: Record<string, () => Promise<(key: string) => Hold>> = {
       if (lock === null) throw new Error("The lock is not held");
       const during = inside();
       if (during) await during;
-      sure(await lock.release());
+      assertHeld(await lock.release());
     };
   },
 };
@@ -181,13 +181,13 @@ async function ours(
     const lock = await acquireLock(client, key, options);
     const during = inside();
     if (during) await during;
-    sure(await lock.release());
+    assertHeld(await lock.release());
   };
 }
 
 /** Throws unless `held`: whoever lost it on the way held nothing. */
-function sure(held: boolean): void {
-  if (!held) throw new Error("The lock is not held");
+function assertHeld(isHeld: boolean): void {
+  if (!isHeld) throw new Error("The lock is not held");
 }
 
 function open(subject: string): Promise<(key: string) => Hold> {
@@ -196,38 +196,41 @@ function open(subject: string): Promise<(key: string) => Hold> {
   return open;
 }
 
-async function obey(order: Order): Promise<Answer> {
-  const { id, subject, key, waiters, holdMs, isOnce, stopAt } = order;
+async function run(job: Job): Promise<Reply> {
+  const { id, subject, key, waiters, holdMs, isOnce, stopAt } = job;
   const hold = (await open(subject))(key);
   const log = new Log();
   const counts: Count[] = [];
-  let countAt = order.from;
+  let countAt = job.from;
   // A busy process is late with its timers: each who gets the lock looks, too.
-  const look = (at: number) => {
+  const sample = (at: number) => {
     if (at < countAt) return;
     counts.push({ commands: sent, acquisitions: log.rows, at });
-    countAt = counts.length === 1 ? order.to : Infinity;
+    countAt = counts.length === 1 ? job.to : Infinity;
   };
   const wait = async (waiter: number) => {
-    let asked = 0;
+    let requestedAt = 0;
     const inside = () => {
-      const got = now();
-      look(got);
-      if (holdMs === 0 || got >= stopAt) log.add(waiter, asked, got, got);
-      else {
-        return pause(holdMs).then(() => log.add(waiter, asked, got, now()));
+      const acquiredAt = now();
+      sample(acquiredAt);
+      if (holdMs === 0 || acquiredAt >= stopAt) {
+        log.add(waiter, requestedAt, acquiredAt, acquiredAt);
+      } else {
+        return pause(holdMs).then(() =>
+          log.add(waiter, requestedAt, acquiredAt, now())
+        );
       }
     };
     do {
-      asked = now();
+      requestedAt = now();
       await hold(inside);
     } while (!isOnce && now() < stopAt);
   };
-  await pause(order.startAt - now());
-  const watch = [order.from, order.to]
+  await pause(job.startAt - now());
+  const samples = [job.from, job.to]
     // A timer may be some microseconds early.
-    .map((at) => pause(at - now()).then(() => look(Math.max(at, now()))));
-  let left = waiters;
+    .map((at) => pause(at - now()).then(() => sample(Math.max(at, now()))));
+  let stillWaiting = waiters;
   let failure: string | undefined;
   const all = Array.from(
     { length: waiters },
@@ -235,26 +238,26 @@ async function obey(order: Order): Promise<Answer> {
       wait(waiter).catch((error) => {
         failure ??= String(error).split("\n")[0];
       }).then(() => {
-        left--;
+        stillWaiting--;
       }),
   );
   let limit: ReturnType<typeof setTimeout> | undefined;
   await Promise.race([
     Promise.all(all),
     new Promise((resolve) => {
-      limit = setTimeout(resolve, stopAt + order.patienceMs - now());
+      limit = setTimeout(resolve, stopAt + job.drainMs - now());
     }),
   ]);
   clearTimeout(limit);
-  await Promise.all(watch);
-  const [begun, ended] = counts;
+  await Promise.all(samples);
+  const [first, last] = counts;
   return {
     id,
     log: log.toString(),
-    commands: ended.commands - begun.commands,
-    acquisitions: ended.acquisitions - begun.acquisitions,
-    seconds: (ended.at - begun.at) / 1000,
-    left,
+    commands: last.commands - first.commands,
+    acquisitions: last.acquisitions - first.acquisitions,
+    seconds: (last.at - first.at) / 1000,
+    stillWaiting,
     failure,
   };
 }
@@ -279,7 +282,12 @@ class Log {
     return this.#length / COLUMNS;
   }
 
-  add(waiter: number, asked: number, got: number, letGo: number): void {
+  add(
+    waiter: number,
+    requestedAt: number,
+    acquiredAt: number,
+    releasedAt: number,
+  ): void {
     if (this.#length === this.#numbers.length) {
       const numbers = new Float64Array(2 * this.#length);
       numbers.set(this.#numbers);
@@ -287,9 +295,9 @@ class Log {
     }
     const numbers = this.#numbers;
     numbers[this.#length++] = waiter;
-    numbers[this.#length++] = asked;
-    numbers[this.#length++] = got;
-    numbers[this.#length++] = letGo;
+    numbers[this.#length++] = requestedAt;
+    numbers[this.#length++] = acquiredAt;
+    numbers[this.#length++] = releasedAt;
   }
 
   toString(): string {
@@ -332,13 +340,13 @@ function count(client: object): void {
   owner.sendCommand = counting;
 }
 
-for await (const order of orders<Order | { id: number; subject: string }>()) {
+for await (const job of jobs<Job | { id: number; subject: string }>()) {
   // Without waiting: several may be under way at a time.
-  const { id } = order;
-  const answer = "key" in order
-    ? obey(order)
-    : open(order.subject).then(() => ({ id }));
-  void answer.catch((error) => ({ id, failure: String(error) })).then(say);
+  const { id } = job;
+  const reply = "key" in job
+    ? run(job)
+    : open(job.subject).then(() => ({ id }));
+  void reply.catch((error) => ({ id, failure: String(error) })).then(say);
 }
 // Nobody is left who could want anything.
 process.exit();

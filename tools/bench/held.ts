@@ -20,10 +20,10 @@ import {
 /** How many locks are held. */
 const LOCKS = 1_000;
 /** How many are acquired, or given back, at a time. */
-const AT_ONCE = 100;
+const BATCH_SIZE = 100;
 
 /** A library that renews what it holds. */
-interface Keeping {
+interface Subject {
   readonly name: string;
   /** How often it renews each lock, in milliseconds. */
   readonly everyMs: number;
@@ -48,7 +48,7 @@ export async function held({ url }: Settings): Promise<Report> {
   const { Redis } = await load<IoredisPackage>("ioredis");
   const client = new Redis(url);
   // A second one asks for the figures, so that the first has no part in them.
-  const onlooker = new Redis(url);
+  const observer = new Redis(url);
   const rows: Record<string, Cell>[] = [];
   try {
     const subjects = [
@@ -68,13 +68,13 @@ export async function held({ url }: Settings): Promise<Report> {
           : cost.bytesPerLock,
       });
     // What the two processes do without any lock.
-    row(0, "none", await keep(subjects[0], 0, ttlMs, onlooker));
+    row(0, "none", await measure(subjects[0], 0, ttlMs, observer));
     for (const subject of subjects) {
-      row(LOCKS, subject.name, await keep(subject, LOCKS, ttlMs, onlooker));
+      row(LOCKS, subject.name, await measure(subject, LOCKS, ttlMs, observer));
     }
   } finally {
     client.disconnect();
-    onlooker.disconnect();
+    observer.disconnect();
   }
   const title = `${LOCKS.toLocaleString("en")} held locks, each renewed by ` +
     `its library, on ioredis 6; ttl ${ttlMs / 1000} s`;
@@ -82,59 +82,59 @@ export async function held({ url }: Settings): Promise<Report> {
 }
 
 /** Holds `size` locks for a whole number of renewals, and looks at the bill. */
-async function keep(
-  { everyMs, hold, prefix = "" }: Keeping,
+async function measure(
+  { everyMs, hold, prefix = "" }: Subject,
   size: number,
   ttlMs: number,
-  onlooker: Ioredis,
+  observer: Ioredis,
 ): Promise<Cost> {
   // There and back, or each is still the sum of its parts, and lighter once
   // somebody has sent it.
   const keys: string[] = JSON.parse(JSON.stringify(
     Array.from({ length: size }, () => `bench:held:${crypto.randomUUID()}`),
   ));
-  const there = async () => {
+  const countKeys = async () => {
     let count = 0;
     for (const some of chunks(keys)) {
-      count += await onlooker.exists(...some.map((key) => prefix + key));
+      count += await observer.exists(...some.map((key) => prefix + key));
     }
     return count;
   };
   const holdAll = async () => {
-    const backs: (() => Promise<unknown>)[] = [];
+    const releases: (() => Promise<unknown>)[] = [];
     for (const some of chunks(keys)) {
-      backs.push(...await Promise.all(some.map(hold)));
+      releases.push(...await Promise.all(some.map(hold)));
     }
-    return backs;
+    return releases;
   };
-  const giveAllBack = async (backs: (() => Promise<unknown>)[]) => {
-    for (const some of chunks(backs)) {
-      await Promise.all(some.map((back) => back()));
+  const releaseAll = async (releases: (() => Promise<unknown>)[]) => {
+    for (const some of chunks(releases)) {
+      await Promise.all(some.map((release) => release()));
     }
   };
   // Once for nothing: code, scripts and buffers are nobody's locks. Where it
   // is weighed, up to and with a renewal, whose code would count as well.
   const first = await holdAll();
   if (size > 0) await pause(everyMs * 1.5);
-  await giveAllBack(first);
-  const weighedFrom = await weigh();
-  const giveBack = await holdAll();
+  await releaseAll(first);
+  const heapBefore = await measureHeap();
+  const releases = await holdAll();
   // In the middle between two renewals, the first of which is behind them.
   await pause(everyMs * 1.5);
-  await onlooker.config("RESETSTAT");
-  const server = busyMs(await onlooker.info("cpu"));
+  await observer.config("RESETSTAT");
+  const server = busyMs(await observer.info("cpu"));
   const cpu = process.cpuUsage();
-  const begun = performance.now();
+  const startedAt = performance.now();
   await pause(Math.max(1, Math.round(ttlMs / everyMs)) * everyMs);
   const { user, system } = process.cpuUsage(cpu);
-  const seconds = (performance.now() - begun) / 1000;
-  const serverMs = busyMs(await onlooker.info("cpu")) - server;
-  const commands = scriptsIn(await onlooker.info("commandstats"));
-  const weighedTo = await weigh();
-  if (await there() < size) throw new Error("A lock was lost on the way");
-  await giveAllBack(giveBack);
-  if (await there() > 0) throw new Error("A lock was not given back");
-  const bytes = size === 0 ? NaN : weighedTo - weighedFrom;
+  const seconds = (performance.now() - startedAt) / 1000;
+  const serverMs = busyMs(await observer.info("cpu")) - server;
+  const commands = scriptsIn(await observer.info("commandstats"));
+  const heapAfter = await measureHeap();
+  if (await countKeys() < size) throw new Error("A lock was lost on the way");
+  await releaseAll(releases);
+  if (await countKeys() > 0) throw new Error("A lock was not given back");
+  const bytes = size === 0 ? NaN : heapAfter - heapBefore;
   return {
     commandsPerS: commands / seconds,
     serverMsPerS: serverMs / seconds,
@@ -159,8 +159,8 @@ function sumOf(stats: string, figures: RegExp): number {
 }
 
 function* chunks<T>(all: readonly T[]): Generator<T[]> {
-  for (let i = 0; i < all.length; i += AT_ONCE) {
-    yield all.slice(i, i + AT_ONCE);
+  for (let i = 0; i < all.length; i += BATCH_SIZE) {
+    yield all.slice(i, i + BATCH_SIZE);
   }
 }
 
@@ -168,7 +168,7 @@ function* chunks<T>(all: readonly T[]): Generator<T[]> {
  * What is alive on the heap between two renewals, where a collection can be
  * asked for: the least of several looks, as one may fall on a renewal.
  */
-async function weigh(): Promise<number> {
+async function measureHeap(): Promise<number> {
   if (runtime !== "node") return NaN;
   const { setFlagsFromString } = await import("node:v8");
   const { runInNewContext } = await import("node:vm");
@@ -176,7 +176,7 @@ async function weigh(): Promise<number> {
   setFlagsFromString("--expose_gc");
   const collect = runInNewContext("gc") as () => void;
   let least = Infinity;
-  for (let look = 0; look < 6; look++) {
+  for (let sample = 0; sample < 6; sample++) {
     collect();
     least = Math.min(least, process.memoryUsage().heapUsed);
     await pause(100);
@@ -184,7 +184,7 @@ async function weigh(): Promise<number> {
   return least;
 }
 
-function ours(client: IoredisClient, ttlMs: number): Keeping {
+function ours(client: IoredisClient, ttlMs: number): Subject {
   return {
     name: "ours",
     everyMs: ttlMs / 3,
@@ -197,7 +197,7 @@ function ours(client: IoredisClient, ttlMs: number): Keeping {
 }
 
 /** By `using`, its one way of automatic extension, as it comes. */
-async function redlock5(client: Ioredis, ttlMs: number): Promise<Keeping> {
+async function redlock5(client: Ioredis, ttlMs: number): Promise<Subject> {
   const { default: Redlock } = await load<Redlock5Package>("redlock");
   const redlock = new Redlock([client], { retryCount: 0 });
   return {
@@ -206,11 +206,11 @@ async function redlock5(client: Ioredis, ttlMs: number): Promise<Keeping> {
     everyMs: ttlMs - (ttlMs * 0.01 + 2) - 500,
     hold: (key) =>
       new Promise((resolve, reject) => {
-        const over = redlock.using([key], ttlMs, () =>
+        const finished = redlock.using([key], ttlMs, () =>
           new Promise<void>((done) => {
-            resolve(() => (done(), over));
+            resolve(() => (done(), finished));
           }));
-        over.catch(reject);
+        finished.catch(reject);
       }),
   };
 }
@@ -219,7 +219,7 @@ async function redlock5(client: Ioredis, ttlMs: number): Promise<Keeping> {
 async function redisSemaphore(
   client: Ioredis,
   ttlMs: number,
-): Promise<Keeping> {
+): Promise<Subject> {
   const { Mutex } = await load<RedisSemaphorePackage>("redis-semaphore");
   const options = { lockTimeout: ttlMs, acquireAttemptsLimit: 1 };
   return {

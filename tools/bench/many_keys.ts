@@ -13,8 +13,8 @@ export async function manyKeys(settings: Settings): Promise<Report> {
   const times = 16;
   const rows = await compare(settings, {
     rounds,
-    warmUp: (subject) => pairsPerSecond(subject, 3 * times),
-    take: (subject) => pairsPerSecond(subject, times),
+    warmUp: (subject) => locksPerSecond(subject, 3 * times),
+    measure: (subject) => locksPerSecond(subject, times),
     unit: "pairs/s",
   });
   const title = "256 keys at once: pairs per second, more is better; " +
@@ -22,13 +22,13 @@ export async function manyKeys(settings: Settings): Promise<Report> {
   return { name: "many_keys", title, rows };
 }
 
-async function pairsPerSecond(
+async function locksPerSecond(
   subject: Subject,
   times: number,
 ): Promise<number> {
-  const begun = performance.now();
+  const startedAt = performance.now();
   await Promise.all(KEYS.map(async (key) => {
     for (let i = 0; i < times; i++) await subject.hold(key);
   }));
-  return KEYS.length * times / (performance.now() - begun) * 1000;
+  return KEYS.length * times / (performance.now() - startedAt) * 1000;
 }

@@ -7,7 +7,7 @@ import { rm } from "node:fs/promises";
 import { pathToFileURL } from "node:url";
 
 import { spawnScript } from "../../tests/support/process.ts";
-import { bundleWorker } from "./crew.ts";
+import { bundleWorker } from "./worker_pool.ts";
 import {
   type Cell,
   inRounds,
@@ -15,7 +15,7 @@ import {
   type Report,
   type Settings,
 } from "./harness.ts";
-import type { Answer, Order } from "./once_worker.ts";
+import type { Job, Reply } from "./once_worker.ts";
 
 const SUBJECTS = ["once()", "a loop, every 100 ms", "a loop, every 10 ms"];
 const PROCESSES = 5;
@@ -34,16 +34,16 @@ export async function onceForAll({ url, quick }: Settings): Promise<Report> {
   const measure = async (subject: string) => {
     const key = `bench:once:${++serial}`;
     const callers = CALLERS / PROCESSES;
-    const order: Order = { subject, key, callers, runMs: RUN_MS };
-    const answers = await Promise.all(workers.map(async (worker) => {
-      worker.send(order);
-      return await worker.next("served") as unknown as Answer;
+    const job: Job = { subject, key, callers, runMs: RUN_MS };
+    const replies = await Promise.all(workers.map(async (worker) => {
+      worker.send(job);
+      return await worker.next("served") as unknown as Reply;
     }));
-    const ends = answers.flatMap(({ endedAt }) => endedAt ?? []);
+    const ends = replies.flatMap(({ endedAt }) => endedAt ?? []);
     if (ends.length !== 1) throw new Error(`${subject}: ${ends.length} runs`);
-    const sum = answers.reduce((sum, { commands }) => sum + commands, 0);
+    const sum = replies.reduce((sum, { commands }) => sum + commands, 0);
     commands.set(subject, [...commands.get(subject) ?? [], sum]);
-    return Math.max(...answers.map(({ servedAt }) => servedAt)) - ends[0];
+    return Math.max(...replies.map(({ servedAt }) => servedAt)) - ends[0];
   };
   try {
     await Promise.all(workers.map((worker) => worker.next("ready")));

@@ -6,7 +6,7 @@ import { args, lines, say } from "../../tests/support/child.ts";
 import { type Ioredis, type IoredisPackage, load } from "./packages.ts";
 
 /** What to do. */
-export interface Order {
+export interface Job {
   readonly subject: string;
   readonly key: string;
   readonly callers: number;
@@ -15,7 +15,7 @@ export interface Order {
 }
 
 /** What came of it; times are in milliseconds of the clock that all share. */
-export interface Answer {
+export interface Reply {
   /** When the function ended, if it ran here. */
   readonly endedAt: number | undefined;
   /** When the last caller had the result. */
@@ -40,12 +40,12 @@ async function loop(
   run: Run,
   pauseMs: number,
 ): Promise<unknown> {
-  const look = () => client.get(`${key}:result`);
-  let stored = await look();
+  const readResult = () => client.get(`${key}:result`);
+  let stored = await readResult();
   while (stored === null) {
     if (await client.set(key, "owner", "PX", 10_000, "NX") === "OK") {
       // A run may have ended between the two commands.
-      stored = await look();
+      stored = await readResult();
       if (stored === null) {
         stored = JSON.stringify(await run());
         await client.set(`${key}:result`, stored, "PX", 2_000);
@@ -53,7 +53,7 @@ async function loop(
       await client.del(key);
     } else {
       await pause(pauseMs);
-      stored = await look();
+      stored = await readResult();
     }
   }
   return JSON.parse(stored);
@@ -73,7 +73,7 @@ Redis.prototype.sendCommand = function (command, more) {
 const client = new Redis(url);
 await client.ping();
 say({ type: "ready" });
-for await (const { subject, key, callers, runMs } of lines<Order>()) {
+for await (const { subject, key, callers, runMs } of lines<Job>()) {
   commands = 0;
   let endedAt: number | undefined;
   const run = async () => {
@@ -83,7 +83,7 @@ for await (const { subject, key, callers, runMs } of lines<Order>()) {
   };
   const call = () => subjects[subject](client, key, run);
   await Promise.all(Array.from({ length: callers }, call));
-  const answer: Answer = { endedAt, servedAt: now(), commands };
-  say({ type: "served", ...answer });
+  const reply: Reply = { endedAt, servedAt: now(), commands };
+  say({ type: "served", ...reply });
 }
 process.exit();

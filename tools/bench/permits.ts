@@ -6,8 +6,8 @@
 import { Buffer } from "node:buffer";
 import process from "node:process";
 
-import type { Answer } from "./contended_worker.ts";
-import { Crew } from "./crew.ts";
+import type { Reply } from "./contended_worker.ts";
+import { WorkerPool } from "./worker_pool.ts";
 import {
   type Cell,
   quantile,
@@ -39,11 +39,11 @@ export async function permits({ url, quick }: Settings): Promise<Report> {
   const rounds = quick ? 1 : 3;
   const windowMs = quick ? 1_000 : 3_000;
   const found = new Map<string, Figures[]>(SUBJECTS.map((it) => [it, []]));
-  await using crew = await Crew.of(url);
+  await using pool = await WorkerPool.create(url);
   // The first round is for warming up.
   for (let round = -1; round < rounds; round++) {
     for (const subject of SUBJECTS) {
-      const figures = await take(crew, subject, round < 0 ? 500 : windowMs);
+      const figures = await runTurn(pool, subject, round < 0 ? 500 : windowMs);
       if (round >= 0) found.get(subject)!.push(figures);
     }
   }
@@ -74,32 +74,32 @@ export async function permits({ url, quick }: Settings): Promise<Report> {
 let keys = 0;
 
 /** One round of one subject. */
-async function take(
-  crew: Crew,
+async function runTurn(
+  pool: WorkerPool,
   subject: string,
   windowMs: number,
 ): Promise<Figures> {
   const workers = Array.from({ length: PROCESSES }, (_, i) => i);
-  await crew.open(subject, workers);
+  await pool.open(subject, workers);
   const waiters = subject === IDEAL ? PERMITS : WAITERS;
-  const startAt = crew.now() + 20;
+  const startAt = pool.now() + 20;
   const from = startAt + 500;
   const to = from + windowMs;
-  const order = {
+  const job = {
     subject,
     key: `bench:permits:${process.pid}:${keys++}`,
     waiters: waiters / PROCESSES,
     ...{ holdMs: HOLD_MS, isOnce: false },
     // On for a while, so that the end of the window is like the rest of it.
-    ...{ startAt, from, to, stopAt: to + 20, patienceMs: 10_000 },
+    ...{ startAt, from, to, stopAt: to + 20, drainMs: 10_000 },
   };
-  const answers = await Promise.all(workers.map((it) => crew.order(it, order)));
-  return figuresOf(answers, waiters, from, to);
+  const replies = await Promise.all(workers.map((it) => pool.run(it, job)));
+  return figuresOf(replies, waiters, from, to);
 }
 
 /** Throws if more than `PERMITS` were held at once. */
 function figuresOf(
-  answers: readonly Answer[],
+  replies: readonly Reply[],
   waiters: number,
   from: number,
   to: number,
@@ -107,17 +107,20 @@ function figuresOf(
   const times = new Map<string, number>();
   const waits: number[] = [];
   const changes: [at: number, by: 1 | -1][] = [];
-  for (const [worker, { log }] of answers.entries()) {
+  for (const [worker, { log }] of replies.entries()) {
     // A copy, as it has to begin where a number may.
     const bytes = new Uint8Array(Buffer.from(log, "base64"));
     const rows = new Float64Array(bytes.buffer);
     for (let at = 0; at < rows.length; at += COLUMNS) {
-      const [waiter, asked, got, letGo] = rows.subarray(at, at + COLUMNS);
-      changes.push([got, 1], [letGo, -1]);
-      if (got < from || got >= to) continue;
+      const [waiter, requestedAt, acquiredAt, releasedAt] = rows.subarray(
+        at,
+        at + COLUMNS,
+      );
+      changes.push([acquiredAt, 1], [releasedAt, -1]);
+      if (acquiredAt < from || acquiredAt >= to) continue;
       const who = `${worker}:${waiter}`;
       times.set(who, (times.get(who) ?? 0) + 1);
-      waits.push(got - asked);
+      waits.push(acquiredAt - requestedAt);
     }
   }
   let held = 0;
@@ -126,7 +129,7 @@ function figuresOf(
     if (held > PERMITS) throw new Error(`${held} held a permit at once`);
   }
   const sum = (what: "commands" | "acquisitions") =>
-    answers.reduce((sum, answer) => sum + answer[what], 0);
+    replies.reduce((sum, reply) => sum + reply[what], 0);
   const least = times.size < waiters ? 0 : Math.min(...times.values());
   return {
     acquisitionsPerS: waits.length / (to - from) * 1000,

@@ -16,7 +16,7 @@ import { type IoredisPackage, load } from "./packages.ts";
 
 /** How many callers want the same lock at once. */
 const CALLERS = 32;
-const PAIRS = 20;
+const CYCLES = 20;
 
 /** A connection of `pg`. */
 interface Connection {
@@ -57,15 +57,15 @@ export async function postgresLocks(
   const redis = new Redis(url);
   // Its entry points share their classes as they are installed.
   const from = runtime === "node" ? "../../dist/esm/" : "../../";
-  const ending = runtime === "node" ? "js" : "ts";
+  const extension = runtime === "node" ? "js" : "ts";
   const { withLock } = await load<typeof import("../../mod.ts")>(
-    `${from}mod.${ending}`,
+    `${from}mod.${extension}`,
   );
   const { postgres } = await load<typeof import("../../src/postgres.ts")>(
-    `${from}src/postgres.${ending}`,
+    `${from}src/postgres.${extension}`,
   );
   const on = postgres(small as unknown as PostgresClient);
-  const ask = async (
+  const execute = async (
     statements: (key: string) => readonly string[],
     key: string,
   ) => {
@@ -87,7 +87,7 @@ export async function postgresLocks(
     {
       name: "pg_advisory_lock",
       hold: (key) =>
-        ask((key) => [
+        execute((key) => [
           `SELECT pg_advisory_lock(${id(key)})`,
           `SELECT pg_advisory_unlock(${id(key)})`,
         ], key),
@@ -96,7 +96,7 @@ export async function postgresLocks(
     {
       name: "pg_advisory_xact_lock",
       hold: (key) =>
-        ask((key) => [
+        execute((key) => [
           "BEGIN",
           `SELECT pg_advisory_xact_lock(${id(key)})`,
           "COMMIT",
@@ -111,15 +111,15 @@ export async function postgresLocks(
   ];
   try {
     const free = await inRounds(subjects, rounds, async ({ hold }) => {
-      const took: number[] = [];
-      for (let i = 0; i < PAIRS; i++) {
-        const begun = performance.now();
+      const durations: number[] = [];
+      for (let i = 0; i < CYCLES; i++) {
+        const startedAt = performance.now();
         await hold("bench:free");
-        took.push(performance.now() - begun);
+        durations.push(performance.now() - startedAt);
       }
-      return quantile(took, 0.5);
+      return quantile(durations, 0.5);
     });
-    const wanted = await inRounds(
+    const contended = await inRounds(
       subjects,
       Math.ceil(rounds / 6),
       (subject) => rateOf(subject, quick ? 200 : 1_000),
@@ -127,7 +127,7 @@ export async function postgresLocks(
     const rows = subjects.map((subject, i): Record<string, Cell> => ({
       lock: subject.name,
       "ms": free[i].absolute.median,
-      "acquisitions/s": wanted[i].absolute.median,
+      "acquisitions/s": contended[i].absolute.median,
       connections: subject.connections(),
     }));
     const title = `PostgreSQL: a free lock, and one that ${CALLERS} callers ` +

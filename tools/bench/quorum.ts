@@ -32,7 +32,7 @@ import {
 const TTL_MS = 10_000;
 const SERVERS = 3;
 /** How long a pair may take with one server stopped before it counts as none. */
-const PATIENCE_MS = 3_000;
+const TIMEOUT_MS = 3_000;
 
 /** One way of locking over several servers. */
 interface Subject {
@@ -41,10 +41,10 @@ interface Subject {
 }
 
 /** All that runs on clients of one kind. */
-interface Field {
+interface Group {
   readonly client: string;
   readonly subjects: readonly Subject[];
-  readonly absent: readonly Readonly<{ name: string; reason: string }>[];
+  readonly unavailable: readonly Readonly<{ name: string; reason: string }>[];
   close(): void;
 }
 
@@ -62,20 +62,25 @@ async function compare(
   servers: readonly RedisServer[],
   rounds: number,
 ): Promise<Report> {
-  const pairs = 100;
+  const cycles = 100;
   const rows: Record<string, Cell>[] = [];
   for (const open of [onIoredis, onNodeRedis]) {
-    const { client, subjects, absent, close } = await open(servers);
+    const { client, subjects, unavailable, close } = await open(servers);
     try {
-      for (const { hold } of subjects) await latency(hold, 10 * pairs);
-      const well = await inRounds(
+      for (const { hold } of subjects) await medianLatency(hold, 10 * cycles);
+      const healthy = await inRounds(
         subjects,
         rounds,
-        ({ hold }) => latency(hold, pairs),
+        ({ hold }) => medianLatency(hold, cycles),
       );
-      const stopped = await withOneStopped(servers[0], subjects, rounds, pairs);
+      const stopped = await withOneStopped(
+        servers[0],
+        subjects,
+        rounds,
+        cycles,
+      );
       for (const [i, { name }] of subjects.entries()) {
-        const { ratio, absolute } = well[i];
+        const { ratio, absolute } = healthy[i];
         rows.push({
           client,
           lock: name,
@@ -84,7 +89,7 @@ async function compare(
           "µs, one stopped": stopped[i],
         });
       }
-      for (const { name, reason } of absent) {
+      for (const { name, reason } of unavailable) {
         rows.push({ client, lock: name, "times bare": `not here: ${reason}` });
       }
     } finally {
@@ -92,7 +97,7 @@ async function compare(
     }
   }
   const title = `A quorum of ${servers.length}: latency p50 of acquire + ` +
-    `release; median (quartiles) of ${rounds} rounds of ${pairs} pairs`;
+    `release; median (quartiles) of ${rounds} rounds of ${cycles} pairs`;
   return { name: "quorum", title, rows };
 }
 
@@ -101,23 +106,23 @@ async function withOneStopped(
   server: RedisServer,
   subjects: readonly Subject[],
   rounds: number,
-  pairs: number,
+  cycles: number,
 ): Promise<Cell[]> {
   server.freeze();
   try {
-    const going: Subject[] = [];
+    const working: Subject[] = [];
     for (const subject of subjects) {
-      if (await answers(subject)) going.push(subject);
+      if (await finishesInTime(subject)) working.push(subject);
     }
     const outcomes = await inRounds(
-      going,
+      working,
       rounds,
-      ({ hold }) => latency(hold, pairs),
+      ({ hold }) => medianLatency(hold, cycles),
     );
     return subjects.map((subject) => {
-      const index = going.indexOf(subject);
+      const index = working.indexOf(subject);
       return index < 0
-        ? `no pair in ${PATIENCE_MS / 1000} s`
+        ? `no pair in ${TIMEOUT_MS / 1000} s`
         : outcomes[index].absolute.median;
     });
   } finally {
@@ -127,34 +132,36 @@ async function withOneStopped(
 }
 
 /** Whether a pair comes to an end. */
-async function answers({ hold }: Subject): Promise<boolean> {
+async function finishesInTime({ hold }: Subject): Promise<boolean> {
   let timer: ReturnType<typeof setTimeout>;
-  const late = new Promise<false>((resolve) => {
-    timer = setTimeout(() => resolve(false), PATIENCE_MS);
+  const timeout = new Promise<false>((resolve) => {
+    timer = setTimeout(() => resolve(false), TIMEOUT_MS);
   });
-  const pair = hold().then(() => true, () => false);
-  return await Promise.race([pair, late]).finally(() => clearTimeout(timer));
+  const attempt = hold().then(() => true, () => false);
+  return await Promise.race([attempt, timeout]).finally(() =>
+    clearTimeout(timer)
+  );
 }
 
 /** The median of so many pairs, in microseconds. */
-async function latency(
+async function medianLatency(
   hold: () => Promise<void>,
-  pairs: number,
+  cycles: number,
 ): Promise<number> {
-  const took: number[] = [];
-  for (let i = 0; i < pairs; i++) {
-    const begun = performance.now();
+  const durations: number[] = [];
+  for (let i = 0; i < cycles; i++) {
+    const startedAt = performance.now();
     await hold();
-    took.push((performance.now() - begun) * 1000);
+    durations.push((performance.now() - startedAt) * 1000);
   }
-  return quantile(took, 0.5);
+  return quantile(durations, 0.5);
 }
 
 const RELEASE = `if redis.call("GET", KEYS[1]) == ARGV[1] then
 return redis.call("DEL", KEYS[1]) end
 return 0`;
 
-async function onIoredis(servers: readonly RedisServer[]): Promise<Field> {
+async function onIoredis(servers: readonly RedisServer[]): Promise<Group> {
   const { Redis } = await load<IoredisPackage>("ioredis");
   const clients = servers.map(({ url }) => new Redis(url));
   const sha = String(
@@ -162,11 +169,12 @@ async function onIoredis(servers: readonly RedisServer[]): Promise<Field> {
   );
   const set = (key: string, owner: string) => (it: Ioredis) =>
     it.set(key, owner, "PX", TTL_MS, "NX");
-  const free = (key: string, owner: string) => (it: Ioredis) =>
+  const release = (key: string, owner: string) => (it: Ioredis) =>
     it.evalsha(sha, 1, key, owner);
-  return await field("ioredis 6", {
-    bare: (key) => bare(key, clients, set, free, (all) => Promise.all(all)),
-    "bare, at the majority": (key) => bare(key, clients, set, free, majority),
+  return await createGroup("ioredis 6", {
+    bare: (key) => bare(key, clients, set, release, (all) => Promise.all(all)),
+    "bare, at the majority": (key) =>
+      bare(key, clients, set, release, majority),
     ours: (key) => ours(key, clients),
     "ours, fenced": (key) => ours(key, clients, true),
     "redlock 5": (key) => redlock5(key, clients),
@@ -175,7 +183,7 @@ async function onIoredis(servers: readonly RedisServer[]): Promise<Field> {
   }, () => clients.forEach((client) => client.disconnect()));
 }
 
-async function onNodeRedis(servers: readonly RedisServer[]): Promise<Field> {
+async function onNodeRedis(servers: readonly RedisServer[]): Promise<Group> {
   const { createClient } = await load<NodeRedisPackage>("redis");
   const clients = servers.map(({ url }) => createClient({ url }));
   for (const client of clients) {
@@ -187,24 +195,25 @@ async function onNodeRedis(servers: readonly RedisServer[]): Promise<Field> {
   ];
   const set = (key: string, owner: string) => (it: NodeRedis) =>
     it.set(key, owner, { NX: true, PX: TTL_MS });
-  const free = (key: string, owner: string) => (it: NodeRedis) =>
+  const release = (key: string, owner: string) => (it: NodeRedis) =>
     it.evalSha(sha, { keys: [key], arguments: [owner] });
-  return await field("node-redis 5", {
-    bare: (key) => bare(key, clients, set, free, (all) => Promise.all(all)),
-    "bare, at the majority": (key) => bare(key, clients, set, free, majority),
+  return await createGroup("node-redis 5", {
+    bare: (key) => bare(key, clients, set, release, (all) => Promise.all(all)),
+    "bare, at the majority": (key) =>
+      bare(key, clients, set, release, majority),
     ours: (key) => ours(key, clients),
     "@redis-kit/lock": (key) => redisKit(key, clients),
   }, () => clients.forEach((client) => client.destroy()));
 }
 
 /** Makes the subjects and tries each; what fails is left out, with the reason. */
-async function field(
+async function createGroup(
   client: string,
   makers: Record<string, (key: string) => Promise<Subject["hold"]>>,
   close: () => void,
-): Promise<Field> {
+): Promise<Group> {
   const subjects: Subject[] = [];
-  const absent: { name: string; reason: string }[] = [];
+  const unavailable: { name: string; reason: string }[] = [];
   for (const [name, make] of Object.entries(makers)) {
     try {
       // A key for each: one that was given up on may still come to hold its own.
@@ -213,25 +222,25 @@ async function field(
       subjects.push({ name, hold });
     } catch (error) {
       if (name === "bare" || name === "ours") throw error;
-      absent.push({ name, reason: String(error).split("\n")[0] });
+      unavailable.push({ name, reason: String(error).split("\n")[0] });
     }
   }
-  return { client, subjects, absent, close };
+  return { client, subjects, unavailable, close };
 }
 
 /** Throws unless `held`: what was not held is no pair. */
-function sure(held: boolean): void {
-  if (!held) throw new Error("The lock is not held");
+function assertHeld(isHeld: boolean): void {
+  if (!isHeld) throw new Error("The lock is not held");
 }
 
 /** The first answers that are a majority. */
-function majority<T>(asked: Promise<T>[]): Promise<T[]> {
+function majority<T>(requests: Promise<T>[]): Promise<T[]> {
   return new Promise((resolve, reject) => {
-    const answers: T[] = [];
-    for (const one of asked) {
-      one.then((answer) => {
-        answers.push(answer);
-        if (answers.length > asked.length / 2) resolve(answers);
+    const replies: T[] = [];
+    for (const one of requests) {
+      one.then((reply) => {
+        replies.push(reply);
+        if (replies.length > requests.length / 2) resolve(replies);
       }, reject);
     }
   });
@@ -243,15 +252,15 @@ async function bare<Client>(
   key: string,
   clients: readonly Client[],
   set: (key: string, owner: string) => (client: Client) => Promise<unknown>,
-  free: (key: string, owner: string) => (client: Client) => Promise<unknown>,
-  gather: (asked: Promise<unknown>[]) => Promise<unknown[]>,
+  release: (key: string, owner: string) => (client: Client) => Promise<unknown>,
+  gather: (requests: Promise<unknown>[]) => Promise<unknown[]>,
 ): Promise<Subject["hold"]> {
   return async () => {
     const owner = crypto.randomUUID();
     const granted = await gather(clients.map(set(key, owner)));
-    sure(granted.every((answer) => answer === "OK"));
-    const freed = await gather(clients.map(free(key, owner)));
-    sure(freed.every((answer) => answer === 1));
+    assertHeld(granted.every((reply) => reply === "OK"));
+    const released = await gather(clients.map(release(key, owner)));
+    assertHeld(released.every((reply) => reply === 1));
   };
 }
 
@@ -265,7 +274,7 @@ async function ours(
   const options = { ttl: TTL_MS / 1000, fencing };
   return async () => {
     const lock = await acquireLock(on, key, options);
-    sure(await lock.release());
+    assertHeld(await lock.release());
   };
 }
 
@@ -299,7 +308,7 @@ async function redisSemaphore(
   return async () => {
     const mutex = new RedlockMutex(clients, key, options);
     await mutex.acquire();
-    sure(mutex.isAcquired);
+    assertHeld(mutex.isAcquired);
     await mutex.release();
   };
 }
@@ -320,7 +329,7 @@ async function redlockUniversal(
   });
   return async () => {
     const handle = await lock.acquire();
-    sure(await lock.release(handle));
+    assertHeld(await lock.release(handle));
   };
 }
 
@@ -333,6 +342,6 @@ async function redisKit(
   return async () => {
     const lock = await redlock.acquire(key, TTL_MS);
     if (lock === null) throw new Error("The lock is not held");
-    sure(await lock.release());
+    assertHeld(await lock.release());
   };
 }

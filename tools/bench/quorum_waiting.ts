@@ -59,27 +59,27 @@ async function contend(
   const key = `bench:quorum:waiting:${waiters}`;
   const gaps: number[] = [];
   const times = new Array<number>(all.length).fill(0);
-  let freedAt: number | undefined;
+  let releasedAt: number | undefined;
   let isOver = false;
   let inside = 0;
   let last = -1;
-  let told = () => {};
+  let notify = () => {};
   const work = async (clients: Ioredis[], index: number) => {
     const on = redlock(clients);
     while (!isOver) {
       const lock = await acquireLock(on, key, { ttl: 10, waitMs: 60_000 });
-      const got = performance.now();
+      const acquiredAt = performance.now();
       if (++inside > 1) throw new Error("Two hold it at once");
-      if (freedAt !== undefined) gaps.push(got - freedAt);
+      if (releasedAt !== undefined) gaps.push(acquiredAt - releasedAt);
       times[index]++;
       last = index;
-      told();
+      notify();
       await new Promise((done) => setTimeout(done, HOLD_MS));
       inside--;
-      freedAt = performance.now();
+      releasedAt = performance.now();
       if (!await lock.release()) throw new Error("The lock is not held");
       if (isGreedy || isOver || last !== index) continue;
-      await new Promise<void>((go) => told = go);
+      await new Promise<void>((resolve) => notify = resolve);
     }
   };
   const working = all.map((clients, index) => work(clients, index));
@@ -102,7 +102,7 @@ async function contend(
       "most/least of a waiter": `${Math.max(...times)}/${Math.min(...times)}`,
     };
     isOver = true;
-    told();
+    notify();
     await Promise.all(working);
     return row;
   } finally {

@@ -50,17 +50,17 @@ const runners = {
 };
 
 const chosen = runtime.split(",");
-const stranger = chosen.find((name) => !Object.hasOwn(runners, name));
-if (stranger !== undefined) {
+const unknown = chosen.find((name) => !Object.hasOwn(runners, name));
+if (unknown !== undefined) {
   const known = Object.keys(runners).join(", ");
-  console.error(`No runtime "${stranger}": there are ${known}`);
+  console.error(`No runtime "${unknown}": there are ${known}`);
   process.exit(2);
 }
 
 if (docs) {
-  const [program, ...how] = await runners.node();
+  const [program, ...args] = await runners.node();
   process.exit(
-    await run(program, [...how, join("tools", "bench", "document.ts")]),
+    await run(program, [...args, join("tools", "bench", "document.ts")]),
   );
 }
 
@@ -70,9 +70,9 @@ await run(process.execPath, [join("tools", "build.mjs")]);
 if (!process.env.REDIS_URL) await bringRedis();
 await bringPostgres();
 for (const name of chosen) {
-  const [program, ...how] = await runners[name]();
+  const [program, ...args] = await runners[name]();
   const code = await run(program, [
-    ...how,
+    ...args,
     join("tools", "bench", "main.ts"),
     ...suite === undefined ? [] : ["--suite", suite],
     ...quick ? ["--quick"] : [],

@@ -29,7 +29,7 @@ interface Subject {
 
 export async function several({ url, quick }: Settings): Promise<Report> {
   const rounds = quick ? 7 : 61;
-  const pairs = 100;
+  const cycles = 100;
   const { Redis } = await load<IoredisPackage>("ioredis");
   const client = new Redis(url);
   const rows: Record<string, Cell>[] = [];
@@ -42,9 +42,9 @@ export async function several({ url, quick }: Settings): Promise<Report> {
         { name: "ours", hold: ours(client, keysOf("ours")) },
         { name: "redlock 5", hold: await redlock5(client, keysOf("5")) },
       ];
-      const take = ({ hold }: Subject) => latency(hold, pairs);
-      for (const { hold } of subjects) await latency(hold, 10 * pairs);
-      const outcomes = await inRounds(subjects, rounds, take);
+      const measure = ({ hold }: Subject) => medianLatency(hold, cycles);
+      for (const { hold } of subjects) await medianLatency(hold, 10 * cycles);
+      const outcomes = await inRounds(subjects, rounds, measure);
       outcomes.forEach(({ ratio, absolute }, i) =>
         rows.push({
           keys: size,
@@ -58,35 +58,35 @@ export async function several({ url, quick }: Settings): Promise<Report> {
     client.disconnect();
   }
   const title = "Several keys: latency p50 of acquire + release of all, less " +
-    `is better; median (quartiles) of ${rounds} rounds of ${pairs} pairs`;
+    `is better; median (quartiles) of ${rounds} rounds of ${cycles} pairs`;
   return { name: "several", title, rows };
 }
 
 /** The median of so many pairs, in microseconds. */
-async function latency(
+async function medianLatency(
   hold: () => Promise<void>,
-  pairs: number,
+  cycles: number,
 ): Promise<number> {
-  const took: number[] = [];
-  for (let i = 0; i < pairs; i++) {
-    const begun = performance.now();
+  const durations: number[] = [];
+  for (let i = 0; i < cycles; i++) {
+    const startedAt = performance.now();
     await hold();
-    took.push((performance.now() - begun) * 1000);
+    durations.push((performance.now() - startedAt) * 1000);
   }
-  return quantile(took, 0.5);
+  return quantile(durations, 0.5);
 }
 
-function sure(held: boolean): void {
-  if (!held) throw new Error("The locks are not held");
+function assertHeld(isHeld: boolean): void {
+  if (!isHeld) throw new Error("The locks are not held");
 }
 
-const TAKE = `for _, key in ipairs(KEYS) do
+const ACQUIRE = `for _, key in ipairs(KEYS) do
   if redis.call("EXISTS", key) == 1 then return 0 end
 end
 for _, key in ipairs(KEYS) do redis.call("SET", key, ARGV[1], "PX", ARGV[2]) end
 return 1`;
 
-const FREE = `local freed = 0
+const RELEASE = `local freed = 0
 for _, key in ipairs(KEYS) do
   if redis.call("GET", key) == ARGV[1] then
     freed = freed + redis.call("DEL", key)
@@ -98,13 +98,17 @@ async function bare(
   client: Ioredis,
   keys: readonly string[],
 ): Promise<Subject["hold"]> {
-  const take = String(await client.script("LOAD", TAKE));
-  const free = String(await client.script("LOAD", FREE));
+  const acquire = String(await client.script("LOAD", ACQUIRE));
+  const release = String(await client.script("LOAD", RELEASE));
   const { length } = keys;
   return async () => {
     const owner = crypto.randomUUID();
-    sure(await client.evalsha(take, length, ...keys, owner, TTL_MS) === 1);
-    sure(await client.evalsha(free, length, ...keys, owner) === length);
+    assertHeld(
+      await client.evalsha(acquire, length, ...keys, owner, TTL_MS) === 1,
+    );
+    assertHeld(
+      await client.evalsha(release, length, ...keys, owner) === length,
+    );
   };
 }
 
@@ -112,7 +116,7 @@ function ours(client: Ioredis, keys: readonly string[]): Subject["hold"] {
   const options = { ttl: TTL_MS / 1000 };
   return async () => {
     const lock = await acquireLock(client, keys, options);
-    sure(await lock.release());
+    assertHeld(await lock.release());
   };
 }
 

@@ -110,32 +110,32 @@ async function startMs(
   rounds: number,
   typescript: boolean,
 ): Promise<Quartiles> {
-  const took = new Map<string, number[]>([[empty, []], [file, []]]);
+  const durations = new Map<string, number[]>([[empty, []], [file, []]]);
   await inRounds([empty, file], rounds, (path) => {
     const ms = processMs(path, typescript);
-    took.get(path)!.push(ms);
+    durations.get(path)!.push(ms);
     return Promise.resolve(ms);
   });
   // The first of each was the warm-up.
-  const [without, within] = [empty, file].map((path) =>
-    took.get(path)!.slice(1)
+  const [withoutImport, withImport] = [empty, file].map((path) =>
+    durations.get(path)!.slice(1)
   );
-  return quartiles(within.map((ms, round) => ms - without[round]));
+  return quartiles(withImport.map((ms, round) => ms - withoutImport[round]));
 }
 
 function processMs(file: string, typescript: boolean): number {
-  const how = {
+  const args = {
     deno: ["run", "--no-config", "--no-lock", "--quiet"],
     bun: ["run"],
     // Node 20 reads no TypeScript of its own.
     node: typescript ? typescriptArgs() : [],
   }[runtime];
-  const begun = performance.now();
-  const { status, stderr } = spawnSync(process.execPath, [...how, file], {
+  const startedAt = performance.now();
+  const { status, stderr } = spawnSync(process.execPath, [...args, file], {
     cwd: ROOT,
     encoding: "utf8",
   });
-  const ms = performance.now() - begun;
+  const ms = performance.now() - startedAt;
   if (status !== 0) throw new Error(`${file} ended with ${status}: ${stderr}`);
   return ms;
 }

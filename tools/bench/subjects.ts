@@ -37,35 +37,35 @@ export interface Subject {
 }
 
 /** A subject that cannot run here. */
-export interface Absent {
+export interface Unavailable {
   readonly name: string;
   readonly reason: string;
 }
 
 /** All that is compared on one client: the first is what the others do more than. */
-export interface Field {
+export interface Group {
   readonly client: string;
   readonly subjects: readonly Subject[];
-  readonly absent: readonly Absent[];
+  readonly unavailable: readonly Unavailable[];
   close(): Promise<unknown>;
 }
 
 /** Opens one field after the other, closing each before the next. */
-export async function* fields(url: string): AsyncGenerator<Field> {
+export async function* openGroups(url: string): AsyncGenerator<Group> {
   for (const open of [onIoredis, onNodeRedis5, onNodeRedis6]) {
-    const field = await open(url);
+    const group = await open(url);
     try {
-      yield field;
+      yield group;
     } finally {
-      await field.close();
+      await group.close();
     }
   }
 }
 
-async function onIoredis(url: string): Promise<Field> {
+async function onIoredis(url: string): Promise<Group> {
   const { Redis } = await load<IoredisPackage>("ioredis");
   const client = new Redis(url);
-  return await field("ioredis 6", client.keys.bind(client), {
+  return await createGroup("ioredis 6", client.keys.bind(client), {
     bare: () => bareIoredis(client),
     ours: () => ours(client),
     "ours, observed": () => ours(redis(client, { onEvent: () => {} })),
@@ -78,67 +78,69 @@ async function onIoredis(url: string): Promise<Field> {
   }, () => client.quit());
 }
 
-async function onNodeRedis5(url: string): Promise<Field> {
+async function onNodeRedis5(url: string): Promise<Group> {
   const client = await openNodeRedis("redis", url);
-  return await field("node-redis 5", client.keys.bind(client), {
+  return await createGroup("node-redis 5", client.keys.bind(client), {
     bare: () => bareNodeRedis(client),
     ours: () => ours(client),
     "@redis-kit/lock": () => redisKit(client),
   }, () => client.close());
 }
 
-async function onNodeRedis6(url: string): Promise<Field> {
+async function onNodeRedis6(url: string): Promise<Group> {
   const client = await openNodeRedis("redis6", url);
-  return await field("node-redis 6", client.keys.bind(client), {
+  return await createGroup("node-redis 6", client.keys.bind(client), {
     bare: () => bareNodeRedis(client),
     ours: () => ours(client),
   }, () => client.close());
 }
 
 /** Makes the subjects and tries each; what fails is left out, with the reason. */
-async function field(
+async function createGroup(
   client: string,
   keysLike: (pattern: string) => Promise<string[]>,
   makers: Record<string, () => Promise<Subject["hold"]>>,
   close: () => Promise<unknown>,
-): Promise<Field> {
+): Promise<Group> {
   const subjects: Subject[] = [];
-  const absent: Absent[] = [];
+  const unavailable: Unavailable[] = [];
   for (const [name, make] of Object.entries(makers)) {
     try {
       const subject = { name, hold: await make() };
-      await tryOut(subject, keysLike);
+      await verify(subject, keysLike);
       subjects.push(subject);
     } catch (error) {
       // Without these two there is nothing to tell.
       if (name === "bare" || name === "ours") throw error;
       const [reason] = String(error).split("\n");
-      absent.push({ name, reason });
+      unavailable.push({ name, reason });
     }
   }
-  return { client, subjects, absent, close };
+  return { client, subjects, unavailable, close };
 }
 
 /** Whether it locks at all: nobody is fast for having done nothing. */
-async function tryOut(
+async function verify(
   { hold }: Subject,
   keysLike: (pattern: string) => Promise<string[]>,
 ): Promise<void> {
   const key = `bench:try:${crypto.randomUUID()}`;
-  const there = async () => (await keysLike(`*${key}*`)).length;
+  const countKeys = async () => (await keysLike(`*${key}*`)).length;
   for (let time = 0; time < 2; time++) {
     await hold(key, async () => {
-      if (await there() === 0) throw new Error("holds nothing on the server");
+      if (await countKeys() === 0) {
+        throw new Error("holds nothing on the server");
+      }
       const second = await hold(key).then(() => true, () => false);
       if (second) throw new Error("lets two hold the same key");
     });
-    if (await there() > 0) throw new Error("leaves its key on the server");
+    if (await countKeys() > 0) throw new Error("leaves its key on the server");
   }
 }
 
 /** Throws unless `held`: what was not held is no pair. */
-function sure(held: boolean): void {
-  if (!held) throw new Error("The lock is not held");
+function assertHeld(isHeld: boolean): void {
+  if (!isHeld) throw new Error("The lock is not held");
 }
 
 // deno-lint-ignore require-await
@@ -148,7 +150,7 @@ async function ours(
   return async (key, during) => {
     const lock = await acquireLock(client, key, { ttl: TTL_MS / 1000 });
     if (during) await during();
-    sure(await lock.release());
+    assertHeld(await lock.release());
   };
 }
 
@@ -172,9 +174,9 @@ async function bareIoredis(client: Ioredis): Promise<Subject["hold"]> {
   const sha = String(await client.script("LOAD", RELEASE));
   return async (key, during) => {
     const token = crypto.randomUUID();
-    sure(await client.set(key, token, "PX", TTL_MS, "NX") === "OK");
+    assertHeld(await client.set(key, token, "PX", TTL_MS, "NX") === "OK");
     if (during) await during();
-    sure(await client.evalsha(sha, 1, key, token) === 1);
+    assertHeld(await client.evalsha(sha, 1, key, token) === 1);
   };
 }
 
@@ -182,10 +184,10 @@ async function bareNodeRedis(client: NodeRedis): Promise<Subject["hold"]> {
   const sha = await client.scriptLoad(RELEASE);
   return async (key, during) => {
     const token = crypto.randomUUID();
-    sure(await client.set(key, token, { NX: true, PX: TTL_MS }) === "OK");
+    assertHeld(await client.set(key, token, { NX: true, PX: TTL_MS }) === "OK");
     if (during) await during();
     const call = { keys: [key], arguments: [token] };
-    sure(await client.evalSha(sha, call) === 1);
+    assertHeld(await client.evalSha(sha, call) === 1);
   };
 }
 
@@ -200,7 +202,7 @@ async function redisSemaphore(client: Ioredis): Promise<Subject["hold"]> {
   return async (key, during) => {
     const mutex = new Mutex(client, key, options);
     await mutex.acquire();
-    sure(mutex.isAcquired);
+    assertHeld(mutex.isAcquired);
     if (during) await during();
     await mutex.release();
   };
@@ -225,7 +227,7 @@ async function redlockUniversal(
     }
     const handle = await lock.acquire();
     if (during) await during();
-    sure(await lock.release(handle));
+    assertHeld(await lock.release(handle));
   };
 }
 
@@ -250,6 +252,6 @@ async function redisKit(client: NodeRedis): Promise<Subject["hold"]> {
     const lock = await redlock.acquire(key, TTL_MS);
     if (lock === null) throw new Error("The lock is not held");
     if (during) await during();
-    sure(await lock.release());
+    assertHeld(await lock.release());
   };
 }

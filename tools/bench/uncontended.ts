@@ -13,25 +13,25 @@ export async function uncontended(settings: Settings): Promise<Report> {
   // Short turns, many rounds: on a shared machine a round trip takes 40 µs now
   // and 110 a second later, and a round is to fit into one of the two.
   const rounds = settings.quick ? 5 : 121;
-  const pairs = 100;
+  const cycles = 100;
   const rows = await compare(settings, {
     rounds,
-    warmUp: (subject) => latencies(subject, 20 * pairs),
-    take: async (subject) => quantile(await latencies(subject, pairs), 0.5),
+    warmUp: (subject) => latencies(subject, 20 * cycles),
+    measure: async (subject) => quantile(await latencies(subject, cycles), 0.5),
     unit: "µs",
   });
   const title = "Uncontended: latency p50 of acquire + release, less is " +
-    `better; median (quartiles) of ${rounds} rounds of ${pairs} pairs`;
+    `better; median (quartiles) of ${rounds} rounds of ${cycles} pairs`;
   return { name: "uncontended", title, rows };
 }
 
 /** How long each of so many pairs takes, in microseconds. */
-async function latencies(subject: Subject, pairs: number): Promise<number[]> {
-  const took: number[] = [];
-  for (let i = 0; i < pairs; i++) {
-    const begun = performance.now();
+async function latencies(subject: Subject, cycles: number): Promise<number[]> {
+  const durations: number[] = [];
+  for (let i = 0; i < cycles; i++) {
+    const startedAt = performance.now();
     await subject.hold(KEY);
-    took.push((performance.now() - begun) * 1000);
+    durations.push((performance.now() - startedAt) * 1000);
   }
-  return took;
+  return durations;
 }

@@ -3,7 +3,7 @@
  * runs often, every library is slower, and one with more code for longer.
  */
 import { holdersOf, nextKey, PROCESSES, WAITERS } from "./contended.ts";
-import { Crew } from "./crew.ts";
+import { WorkerPool } from "./worker_pool.ts";
 import { type Cell, quantile, type Report, type Settings } from "./harness.ts";
 
 const SUBJECTS = ["bare queue", "ours", "ours, localTurns: 0"];
@@ -24,7 +24,7 @@ export async function young({ url, quick }: Settings): Promise<Report> {
   const found = new Map<string, Rates[]>(SUBJECTS.map((it) => [it, []]));
   for (let round = 0; round < rounds; round++) {
     for (const subject of SUBJECTS) {
-      found.get(subject)!.push(await take(url, subject, runMs));
+      found.get(subject)!.push(await runTurn(url, subject, runMs));
     }
   }
   const rows = [...found].map(([lock, all]): Record<string, Cell> => ({
@@ -40,23 +40,23 @@ export async function young({ url, quick }: Settings): Promise<Report> {
   return { name: "young", title, rows };
 }
 
-async function take(
+async function runTurn(
   url: string,
   subject: string,
   runMs: number,
 ): Promise<Rates> {
-  await using crew = await Crew.of(url);
+  await using pool = await WorkerPool.create(url);
   const workers = Array.from({ length: PROCESSES }, (_, i) => i);
-  await crew.open(subject, workers);
-  const startAt = crew.now() + 20;
+  await pool.open(subject, workers);
+  const startAt = pool.now() + 20;
   const to = startAt + runMs;
-  const order = {
+  const job = {
     ...{ subject, key: nextKey(), waiters: WAITERS / PROCESSES, holdMs: 0 },
     ...{ isOnce: false, startAt, from: startAt, to, stopAt: to },
-    patienceMs: 10_000,
+    drainMs: 10_000,
   };
-  const answers = await Promise.all(workers.map((it) => crew.order(it, order)));
-  const times = holdersOf(answers).map(({ got }) => got);
+  const replies = await Promise.all(workers.map((it) => pool.run(it, job)));
+  const times = holdersOf(replies).map(({ acquiredAt }) => acquiredAt);
   const rate = (from: number) =>
     times.filter((at) => at >= from && at < from + PART_MS).length /
     PART_MS * 1_000;

@@ -6,11 +6,11 @@ import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 
 import { runtime } from "../../tests/support/process.ts";
-import type { Answer, Order } from "./contended_worker.ts";
+import type { Job, Reply } from "./contended_worker.ts";
 import { type Esbuild, load } from "./packages.ts";
 
 /** Some processes; each is started when it is first needed. */
-export class Crew implements AsyncDisposable {
+export class WorkerPool implements AsyncDisposable {
   readonly #file: string;
   readonly #url: string;
   readonly #origin = Date.now();
@@ -22,8 +22,8 @@ export class Crew implements AsyncDisposable {
   }
 
   /** Processes with clients of the server at `url`. */
-  static async of(url: string): Promise<Crew> {
-    return new Crew(await bundleWorker("./contended_worker.ts"), url);
+  static async create(url: string): Promise<WorkerPool> {
+    return new WorkerPool(await bundleWorker("./contended_worker.ts"), url);
   }
 
   /** Milliseconds of the shared clock. */
@@ -34,13 +34,13 @@ export class Crew implements AsyncDisposable {
   /** Has those workers connect, load, and be ready for `subject`. */
   async open(subject: string, workers: readonly number[]): Promise<void> {
     await Promise.all(
-      workers.map((worker) => this.#worker(worker).ask({ subject })),
+      workers.map((worker) => this.#worker(worker).send({ subject })),
     );
   }
 
   /** Rejects if one of its waiters failed. */
-  order(worker: number, order: Omit<Order, "id">): Promise<Answer> {
-    return this.#worker(worker).ask(order);
+  run(worker: number, job: Omit<Job, "id">): Promise<Reply> {
+    return this.#worker(worker).send(job);
   }
 
   #worker(index: number): Worker {
@@ -66,7 +66,7 @@ export class Crew implements AsyncDisposable {
 /** One process; orders and answers are lines of JSON. */
 class Worker {
   readonly #child: ChildProcess;
-  readonly #answers: ((answer: Answer | Error) => void)[] = [];
+  readonly #replies: ((reply: Reply | Error) => void)[] = [];
   readonly #ended: Promise<void>;
   #end: Error | undefined;
 
@@ -89,14 +89,14 @@ class Worker {
     createInterface({ input: child.stdout! }).on("line", (line) => {
       // A library may log something.
       if (!line.startsWith("{")) return;
-      const answer: Answer = JSON.parse(line);
-      this.#answers[answer.id]?.(answer);
-      delete this.#answers[answer.id];
+      const reply: Reply = JSON.parse(line);
+      this.#replies[reply.id]?.(reply);
+      delete this.#replies[reply.id];
     });
     this.#ended = new Promise((resolve) => {
       const ended = (reason: unknown) => {
         this.#end = new Error(`A process of the benchmark ended: ${reason}`);
-        this.#answers.forEach((answer) => answer(this.#end!));
+        this.#replies.forEach((reply) => reply(this.#end!));
         resolve();
       };
       child.on("error", ended);
@@ -105,17 +105,17 @@ class Worker {
   }
 
   /** Rejects if the answer tells of a failure. */
-  ask(order: Omit<Order, "id"> | { subject: string }): Promise<Answer> {
+  send(job: Omit<Job, "id"> | { subject: string }): Promise<Reply> {
     return new Promise((resolve, reject) => {
       if (this.#end !== undefined) return reject(this.#end);
-      const id = this.#answers.length;
-      this.#answers.push((answer) => {
-        if (answer instanceof Error) reject(answer);
-        else if (answer.failure !== undefined) {
-          reject(new Error(answer.failure));
-        } else resolve(answer);
+      const id = this.#replies.length;
+      this.#replies.push((reply) => {
+        if (reply instanceof Error) reject(reply);
+        else if (reply.failure !== undefined) {
+          reject(new Error(reply.failure));
+        } else resolve(reply);
       });
-      this.#child.stdin!.write(JSON.stringify({ id, ...order }) + "\n");
+      this.#child.stdin!.write(JSON.stringify({ id, ...job }) + "\n");
     });
   }
 
