@@ -5,7 +5,7 @@ import { readFileSync } from "node:fs";
 import { documents, readResults } from "../../tools/bench/document.ts";
 import { test } from "../support/test.ts";
 
-test("tables and chart show tools/bench/results.json; else: npm run bench:docs", () => {
+test("the tables and the chart match results.json (if not, run npm run bench:docs)", () => {
   for (const [path, text] of documents(readResults())) {
     const file = new URL(`../../${path}`, import.meta.url);
     assertEquals(readFileSync(file, "utf8"), text, path);

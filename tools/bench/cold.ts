@@ -45,11 +45,13 @@ export async function cold({ url, quick }: Settings): Promise<Report> {
     const key = `bench:cold:${process.pid}:${++serial}`;
     // redis-semaphore puts a word before the key.
     for (const name of isTaken ? [key, `mutex:${key}`] : []) {
-      await client.set(name, "somebody else", "PX", 60_000);
+      await client.set(name, "another owner", "PX", 60_000);
     }
     const cost = await run(subject, url, key);
     if (cost.isTaken !== isTaken) {
-      throw new Error(`${subject}: ${cost.isTaken}`);
+      throw new Error(
+        `${subject} ${isTaken ? "acquired a taken" : "refused a free"} lock`,
+      );
     }
     return cost;
   };
@@ -69,7 +71,7 @@ export async function cold({ url, quick }: Settings): Promise<Report> {
       rows.push({
         lock,
         "import, CPU ms": imports[i].absolute.median,
-        "import, times redlock": imports[i].ratio,
+        "import, relative to redlock": imports[i].ratio,
         "first lock, round trips": await trips(false),
         "first refusal, round trips": await trips(true),
         "ms from start to lock": quantile(
@@ -79,7 +81,7 @@ export async function cold({ url, quick }: Settings): Promise<Report> {
       });
     }
     const title =
-      `New processes that take one lock; medians of ${rounds} rounds`;
+      `New processes that acquire one lock; medians of ${rounds} rounds`;
     return { name: "cold", title, rows };
   } finally {
     await slowProxy.stop();

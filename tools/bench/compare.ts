@@ -29,12 +29,16 @@ export async function compare(
       rows.push({
         client,
         lock: subjects[index].name,
-        "times bare": index === 0 ? 1 : ratio,
+        "relative to bare": index === 0 ? 1 : ratio,
         [unit]: absolute.median,
       })
     );
     for (const { name, reason } of unavailable) {
-      rows.push({ client, lock: name, "times bare": `not here: ${reason}` });
+      rows.push({
+        client,
+        lock: name,
+        "relative to bare": `failed: ${reason}`,
+      });
     }
   }
   return rows;

@@ -43,7 +43,7 @@ export async function compat(
         const { ratio, absolute } = durations[i];
         alone.push({
           ...{ api, lock: name },
-          "times the original": i === 0 ? 1 : ratio,
+          "relative to the original": i === 0 ? 1 : ratio,
           "µs": absolute.median,
         });
       }
@@ -56,7 +56,7 @@ export async function compat(
         const times = { q1: 1 / q3, median: 1 / median, q3: 1 / q1 };
         waiting.push({
           ...lock,
-          "times as fast": i === 0 ? 1 : times,
+          "speedup": i === 0 ? 1 : times,
           "ms": last.absolute.median,
         });
       }
@@ -66,14 +66,13 @@ export async function compat(
   }
   return [{
     name: "compat",
-    title: "Older APIs, uncontended: mean of acquire + release, less is " +
-      "better; medians of rounds of 100 pairs",
+    title: "Other libraries' APIs, one free lock: mean time to acquire and " +
+      "release, lower is better; medians of rounds of 100 locks",
     rows: alone,
   }, {
     name: "compat_waiting",
-    title:
-      `Older APIs, ${WAITERS} wait for one key, hold nothing and have the ` +
-      "pauses of each API's defaults: until the last of them has had it",
+    title: `Other libraries' APIs, ${WAITERS} waiters on one key with each ` +
+      "API's default retry delay: time until all have had the lock",
     rows: waiting,
   }];
 }
@@ -97,7 +96,7 @@ async function lastServed(subject: Subject): Promise<number> {
 }
 
 function assertHeld(isHeld: boolean): void {
-  if (!isHeld) throw new Error("The lock is not held");
+  if (!isHeld) throw new Error("The lock was not acquired, or was lost");
 }
 
 /** The original by its own calling style, on the connection that ours has. */

@@ -84,18 +84,19 @@ export async function contended(
         ...failure === undefined
           ? {
             "acquisitions/s": of("acquisitionsPerS"),
-            "commands each": of("commands"),
-            "least share": of("leastShare"),
+            "commands per lock": of("commands"),
+            "worst-off share": of("leastShare"),
             starved: of("starved"),
             "wait p50 ms": of("waitMs"),
             "wait p99 ms": of("waitP99Ms"),
           }
-          : { "acquisitions/s": `not here: ${failure}` },
+          : { "acquisitions/s": `failed: ${failure}` },
       });
     }
   }
-  const title = `${WAITERS} waiters in ${PROCESSES} processes take the same ` +
-    `lock again and again; medians of ${rounds} rounds`;
+  const title =
+    `${WAITERS} waiters in ${PROCESSES} processes acquire the same ` +
+    `lock repeatedly; medians of ${rounds} rounds`;
   return [{ name: "contended", title, rows }, await idle(peers)];
 }
 
@@ -188,7 +189,7 @@ export function holdersOf(replies: readonly Reply[]): Held[] {
   for (let i = 1; i < all.length; i++) {
     const overlapMs = all[i - 1].releasedAt - all[i].acquiredAt;
     if (overlapMs > 0) {
-      throw new Error(`Two held it at once, for ${overlapMs.toFixed(3)} ms`);
+      throw new Error(`Two holders overlapped for ${overlapMs.toFixed(3)} ms`);
     }
   }
   return all;
@@ -245,11 +246,11 @@ async function idle(pool: WorkerPool): Promise<Report> {
     rows.push({
       lock,
       "commands/s": waiting.commands / waiting.seconds,
-      "first awake, ms": others[0].acquiredAt - holder.releasedAt,
-      "last awake, ms": others.at(-1)!.acquiredAt - holder.releasedAt,
+      "first served, ms": others[0].acquiredAt - holder.releasedAt,
+      "last served, ms": others.at(-1)!.acquiredAt - holder.releasedAt,
     });
   }
   const title = `${IDLE_WAITERS} waiters in one process, behind a lock that ` +
-    `another holds for ${IDLE_MS / 1000} s`;
+    `another process holds for ${IDLE_MS / 1000} s`;
   return { name: "contended_idle", title, rows };
 }

@@ -164,7 +164,9 @@ const subjects: Record<string, () => Promise<(key: string) => Hold>> = {
     const redlock = new Redlock([client], { maxRetryAttempts: UNLIMITED });
     return (key) => async (inside) => {
       const lock = await redlock.acquire(key, TTL_MS);
-      if (lock === null) throw new Error("The lock is not held");
+      if (lock === null) {
+        throw new Error("The lock was not acquired, or was lost");
+      }
       const during = inside();
       if (during) await during;
       assertHeld(await lock.release());
@@ -187,7 +189,7 @@ async function ours(
 
 /** Throws unless `held`: whoever lost it on the way held nothing. */
 function assertHeld(isHeld: boolean): void {
-  if (!isHeld) throw new Error("The lock is not held");
+  if (!isHeld) throw new Error("The lock was not acquired, or was lost");
 }
 
 function open(subject: string): Promise<(key: string) => Hold> {

@@ -131,9 +131,9 @@ async function measure(
   const serverMs = busyMs(await observer.info("cpu")) - server;
   const commands = scriptsIn(await observer.info("commandstats"));
   const heapAfter = await measureHeap();
-  if (await countKeys() < size) throw new Error("A lock was lost on the way");
+  if (await countKeys() < size) throw new Error("A lock was lost");
   await releaseAll(releases);
-  if (await countKeys() > 0) throw new Error("A lock was not given back");
+  if (await countKeys() > 0) throw new Error("A lock was not released");
   const bytes = size === 0 ? NaN : heapAfter - heapBefore;
   return {
     commandsPerS: commands / seconds,

@@ -15,10 +15,10 @@ export async function manyKeys(settings: Settings): Promise<Report> {
     rounds,
     warmUp: (subject) => locksPerSecond(subject, 3 * times),
     measure: (subject) => locksPerSecond(subject, times),
-    unit: "pairs/s",
+    unit: "locks/s",
   });
-  const title = "256 keys at once: pairs per second, more is better; " +
-    `median (quartiles) of ${rounds} rounds of ${times} pairs on each key`;
+  const title = "256 keys concurrently: locks per second, higher is better; " +
+    `median (quartiles) of ${rounds} rounds of ${times} locks on each key`;
   return { name: "many_keys", title, rows };
 }
 

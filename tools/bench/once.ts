@@ -40,7 +40,9 @@ export async function onceForAll({ url, quick }: Settings): Promise<Report> {
       return await worker.next("served") as unknown as Reply;
     }));
     const ends = replies.flatMap(({ endedAt }) => endedAt ?? []);
-    if (ends.length !== 1) throw new Error(`${subject}: ${ends.length} runs`);
+    if (ends.length !== 1) {
+      throw new Error(`${subject} ran the function ${ends.length} times`);
+    }
     const sum = replies.reduce((sum, { commands }) => sum + commands, 0);
     commands.set(subject, [...commands.get(subject) ?? [], sum]);
     return Math.max(...replies.map(({ servedAt }) => servedAt)) - ends[0];
@@ -54,7 +56,7 @@ export async function onceForAll({ url, quick }: Settings): Promise<Report> {
       commands: quantile(commands.get(SUBJECTS[i])!, 0.5),
     }));
     const title = `One run for ${CALLERS} callers in ${PROCESSES} processes: ` +
-      "from its end until the last of them has the result, less is better; " +
+      "time from its end until the last caller has the result, lower is better; " +
       `median (quartiles) of ${rounds} rounds with a run of ${RUN_MS} ms`;
     return { name: "once", title, rows };
   } finally {

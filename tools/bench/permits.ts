@@ -55,14 +55,14 @@ export async function permits({ url, quick }: Settings): Promise<Report> {
     if (lock === IDEAL) return rate;
     return {
       ...rate,
-      "of the ideal": quartiles(
+      "share of the ideal": quartiles(
         all.map(({ acquisitionsPerS }, round) =>
           acquisitionsPerS / ideal[round].acquisitionsPerS
         ),
       ),
-      "least share": of("leastShare"),
+      "worst-off share": of("leastShare"),
       "wait p99 ms": of("waitP99Ms"),
-      "commands each": of("commands"),
+      "commands per lock": of("commands"),
     };
   });
   const title =
@@ -126,7 +126,9 @@ function figuresOf(
   let held = 0;
   for (const [, by] of changes.sort(([a, x], [b, y]) => a - b || x - y)) {
     held += by;
-    if (held > PERMITS) throw new Error(`${held} held a permit at once`);
+    if (held > PERMITS) {
+      throw new Error(`${held} callers held a permit concurrently`);
+    }
   }
   const sum = (what: "commands" | "acquisitions") =>
     replies.reduce((sum, reply) => sum + reply[what], 0);

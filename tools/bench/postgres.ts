@@ -131,7 +131,7 @@ export async function postgresLocks(
       connections: subject.connections(),
     }));
     const title = `PostgreSQL: a free lock, and one that ${CALLERS} callers ` +
-      `want; medians of ${rounds} rounds`;
+      `share; medians of ${rounds} rounds`;
     return { name: "postgres", title, rows };
   } finally {
     redis.disconnect();

@@ -84,20 +84,24 @@ async function compare(
         rows.push({
           client,
           lock: name,
-          "times bare": i === 0 ? 1 : ratio,
+          "relative to bare": i === 0 ? 1 : ratio,
           "µs": absolute.median,
           "µs, one stopped": stopped[i],
         });
       }
       for (const { name, reason } of unavailable) {
-        rows.push({ client, lock: name, "times bare": `not here: ${reason}` });
+        rows.push({
+          client,
+          lock: name,
+          "relative to bare": `failed: ${reason}`,
+        });
       }
     } finally {
       close();
     }
   }
-  const title = `A quorum of ${servers.length}: latency p50 of acquire + ` +
-    `release; median (quartiles) of ${rounds} rounds of ${cycles} pairs`;
+  const title = `A quorum of ${servers.length}: time to acquire and ` +
+    `release; median (quartiles) of ${rounds} rounds of ${cycles} locks`;
   return { name: "quorum", title, rows };
 }
 
@@ -122,7 +126,7 @@ async function withOneStopped(
     return subjects.map((subject) => {
       const index = working.indexOf(subject);
       return index < 0
-        ? `no pair in ${TIMEOUT_MS / 1000} s`
+        ? `no lock within ${TIMEOUT_MS / 1000} s`
         : outcomes[index].absolute.median;
     });
   } finally {
@@ -173,10 +177,10 @@ async function onIoredis(servers: readonly RedisServer[]): Promise<Group> {
     it.evalsha(sha, 1, key, owner);
   return await createGroup("ioredis 6", {
     bare: (key) => bare(key, clients, set, release, (all) => Promise.all(all)),
-    "bare, at the majority": (key) =>
+    "bare commands, majority only": (key) =>
       bare(key, clients, set, release, majority),
     ours: (key) => ours(key, clients),
-    "ours, fenced": (key) => ours(key, clients, true),
+    "ours, fencing": (key) => ours(key, clients, true),
     "redlock 5": (key) => redlock5(key, clients),
     "redis-semaphore": (key) => redisSemaphore(key, clients),
     "redlock-universal": (key) => redlockUniversal(key, clients),
@@ -199,7 +203,7 @@ async function onNodeRedis(servers: readonly RedisServer[]): Promise<Group> {
     it.evalSha(sha, { keys: [key], arguments: [owner] });
   return await createGroup("node-redis 5", {
     bare: (key) => bare(key, clients, set, release, (all) => Promise.all(all)),
-    "bare, at the majority": (key) =>
+    "bare commands, majority only": (key) =>
       bare(key, clients, set, release, majority),
     ours: (key) => ours(key, clients),
     "@redis-kit/lock": (key) => redisKit(key, clients),
@@ -230,7 +234,7 @@ async function createGroup(
 
 /** Throws unless `held`: what was not held is no pair. */
 function assertHeld(isHeld: boolean): void {
-  if (!isHeld) throw new Error("The lock is not held");
+  if (!isHeld) throw new Error("The lock was not acquired, or was lost");
 }
 
 /** The first answers that are a majority. */
@@ -341,7 +345,9 @@ async function redisKit(
   const redlock = new Redlock(clients, { maxRetryAttempts: 0 });
   return async () => {
     const lock = await redlock.acquire(key, TTL_MS);
-    if (lock === null) throw new Error("The lock is not held");
+    if (lock === null) {
+      throw new Error("The lock was not acquired, or was lost");
+    }
     assertHeld(await lock.release());
   };
 }

@@ -37,10 +37,9 @@ export async function quorumWaiting({ quick }: Settings): Promise<Report> {
   } finally {
     for (const server of servers) await server.stop();
   }
-  const title =
-    `Waiting over ${SERVERS} servers: so many wait while one more ` +
-    `holds the lock for ${HOLD_MS} ms; from a release to the next ` +
-    `acquisition, and commands to all servers for one, in ${windowMs} ms`;
+  const title = `Waiting on a quorum of ${SERVERS}, with holds of ` +
+    `${HOLD_MS} ms: the gap between two holders, and the commands sent to ` +
+    `all servers, over ${windowMs} ms`;
   return { name: "quorum_waiting", title, rows };
 }
 
@@ -69,7 +68,7 @@ async function contend(
     while (!isOver) {
       const lock = await acquireLock(on, key, { ttl: 10, waitMs: 60_000 });
       const acquiredAt = performance.now();
-      if (++inside > 1) throw new Error("Two hold it at once");
+      if (++inside > 1) throw new Error("Two callers held the lock");
       if (releasedAt !== undefined) gaps.push(acquiredAt - releasedAt);
       times[index]++;
       last = index;
@@ -77,7 +76,9 @@ async function contend(
       await new Promise((done) => setTimeout(done, HOLD_MS));
       inside--;
       releasedAt = performance.now();
-      if (!await lock.release()) throw new Error("The lock is not held");
+      if (!await lock.release()) {
+        throw new Error("The lock was not acquired, or was lost");
+      }
       if (isGreedy || isOver || last !== index) continue;
       await new Promise<void>((resolve) => notify = resolve);
     }
@@ -94,12 +95,14 @@ async function contend(
     const [p50, p99] = [0.5, 0.99].map((part) => quantile(gaps, part));
     const row = {
       waiters,
-      "asks again": isGreedy ? "at once" : "later",
+      "next request": isGreedy ? "immediately" : "later",
       "gap p50, ms": p50,
       "gap p99, ms": p99,
       "acquisitions/s": gaps.length / windowMs * 1000,
       "commands per acquisition": commands,
-      "most/least of a waiter": `${Math.max(...times)}/${Math.min(...times)}`,
+      "most/fewest locks per waiter": `${Math.max(...times)}/${
+        Math.min(...times)
+      }`,
     };
     isOver = true;
     notify();

@@ -53,7 +53,7 @@ const chosen = runtime.split(",");
 const unknown = chosen.find((name) => !Object.hasOwn(runners, name));
 if (unknown !== undefined) {
   const known = Object.keys(runners).join(", ");
-  console.error(`No runtime "${unknown}": there are ${known}`);
+  console.error(`Unknown runtime "${unknown}"; expected one of ${known}`);
   process.exit(2);
 }
 

@@ -49,7 +49,7 @@ export async function several({ url, quick }: Settings): Promise<Report> {
         rows.push({
           keys: size,
           lock: subjects[i].name,
-          "times bare": i === 0 ? 1 : ratio,
+          "relative to bare": i === 0 ? 1 : ratio,
           "µs": absolute.median,
         })
       );
@@ -57,8 +57,8 @@ export async function several({ url, quick }: Settings): Promise<Report> {
   } finally {
     client.disconnect();
   }
-  const title = "Several keys: latency p50 of acquire + release of all, less " +
-    `is better; median (quartiles) of ${rounds} rounds of ${cycles} pairs`;
+  const title = "Several keys: time to acquire and release them all, lower " +
+    `is better; median (quartiles) of ${rounds} rounds of ${cycles} locks`;
   return { name: "several", title, rows };
 }
 
@@ -77,7 +77,7 @@ async function medianLatency(
 }
 
 function assertHeld(isHeld: boolean): void {
-  if (!isHeld) throw new Error("The locks are not held");
+  if (!isHeld) throw new Error("The locks were not acquired, or were lost");
 }
 
 const ACQUIRE = `for _, key in ipairs(KEYS) do

@@ -42,16 +42,16 @@ export async function size({ quick }: Settings): Promise<Report> {
       { what: "minified and gzipped, bytes", value: gzipped },
       { what: "packages imported", value: packages },
       {
-        what: "import of mod.ts, ms more than nothing",
+        what: "import of mod.ts, extra ms",
         value: await startMs(empty, source, rounds, true),
       },
       {
-        what: "import of the minified file, ms more than nothing",
+        what: "import of the minified file, extra ms",
         value: await startMs(empty, bundled, rounds, false),
       },
     ];
-    const title = `Size and start: median (quartiles) of ${rounds} fresh ` +
-      "processes of each";
+    const title = `Size and import time: median (quartiles) of ${rounds} ` +
+      "new processes";
     return { name: "size", title, rows };
   } finally {
     rmSync(dir, { recursive: true });
@@ -136,6 +136,6 @@ function processMs(file: string, typescript: boolean): number {
     encoding: "utf8",
   });
   const ms = performance.now() - startedAt;
-  if (status !== 0) throw new Error(`${file} ended with ${status}: ${stderr}`);
+  if (status !== 0) throw new Error(`${file} exited with ${status}: ${stderr}`);
   return ms;
 }

@@ -68,7 +68,7 @@ async function onIoredis(url: string): Promise<Group> {
   return await createGroup("ioredis 6", client.keys.bind(client), {
     bare: () => bareIoredis(client),
     ours: () => ours(client),
-    "ours, observed": () => ours(redis(client, { onEvent: () => {} })),
+    "ours, onEvent": () => ours(redis(client, { onEvent: () => {} })),
     "ours, withLock": () => oursScoped(client, 0),
     "ours, withLock, waitMs": () => oursScoped(client, WAIT_MS),
     "redis-semaphore": () => redisSemaphore(client),
@@ -129,18 +129,18 @@ async function verify(
   for (let time = 0; time < 2; time++) {
     await hold(key, async () => {
       if (await countKeys() === 0) {
-        throw new Error("holds nothing on the server");
+        throw new Error("The key is not on the server");
       }
       const second = await hold(key).then(() => true, () => false);
-      if (second) throw new Error("lets two hold the same key");
+      if (second) throw new Error("Two callers held the same key");
     });
-    if (await countKeys() > 0) throw new Error("leaves its key on the server");
+    if (await countKeys() > 0) throw new Error("The key was not released");
   }
 }
 
 /** Throws unless `held`: what was not held is no pair. */
 function assertHeld(isHeld: boolean): void {
-  if (!isHeld) throw new Error("The lock is not held");
+  if (!isHeld) throw new Error("The lock was not acquired, or was lost");
 }
 
 // deno-lint-ignore require-await
@@ -250,7 +250,9 @@ async function redisKit(client: NodeRedis): Promise<Subject["hold"]> {
   const redlock = new Redlock([client], { maxRetryAttempts: 0 });
   return async (key, during) => {
     const lock = await redlock.acquire(key, TTL_MS);
-    if (lock === null) throw new Error("The lock is not held");
+    if (lock === null) {
+      throw new Error("The lock was not acquired, or was lost");
+    }
     if (during) await during();
     assertHeld(await lock.release());
   };

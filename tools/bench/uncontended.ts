@@ -20,8 +20,8 @@ export async function uncontended(settings: Settings): Promise<Report> {
     measure: async (subject) => quantile(await latencies(subject, cycles), 0.5),
     unit: "µs",
   });
-  const title = "Uncontended: latency p50 of acquire + release, less is " +
-    `better; median (quartiles) of ${rounds} rounds of ${cycles} pairs`;
+  const title = "One free lock: time to acquire and release, lower is " +
+    `better; median (quartiles) of ${rounds} rounds of ${cycles} locks`;
   return { name: "uncontended", title, rows };
 }
 

@@ -95,7 +95,7 @@ class Worker {
     });
     this.#ended = new Promise((resolve) => {
       const ended = (reason: unknown) => {
-        this.#end = new Error(`A process of the benchmark ended: ${reason}`);
+        this.#end = new Error(`A worker process exited: ${reason}`);
         this.#replies.forEach((reply) => reply(this.#end!));
         resolve();
       };

@@ -33,7 +33,7 @@ export async function young({ url, quick }: Settings): Promise<Report> {
     "last second": quantile(all.map(({ last }) => last), 0.5),
   }));
   const title =
-    `${WAITERS} waiters in ${PROCESSES} new processes take the same ` +
+    `${WAITERS} waiters in ${PROCESSES} new processes acquire the same ` +
     `lock for ${
       runMs / 1_000
     } s: acquisitions per second; medians of ${rounds} rounds`;
