@@ -42,24 +42,34 @@ export interface Outcome {
 }
 
 /**
- * Measures each subject once a round and compares them with the first.
+ * Measures each subject once per round, after one round that only warms up. Returns the
+ * measurements of each subject.
  *
- * The order rotates, and runs backwards in every other round: nobody always
- * goes first, and nobody always sweeps up the garbage of the same neighbour.
- * One round before the first is for warming up and not counted.
+ * The order rotates, and is reversed in every other round. That way no subject always runs
+ * first, or always collects the garbage of the same neighbor.
  */
+export async function takeTurns<Subject, Measurement>(
+  subjects: readonly Subject[],
+  rounds: number,
+  measure: (subject: Subject, isWarmUp: boolean) => Promise<Measurement>,
+): Promise<Measurement[][]> {
+  const measured: Measurement[][] = subjects.map(() => []);
+  for (const subject of subjects) await measure(subject, true);
+  for (let round = 0; round < rounds; round++) {
+    for (const index of orderOf(round, subjects.length)) {
+      measured[index].push(await measure(subjects[index], false));
+    }
+  }
+  return measured;
+}
+
+/** Measures one number in turns, and compares each subject with the first. */
 export async function inRounds<Subject>(
   subjects: readonly Subject[],
   rounds: number,
   measure: (subject: Subject) => Promise<number>,
 ): Promise<Outcome[]> {
-  const measured: number[][] = subjects.map(() => []);
-  for (const subject of subjects) await measure(subject);
-  for (let round = 0; round < rounds; round++) {
-    for (const index of orderOf(round, subjects.length)) {
-      measured[index].push(await measure(subjects[index]));
-    }
-  }
+  const measured = await takeTurns(subjects, rounds, measure);
   return measured.map((values) => ({
     absolute: quartiles(values),
     ratio: quartiles(values.map((value, round) => value / measured[0][round])),
@@ -79,7 +89,14 @@ export function quantile(values: readonly number[], part: number): number {
   return below + (sorted[Math.ceil(at)] - below) * (at % 1);
 }
 
-/** The three of them. */
+/** Returns the median of one figure over several measurements. */
+export function medianOf<Name extends string>(
+  measurements: readonly Readonly<Record<Name, number>>[],
+  figure: Name,
+): number {
+  return quantile(measurements.map((it) => it[figure]), 0.5);
+}
+
 export function quartiles(values: readonly number[]): Quartiles {
   const [q1, median, q3] = [0.25, 0.5, 0.75]
     .map((part) => quantile(values, part));
