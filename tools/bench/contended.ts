@@ -2,6 +2,7 @@
  * Measures the throughput and fairness of one lock with 64 waiters in 4 processes, and the
  * cost of waiting while the lock stays taken.
  */
+import { now } from "./clock.ts";
 import {
   type Figures,
   figuresOf,
@@ -92,7 +93,7 @@ async function idle(pool: WorkerPool): Promise<Report> {
   const rows: Record<string, Cell>[] = [];
   for (const lock of ["ours", ...PEERS]) {
     await pool.open(lock, [0, 1]);
-    const startAt = pool.now() + 50;
+    const startAt = now() + 50;
     const stopAt = startAt + IDLE_MS;
     const job = { subject: lock, key: nextKey(), drainMs: 20_000, stopAt };
     const [waiting, holding] = await Promise.all([

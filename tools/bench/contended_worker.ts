@@ -11,6 +11,7 @@ import process from "node:process";
 import { acquireLock } from "../../mod.ts";
 import { lines as jobs, say } from "../../tests/support/child.ts";
 import { BareQueue, type Hold } from "./bare_queue.ts";
+import { now } from "./clock.ts";
 import {
   type Ioredis,
   type IoredisPackage,
@@ -69,11 +70,7 @@ const PERMITS = 8;
 /** For peers that count their tries: as many as they like. */
 const UNLIMITED = 1_000_000_000;
 
-const [url, origin] = process.argv.slice(2);
-
-/** The same moment in all processes, give or take some microseconds. */
-const sinceMs = performance.timeOrigin - Number(origin);
-const now = () => sinceMs + performance.now();
+const [url] = process.argv.slice(2);
 
 /** How many commands the clients of this process have sent. */
 let sent = 0;

@@ -2,6 +2,7 @@
 import { Buffer } from "node:buffer";
 import process from "node:process";
 
+import { now } from "./clock.ts";
 import type { Reply } from "./contended_worker.ts";
 import { quantile } from "./harness.ts";
 import type { WorkerPool } from "./worker_pool.ts";
@@ -78,7 +79,7 @@ export async function runTurn(pool: WorkerPool, turn: Turn): Promise<History> {
   const { subject, waiters, permits, holdMs, leadMs, windowMs, drainMs } = turn;
   const workers = Array.from({ length: PROCESSES }, (_, i) => i);
   await pool.open(subject, workers);
-  const startAt = pool.now() + 20;
+  const startAt = now() + 20;
   const from = startAt + leadMs;
   const to = from + windowMs;
   const job = {

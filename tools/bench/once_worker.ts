@@ -3,6 +3,7 @@ import process from "node:process";
 
 import { once } from "../../mod.ts";
 import { args, lines, say } from "../../tests/support/child.ts";
+import { now } from "./clock.ts";
 import { type Ioredis, type IoredisPackage, load } from "./packages.ts";
 
 /** What to do. */
@@ -60,7 +61,6 @@ async function loop(
 }
 
 const pause = (ms: number) => new Promise((done) => setTimeout(done, ms));
-const now = () => performance.timeOrigin + performance.now();
 
 const [url] = args;
 const { Redis } = await load<IoredisPackage>("ioredis");

@@ -1,4 +1,4 @@
-/** Processes that do what contended_worker.ts can, and the clock that they share. */
+/** Starts processes that run contended_worker.ts, and sends them jobs. */
 import { type ChildProcess, spawn } from "node:child_process";
 import { rm } from "node:fs/promises";
 import process from "node:process";
@@ -13,7 +13,6 @@ import { type Esbuild, load } from "./packages.ts";
 export class WorkerPool implements AsyncDisposable {
   readonly #file: string;
   readonly #url: string;
-  readonly #origin = Date.now();
   readonly #workers: (Worker | undefined)[] = [];
 
   private constructor(file: string, url: string) {
@@ -24,11 +23,6 @@ export class WorkerPool implements AsyncDisposable {
   /** Processes with clients of the server at `url`. */
   static async create(url: string): Promise<WorkerPool> {
     return new WorkerPool(await bundleWorker("./contended_worker.ts"), url);
-  }
-
-  /** Milliseconds of the shared clock. */
-  now(): number {
-    return performance.timeOrigin - this.#origin + performance.now();
   }
 
   /** Has those workers connect, load, and be ready for `subject`. */
@@ -44,11 +38,7 @@ export class WorkerPool implements AsyncDisposable {
   }
 
   #worker(index: number): Worker {
-    return this.#workers[index] ??= new Worker([
-      this.#file,
-      this.#url,
-      String(this.#origin),
-    ]);
+    return this.#workers[index] ??= new Worker([this.#file, this.#url]);
   }
 
   /** Ends all processes; the next order starts new ones. */
