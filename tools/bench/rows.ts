@@ -1,0 +1,70 @@
+/** Reads the rows of results.json, and formats their values for the documentation. */
+import type { Cell } from "./harness.ts";
+import type { RuntimeResults } from "./results.ts";
+
+export type Row = Readonly<Record<string, Cell>>;
+
+/** The names that the pages use for the libraries. */
+const NAMES: Record<string, string> = {
+  "ours": "**@dreamer/utils**",
+  "ours, onEvent": "**@dreamer/utils**, with `onEvent`",
+  "ours, withLock": "**@dreamer/utils**, `withLock`",
+  "ours, withLock, waitMs": "**@dreamer/utils**, `withLock` with `waitMs`",
+  "ours, fencing": "**@dreamer/utils**, with `fencing`",
+  "ours, localTurns: 0": "**@dreamer/utils**, `localTurns: 0`",
+  "ours, permits": "**@dreamer/utils**, `permits: 8`",
+  "redis-semaphore, Semaphore": "redis-semaphore, `Semaphore`",
+  "no lock": "8 loops without a lock",
+  "once()": "**`once()`**",
+  "bare": "the bare commands",
+  "bare queue": "a bare queue in Redis",
+  "ours on PostgreSQL": "**@dreamer/utils** on PostgreSQL",
+  "ours on Redis": "**@dreamer/utils** on Redis",
+  "pg_advisory_lock": "`pg_advisory_lock`, in a session",
+  "pg_advisory_xact_lock": "`pg_advisory_xact_lock`, in a transaction",
+  "redlock 5": "redlock",
+  "redlock 5, using": "redlock",
+};
+
+/** Returns a subject's name in Markdown. */
+export function nameOf(lock: Cell | undefined): string {
+  return NAMES[String(lock)] ?? String(lock);
+}
+
+/** Returns the rows of a report, or none if it hasn't been measured. */
+export function rowsOf(
+  { reports }: RuntimeResults,
+  name: string,
+): readonly Row[] {
+  return reports[name]?.rows ?? [];
+}
+
+/** Whether the row belongs to another library, as opposed to this one or a baseline. */
+export function isPeer({ lock }: Row): boolean {
+  return !/^(ours|bare|none)/.test(String(lock));
+}
+
+/** Returns the rate of acquisitions, or a dash if the subject failed. */
+export function rateOf(row: Row | undefined): Cell {
+  const rate = row?.["acquisitions/s"];
+  return typeof rate === "number" ? rate : "–";
+}
+
+export function percent(share: Cell | undefined): string {
+  if (typeof share === "object") return percent(share.median);
+  return typeof share === "number"
+    ? `${Math.round(Math.min(share, 1) * 100)} %`
+    : "–";
+}
+
+/** Wraps a paragraph as the formatter does. */
+export function wrap(text: string, width = 80): string {
+  const lines = [""];
+  for (const word of text.split(" ")) {
+    const line = lines.at(-1)!;
+    if (line === "") lines[lines.length - 1] = word;
+    else if (line.length + 1 + word.length > width) lines.push(word);
+    else lines[lines.length - 1] = `${line} ${word}`;
+  }
+  return lines.join("\n");
+}

@@ -1,0 +1,135 @@
+/** Generates the blocks of docs/benchmarks.md. */
+import { rowsToTable } from "./harness.ts";
+import type { RuntimeResults } from "./results.ts";
+import { nameOf, percent, rateOf, type Row, rowsOf, wrap } from "./rows.ts";
+
+/** Returns the Markdown of each block, by the name in its marker. */
+export function tablesOf(measured: RuntimeResults): Record<string, string> {
+  const rows = (name: string) => rowsOf(measured, name);
+  return {
+    machine: machineLine(measured),
+    uncontended: rowsToTable(
+      rows("uncontended").map((row) => ({
+        client: row.client,
+        lock: nameOf(row.lock),
+        "µs": row["µs"],
+        "relative to bare commands": row["relative to bare"],
+      })),
+    ),
+    many_keys: rowsToTable(
+      rows("many_keys").filter((row) => row.client === "ioredis 6").map((
+        row,
+      ) => ({
+        lock: nameOf(row.lock),
+        "locks/s": row["locks/s"],
+        "relative to bare commands": row["relative to bare"],
+      })),
+    ),
+    once: rowsToTable(
+      rows("once").map((row) => ({
+        "": nameOf(row[""]),
+        "ms until the last caller has the result": row["ms to the last caller"],
+        commands: row.commands,
+      })),
+    ),
+    contended: rowsToTable(contendedRows(measured)),
+    held: rowsToTable(
+      rows("held").filter(({ lock }) => lock !== "none").map(
+        (row) => ({
+          lock: nameOf(row.lock),
+          "commands/s": row["commands/s"],
+          "client CPU, ms/s": row["client CPU ms/s"],
+          "server CPU, ms/s": row["server CPU ms/s"],
+          "bytes per lock": row["heap bytes/lock"],
+        }),
+      ),
+    ),
+    permits: rowsToTable(
+      rows("permits").map((row) => ({
+        "": nameOf(row.lock),
+        "acquired/s": rateOf(row),
+        "share of the ideal": percent(row["share of the ideal"]),
+        "worst-off": percent(row["worst-off share"]),
+        "commands per lock": row["commands per lock"] ?? "–",
+      })),
+    ),
+    postgres: rowsToTable(
+      rows("postgres").map((row) => ({
+        lock: nameOf(row.lock),
+        "uncontended ms": row.ms,
+        "acquired/s by 32 callers": row["acquisitions/s"],
+        connections: row.connections,
+      })),
+    ),
+    quorum: rowsToTable(
+      rows("quorum").map((row) => ({
+        client: row.client,
+        lock: nameOf(row.lock),
+        "µs": row["µs"],
+        "µs, one server stopped": row["µs, one stopped"],
+      })),
+    ),
+    size: sizeLine(measured),
+    cold: rowsToTable(
+      rows("cold").map((row) => ({
+        lock: nameOf(row.lock),
+        "import, CPU ms": row["import, CPU ms"],
+        "relative to redlock": row["import, relative to redlock"],
+        "first lock, round trips": row["first lock, round trips"],
+        "first refusal, round trips": row["first refusal, round trips"],
+        "ms from start to lock": row["ms from start to lock"],
+      })),
+    ),
+    young: rowsToTable(
+      rows("young").map((row) => ({
+        lock: nameOf(row.lock),
+        "acquired/s in the first second": row["first second"],
+        "in the seventh second": row["last second"],
+      })),
+    ),
+  };
+}
+
+/** Both holds side by side, and what it costs merely to wait. */
+function contendedRows(measured: RuntimeResults): Row[] {
+  const all = rowsOf(measured, "contended");
+  const idle = new Map(
+    rowsOf(measured, "contended_idle").map((row) => [row.lock, row]),
+  );
+  return all.filter((row) => row["hold ms"] === 0).map((row) => {
+    const held = all.find((other) =>
+      other["hold ms"] === 5 && other.lock === row.lock
+    );
+    return {
+      lock: nameOf(row.lock),
+      "acquired/s": rateOf(row),
+      "worst-off": percent(row["worst-off share"]),
+      "commands per lock": row["commands per lock"],
+      "acquired/s, held 5 ms": rateOf(held),
+      "worst-off, held 5 ms": percent(held?.["worst-off share"]),
+      "commands/s for 100 idle waiters": idle.get(row.lock)?.["commands/s"] ??
+        "–",
+    };
+  });
+}
+
+/** The hardware and versions, wrapped as the formatter would wrap them. */
+function machineLine(measured: RuntimeResults): string {
+  const { version, machine, packages } = measured;
+  const versions = Object.entries(packages)
+    .filter(([name]) => !["esbuild", "@upstash/lock"].includes(name))
+    .map(([name, version]) => `${name} ${version.replace(/^v/, "")}`);
+  return wrap(`Node ${version}, ${machine}; ${versions.join(", ")}.`);
+}
+
+function sizeLine(measured: RuntimeResults): string {
+  if (rowsOf(measured, "size").length === 0) return rowsToTable([]);
+  const values = new Map(
+    rowsOf(measured, "size").map((row) => [row.what, row.value]),
+  );
+  const kB = (what: string) => Math.round(Number(values.get(what)) / 1000);
+  return wrap(
+    `All of \`@dreamer/utils/lock\` is ${kB("minified, bytes")} kB minified, ` +
+      `and ${kB("minified and gzipped, bytes")} kB gzipped.`,
+  );
+}
