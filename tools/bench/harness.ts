@@ -8,6 +8,9 @@
  * they begin the next, and then compare a quiet minute with a busy one.
  */
 
+/** The lease that every library gets. */
+export const TTL_MS = 10_000;
+
 /** How a suite is to be run. */
 export interface Settings {
   /** The server. */

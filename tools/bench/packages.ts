@@ -82,6 +82,7 @@ export interface RedisSemaphorePackage {
 interface UniversalLock {
   acquire(): Promise<unknown>;
   release(handle: unknown): Promise<boolean>;
+  using<T>(routine: () => Promise<T>): Promise<T>;
 }
 
 /** `redlock-universal`. */
@@ -114,6 +115,12 @@ export interface RedisKitPackage {
         release(): Promise<boolean>;
       } | null
     >;
+    withLock<T>(
+      key: string,
+      ttlMs: number,
+      fn: () => Promise<T>,
+      options: object,
+    ): Promise<T>;
   };
 }
 

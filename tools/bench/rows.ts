@@ -4,8 +4,18 @@ import type { RuntimeResults } from "./results.ts";
 
 export type Row = Readonly<Record<string, Cell>>;
 
-/** The names that the pages use for the libraries. */
-const NAMES: Record<string, string> = {
+/** The closest equivalents of `withLock` with `waitMs`, and their names in the documentation. */
+export const EQUIVALENTS: Readonly<Record<string, string>> = {
+  "redis-semaphore, renewing": "redis-semaphore, `Mutex` with renewal",
+  "redlock-universal, lean, using": "redlock-universal, lean, `using`",
+  "redlock-universal, using": "redlock-universal, `using`",
+  "redlock 5, using": "redlock, `using`",
+  "@redis-kit/lock, withLock": "@redis-kit/lock, `withLock`",
+};
+
+/** The names that the documentation uses for the subjects. */
+const NAMES: Readonly<Record<string, string>> = {
+  ...EQUIVALENTS,
   "ours": "**@dreamer/utils**",
   "ours, onEvent": "**@dreamer/utils**, with `onEvent`",
   "ours, withLock": "**@dreamer/utils**, `withLock`",
@@ -23,7 +33,6 @@ const NAMES: Record<string, string> = {
   "pg_advisory_lock": "`pg_advisory_lock`, in a session",
   "pg_advisory_xact_lock": "`pg_advisory_xact_lock`, in a transaction",
   "redlock 5": "redlock",
-  "redlock 5, using": "redlock",
 };
 
 /** Returns a subject's name in Markdown. */

@@ -1,9 +1,9 @@
-/**
- * What is compared with what? Each way of locking that is measured, in as few
- * lines as its own documentation allows, side by side on one client.
- */
+/** The ways to lock one key on one Redis server, grouped by the client that they use. */
+import { setTimeout as pause } from "node:timers/promises";
+
 import type { LockTarget } from "../../mod.ts";
-import { acquireLock, redis, withLock } from "./ours.ts";
+import { TTL_MS } from "./harness.ts";
+import { acquireLock, redis } from "./ours.ts";
 import {
   type Ioredis,
   type IoredisPackage,
@@ -15,26 +15,29 @@ import {
   type Redlock5Package,
   type RedlockUniversalPackage,
 } from "./packages.ts";
+import {
+  oursWithLock,
+  redisKitWithLock,
+  redisSemaphoreRenewing,
+  redlock5Using,
+  redlockUniversalUsing,
+} from "./waiting_calls.ts";
 
-/** How long the server keeps a silent hold, whoever asks. */
-const TTL_MS = 10_000;
-
-/** Short, because `tryOut()` waits this long for a taken lock. The cost does not depend on it. */
-const WAIT_MS = 500;
-
-/** One way of locking. */
+/** One way to lock a key. */
 export interface Subject {
   readonly name: string;
+  /** Whether `hold` waits for a taken lock. Otherwise it rejects. */
+  readonly canWait: boolean;
   /**
-   * Locks `key`, gives it back, and makes sure that it was held until then: by
-   * what the server answered to the release where the library passes that on,
-   * or else by what the library says. One function and not two: an `await` more
-   * is what some of the differences are made of.
-   *
-   * @param during Called in between.
+   * Acquires `key`, calls `during` and releases the key. Rejects if the library reports that
+   * the lock wasn't held. This is a single function, because one more `await` would cost as
+   * much as some of the differences that we measure.
    */
   hold(key: string, during?: () => Promise<void>): Promise<void>;
 }
+
+/** The functions that set up subjects, by the subject's name. */
+type Factories = Readonly<Record<string, () => Promise<Subject["hold"]>>>;
 
 /** A subject that cannot run here. */
 export interface Unavailable {
@@ -65,53 +68,63 @@ export async function* openGroups(url: string): AsyncGenerator<Group> {
 async function onIoredis(url: string): Promise<Group> {
   const { Redis } = await load<IoredisPackage>("ioredis");
   const client = new Redis(url);
-  return await createGroup("ioredis 6", client.keys.bind(client), {
+  return await createGroup("ioredis 6", client, () => client.quit(), {
     bare: () => bareIoredis(client),
     ours: () => ours(client),
     "ours, onEvent": () => ours(redis(client, { onEvent: () => {} })),
-    "ours, withLock": () => oursScoped(client, 0),
-    "ours, withLock, waitMs": () => oursScoped(client, WAIT_MS),
+    "ours, withLock": () => oursWithLock(client, 0),
     "redis-semaphore": () => redisSemaphore(client),
     "redlock-universal, lean": () => redlockUniversal(client, "lean"),
     "redlock-universal": () => redlockUniversal(client, "standard"),
     "redlock 5": () => redlock5(client),
-  }, () => client.quit());
+  }, {
+    "ours, withLock, waitMs": () => oursWithLock(client),
+    "redis-semaphore, renewing": () => redisSemaphoreRenewing(client),
+    "redlock-universal, lean, using": () =>
+      redlockUniversalUsing(client, "lean"),
+    "redlock-universal, using": () => redlockUniversalUsing(client, "standard"),
+    "redlock 5, using": () => redlock5Using(client),
+  });
 }
 
 async function onNodeRedis5(url: string): Promise<Group> {
   const client = await openNodeRedis("redis", url);
-  return await createGroup("node-redis 5", client.keys.bind(client), {
+  return await createGroup("node-redis 5", client, () => client.close(), {
     bare: () => bareNodeRedis(client),
     ours: () => ours(client),
     "@redis-kit/lock": () => redisKit(client),
-  }, () => client.close());
+  }, {
+    "ours, withLock, waitMs": () => oursWithLock(client),
+    "@redis-kit/lock, withLock": () => redisKitWithLock(client),
+  });
 }
 
 async function onNodeRedis6(url: string): Promise<Group> {
   const client = await openNodeRedis("redis6", url);
-  return await createGroup("node-redis 6", client.keys.bind(client), {
+  return await createGroup("node-redis 6", client, () => client.close(), {
     bare: () => bareNodeRedis(client),
     ours: () => ours(client),
-  }, () => client.close());
+  });
 }
 
-/** Makes the subjects and tries each; what fails is left out, with the reason. */
+/** Sets up and verifies the subjects. Another library that fails is listed with the reason. */
 async function createGroup(
   client: string,
-  keysLike: (pattern: string) => Promise<string[]>,
-  makers: Record<string, () => Promise<Subject["hold"]>>,
+  connection: Ioredis | NodeRedis,
   close: () => Promise<unknown>,
+  immediate: Factories,
+  waiting: Factories = {},
 ): Promise<Group> {
   const subjects: Subject[] = [];
   const unavailable: Unavailable[] = [];
-  for (const [name, make] of Object.entries(makers)) {
+  for (const [name, create] of Object.entries({ ...immediate, ...waiting })) {
     try {
-      const subject = { name, hold: await make() };
-      await verify(subject, keysLike);
+      const subject = { name, canWait: name in waiting, hold: await create() };
+      await verify(subject, connection);
       subjects.push(subject);
     } catch (error) {
-      // Without these two there is nothing to tell.
-      if (name === "bare" || name === "ours") throw error;
+      // The comparison is pointless without the baseline or this library.
+      if (/^(bare|ours)/.test(name)) throw error;
       const [reason] = String(error).split("\n");
       unavailable.push({ name, reason });
     }
@@ -119,21 +132,29 @@ async function createGroup(
   return { client, subjects, unavailable, close };
 }
 
-/** Whether it locks at all: nobody is fast for having done nothing. */
+/** Throws unless the subject really locks, so that none can win by doing nothing. */
 async function verify(
   { hold }: Subject,
-  keysLike: (pattern: string) => Promise<string[]>,
+  connection: Ioredis | NodeRedis,
 ): Promise<void> {
   const key = `bench:try:${crypto.randomUUID()}`;
-  const countKeys = async () => (await keysLike(`*${key}*`)).length;
+  const countKeys = async () => (await connection.keys(`*${key}*`)).length;
   for (let time = 0; time < 2; time++) {
+    let hasSecondRun = false;
+    let second: Promise<void> | undefined;
     await hold(key, async () => {
+      // The second caller may be refused, or wait until the first has released the lock.
+      second = hold(key, () => {
+        hasSecondRun = true;
+        return Promise.resolve();
+      }).catch(() => {});
+      await pause(100);
       if (await countKeys() === 0) {
         throw new Error("The key is not on the server");
       }
-      const second = await hold(key).then(() => true, () => false);
-      if (second) throw new Error("Two callers held the same key");
+      if (hasSecondRun) throw new Error("Two callers held the same key");
     });
+    await second;
     if (await countKeys() > 0) throw new Error("The key was not released");
   }
 }
@@ -152,17 +173,6 @@ async function ours(
     if (during) await during();
     assertHeld(await lock.release());
   };
-}
-
-/** `withLock` rejects if the lock was lost, so it needs no further check. */
-function oursScoped(
-  client: LockTarget,
-  waitMs: number,
-): Promise<Subject["hold"]> {
-  const options = { ttl: TTL_MS / 1000, waitMs };
-  return Promise.resolve((key, during = () => Promise.resolve()) =>
-    withLock(client, key, during, options)
-  );
 }
 
 const RELEASE = `if redis.call("GET", KEYS[1]) == ARGV[1] then
