@@ -1,30 +1,32 @@
-/**
- * How does each way of locking compare with the bare commands on its client?
- * The table of it, for any one measure.
- */
-import { type Cell, inRounds, type Outcome, type Settings } from "./harness.ts";
+/** Compares each subject with the bare commands on the same client. */
+import { type Cell, inRounds, type Settings } from "./harness.ts";
 import { openGroups, type Subject } from "./subjects.ts";
 
-/** What is measured, and how often. */
+/** What to measure, and how often. */
 export interface Comparison {
   readonly rounds: number;
-  /** Before anything counts, once for each subject: code, scripts, buffers. */
+  /** Selects the subjects to compare with the bare commands. The default is all of them. */
+  isIncluded?(subject: Subject): boolean;
+  /** Runs once for each subject before anything is measured. */
   warmUp(subject: Subject): Promise<unknown>;
-  /** One round's value of one subject. */
+  /** Returns the subject's value for one round. */
   measure(subject: Subject): Promise<number>;
-  /** The column with the value itself. */
+  /** The heading of the column that shows the value. */
   readonly unit: string;
 }
 
-/** One row for each subject, and for each that cannot run here. */
+/** Returns a row for each subject, including those that failed to start. */
 export async function compare(
   { url }: Settings,
-  { rounds, warmUp, measure, unit }: Comparison,
+  { rounds, isIncluded = () => true, warmUp, measure, unit }: Comparison,
 ): Promise<Record<string, Cell>[]> {
   const rows: Record<string, Cell>[] = [];
-  for await (const { client, subjects, unavailable } of openGroups(url)) {
+  for await (const { client, subjects: all, unavailable } of openGroups(url)) {
+    const [bare, ...others] = all;
+    const subjects = [bare, ...others.filter(isIncluded)];
+    if (subjects.length === 1) continue;
     for (const subject of subjects) await warmUp(subject);
-    const outcomes: Outcome[] = await inRounds(subjects, rounds, measure);
+    const outcomes = await inRounds(subjects, rounds, measure);
     outcomes.forEach(({ ratio, absolute }, index) =>
       rows.push({
         client,

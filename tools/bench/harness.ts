@@ -11,6 +11,9 @@
 /** The lease that every library gets. */
 export const TTL_MS = 10_000;
 
+/** What the documentation shows in place of missing results. */
+export const NOT_MEASURED = "Not measured yet.";
+
 /** How a suite is to be run. */
 export interface Settings {
   /** The server. */
@@ -33,6 +36,8 @@ export type Cell = string | number | Quartiles;
 export interface Report {
   readonly name: string;
   readonly title: string;
+  /** The parameters that the documentation needs to describe the method. */
+  readonly setup?: Readonly<Record<string, number>>;
   readonly rows: readonly Readonly<Record<string, Cell>>[];
 }
 
@@ -113,7 +118,7 @@ export function tableOf({ title, rows }: Report): string {
 
 /** Rows as a Markdown table with aligned columns. */
 export function rowsToTable(rows: Report["rows"]): string {
-  if (rows.length === 0) return "Not measured yet.";
+  if (rows.length === 0) return NOT_MEASURED;
   const names = [...new Set(rows.flatMap((row) => Object.keys(row)))];
   const lines = [
     names,

@@ -29,6 +29,7 @@ import type { Results } from "./results.ts";
 import { several } from "./several.ts";
 import { size } from "./size.ts";
 import { uncontended } from "./uncontended.ts";
+import { web } from "./web.ts";
 import { young } from "./young.ts";
 
 type Suite = (settings: Settings) => Promise<Report | readonly Report[]>;
@@ -38,6 +39,7 @@ const DOCUMENTED: Record<string, Suite> = {
   cold,
   uncontended,
   many_keys: manyKeys,
+  web,
   contended,
   held,
   once: onceForAll,

@@ -18,7 +18,7 @@ export async function load<Package>(name: string): Promise<Package> {
 export interface Ioredis extends IoredisClient, Commands, Subscriber {
   set(...args: (string | number)[]): Promise<unknown>;
   get(key: string): Promise<string | null>;
-  del(key: string): Promise<unknown>;
+  del(...keys: string[]): Promise<unknown>;
   keys(pattern: string): Promise<string[]>;
   exists(...keys: string[]): Promise<number>;
   info(section: string): Promise<string>;

@@ -1,5 +1,5 @@
 /** Reads the rows of results.json, and formats their values for the documentation. */
-import type { Cell } from "./harness.ts";
+import type { Cell, Report } from "./harness.ts";
 import type { RuntimeResults } from "./results.ts";
 
 export type Row = Readonly<Record<string, Cell>>;
@@ -46,6 +46,14 @@ export function rowsOf(
   name: string,
 ): readonly Row[] {
   return reports[name]?.rows ?? [];
+}
+
+/** Returns the parameters of a report, or `undefined` if it hasn't been measured. */
+export function setupOf(
+  { reports }: RuntimeResults,
+  name: string,
+): Report["setup"] {
+  return reports[name]?.setup;
 }
 
 /** Whether the row belongs to another library, as opposed to this one or a baseline. */

@@ -1,7 +1,15 @@
 /** Generates the blocks of docs/benchmarks.md. */
-import { rowsToTable } from "./harness.ts";
+import { NOT_MEASURED, rowsToTable } from "./harness.ts";
 import type { RuntimeResults } from "./results.ts";
-import { nameOf, percent, rateOf, type Row, rowsOf, wrap } from "./rows.ts";
+import {
+  nameOf,
+  percent,
+  rateOf,
+  type Row,
+  rowsOf,
+  setupOf,
+  wrap,
+} from "./rows.ts";
 
 /** Returns the Markdown of each block, by the name in its marker. */
 export function tablesOf(measured: RuntimeResults): Record<string, string> {
@@ -25,6 +33,7 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
         "relative to bare commands": row["relative to bare"],
       })),
     ),
+    web: webBlock(measured),
     once: rowsToTable(
       rows("once").map((row) => ({
         "": nameOf(row[""]),
@@ -113,6 +122,26 @@ function contendedRows(measured: RuntimeResults): Row[] {
   });
 }
 
+function webBlock(measured: RuntimeResults): string {
+  const setup = setupOf(measured, "web");
+  if (setup === undefined) return NOT_MEASURED;
+  const method = `Another process keeps ${setup.connections} connections ` +
+    "busy, and the server acquires a free lock for each request. Meanwhile, " +
+    "one more caller in the server waits for a taken lock. Each library " +
+    "uses the call that waits, renews and releases. The bare commands do " +
+    "not wait or renew, and run without the waiter. The figures are " +
+    `medians of ${setup.rounds} turns of ${setup.windowMs} ms.`;
+  const table = rowsToTable(
+    rowsOf(measured, "web").map((row) => ({
+      client: row.client,
+      lock: nameOf(row.lock),
+      "requests/s": row["requests/s"],
+      "relative to bare commands": row["relative to bare"],
+    })),
+  );
+  return `${wrap(method)}\n\n${table}`;
+}
+
 /** The hardware and versions, wrapped as the formatter would wrap them. */
 function machineLine(measured: RuntimeResults): string {
   const { version, machine, packages } = measured;
@@ -123,7 +152,7 @@ function machineLine(measured: RuntimeResults): string {
 }
 
 function sizeLine(measured: RuntimeResults): string {
-  if (rowsOf(measured, "size").length === 0) return rowsToTable([]);
+  if (rowsOf(measured, "size").length === 0) return NOT_MEASURED;
   const values = new Map(
     rowsOf(measured, "size").map((row) => [row.what, row.value]),
   );
