@@ -53,6 +53,8 @@ export interface History {
   /** All acquisitions in order, including those outside the window. */
   readonly acquisitions: readonly Acquisition[];
   readonly commandsPerLock: number;
+  /** How many waiters had not finished when `drainMs` ran out. */
+  readonly stillWaiting: number;
 }
 
 /** The throughput and fairness within the window of a turn. */
@@ -98,14 +100,13 @@ export async function runTurn(pool: WorkerPool, turn: Turn): Promise<History> {
     await pool.restart();
     throw error;
   }
-  // A waiter that is still polling would disturb the next subject.
-  if (replies.some(({ stillWaiting }) => stillWaiting > 0)) {
-    await pool.restart();
-  }
-  const total = (what: "commands" | "acquisitions") =>
+  const total = (what: "commands" | "acquisitions" | "stillWaiting") =>
     replies.reduce((sum, reply) => sum + reply[what], 0);
+  const stillWaiting = total("stillWaiting");
+  // A waiter that is still polling would disturb the next subject.
+  if (stillWaiting > 0) await pool.restart();
   return {
-    ...{ waiters, from, to },
+    ...{ waiters, from, to, stillWaiting },
     acquisitions: readLogs(replies, permits),
     commandsPerLock: total("commands") / total("acquisitions"),
   };

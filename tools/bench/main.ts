@@ -16,6 +16,7 @@ import { startRedis } from "../../tests/support/redis_server.ts";
 import { cold } from "./cold.ts";
 import { compat } from "./compat.ts";
 import { contended } from "./contended.ts";
+import { handover } from "./handover.ts";
 import { type Report, type Settings, tableOf } from "./harness.ts";
 import { held } from "./held.ts";
 import { manyKeys } from "./many_keys.ts";
@@ -40,6 +41,7 @@ const DOCUMENTED: Record<string, Suite> = {
   uncontended,
   many_keys: manyKeys,
   web,
+  handover,
   contended,
   held,
   once: onceForAll,

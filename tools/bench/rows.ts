@@ -1,5 +1,5 @@
 /** Reads the rows of results.json, and formats their values for the documentation. */
-import type { Cell, Report } from "./harness.ts";
+import { type Cell, type Report, textOf } from "./harness.ts";
 import type { RuntimeResults } from "./results.ts";
 
 export type Row = Readonly<Record<string, Cell>>;
@@ -72,6 +72,13 @@ export function percent(share: Cell | undefined): string {
   return typeof share === "number"
     ? `${Math.round(Math.min(share, 1) * 100)} %`
     : "–";
+}
+
+/** Formats a wait in milliseconds. One that filled the whole window was really longer. */
+export function waitText(waitMs: number, windowMs: number): string {
+  return Math.round(waitMs) >= windowMs
+    ? `over ${textOf(windowMs)}`
+    : textOf(waitMs);
 }
 
 /** Wraps a paragraph as the formatter does. */

@@ -8,6 +8,7 @@ import {
   type Row,
   rowsOf,
   setupOf,
+  waitText,
   wrap,
 } from "./rows.ts";
 
@@ -41,6 +42,7 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
         commands: row.commands,
       })),
     ),
+    handover: handoverBlock(measured),
     contended: rowsToTable(contendedRows(measured)),
     held: rowsToTable(
       rows("held").filter(({ lock }) => lock !== "none").map(
@@ -120,6 +122,29 @@ function contendedRows(measured: RuntimeResults): Row[] {
         "–",
     };
   });
+}
+
+function handoverBlock(measured: RuntimeResults): string {
+  const setup = setupOf(measured, "handover");
+  if (setup === undefined) return NOT_MEASURED;
+  const { processes, holdMs, rounds, windowMs } = setup;
+  const method = `Each of ${processes} processes has one caller, which ` +
+    `holds the lock for ${holdMs} ms and then immediately requests it ` +
+    "again. This is the hardest case for the other libraries, which poll " +
+    "at their default intervals. The _gap_ lasts from a release until the " +
+    "next holder runs, even if that is the same process. The figures are " +
+    `medians of ${rounds} turns of ${windowMs / 1_000} s.`;
+  const table = rowsToTable(
+    rowsOf(measured, "handover").map((row) => ({
+      lock: nameOf(row.lock),
+      "acquired/s": rateOf(row),
+      "gap, µs": row["gap µs"],
+      "passed to another process": percent(row["moved share"]),
+      "longest wait, ms": waitText(Number(row["longest wait ms"]), windowMs),
+      "worst-off": percent(row["worst-off share"]),
+    })),
+  );
+  return `${wrap(method)}\n\n${table}`;
 }
 
 function webBlock(measured: RuntimeResults): string {
