@@ -24,6 +24,7 @@ import { onceForAll } from "./once.ts";
 import { type IoredisPackage, load } from "./packages.ts";
 import { permits } from "./permits.ts";
 import { postgresLocks } from "./postgres.ts";
+import { postgresKeys } from "./postgres_keys.ts";
 import { quorum } from "./quorum.ts";
 import { quorumWaiting } from "./quorum_waiting.ts";
 import type { Results } from "./results.ts";
@@ -47,6 +48,7 @@ const DOCUMENTED: Record<string, Suite> = {
   once: onceForAll,
   permits,
   postgres: postgresLocks,
+  postgres_keys: postgresKeys,
   quorum,
   size,
   young,

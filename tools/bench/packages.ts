@@ -124,6 +124,16 @@ export interface RedisKitPackage {
   };
 }
 
+export interface PgPool {
+  readonly totalCount: number;
+  connect(): Promise<{ query(sql: string): Promise<unknown>; release(): void }>;
+  end(): Promise<void>;
+}
+
+export interface PgPackage {
+  default: { Pool: new (options: object) => PgPool };
+}
+
 /** `esbuild`. */
 export interface Esbuild {
   build(options: object): Promise<unknown>;

@@ -1,10 +1,7 @@
 /**
- * What does a lock cost in PostgreSQL? Beside the locks that the server has itself, which
- * need a connection for each holder and waiter, and beside this library on Redis.
+ * Measures one free and one contended lock in PostgreSQL. It compares them with advisory locks,
+ * which need a connection for each holder and waiter, and with this library on Redis.
  */
-import type { PostgresClient } from "../../src/postgres.ts";
-import { runtime } from "../../tests/support/process.ts";
-import { startPostgres } from "../../tests/support/postgres_server.ts";
 import {
   type Cell,
   inRounds,
@@ -13,101 +10,37 @@ import {
   type Settings,
 } from "./harness.ts";
 import { type IoredisPackage, load } from "./packages.ts";
+import {
+  advisoryLocks,
+  measureRate,
+  openPool,
+  ours,
+  oursOnPostgres,
+  startDurableServer,
+} from "./postgres_subjects.ts";
 
-/** How many callers want the same lock at once. */
+/** How many callers share the contended lock. */
 const CALLERS = 32;
+/** How often the free lock is acquired and released in each round. */
 const CYCLES = 20;
-
-/** A connection of `pg`. */
-interface Connection {
-  query(sql: string): Promise<unknown>;
-  release(): void;
-}
-
-/** `pg`. */
-interface PgPackage {
-  default: {
-    Pool: new (options: object) => {
-      connect(): Promise<Connection>;
-      end(): Promise<void>;
-      readonly totalCount: number;
-    };
-  };
-}
-
-interface Subject {
-  readonly name: string;
-  /** Acquires the lock on `key`, waiting for it, and releases it. */
-  hold(key: string): Promise<void>;
-  /** How many connections it uses. */
-  connections(): number;
-}
 
 export async function postgresLocks(
   { url, quick }: Settings,
 ): Promise<Report> {
   const rounds = quick ? 3 : 31;
-  await using server = await startPostgres({
-    settings: { fsync: "on", full_page_writes: "on" },
-  });
-  const { default: { Pool } } = await load<PgPackage>("pg");
+  await using server = await startDurableServer();
+  const small = await openPool(server.url, 5);
+  const large = await openPool(server.url, CALLERS);
   const { Redis } = await load<IoredisPackage>("ioredis");
-  const [small, large] = [5, CALLERS]
-    .map((max) => new Pool({ connectionString: server.url, max }));
   const redis = new Redis(url);
-  // Its entry points share their classes as they are installed.
-  const from = runtime === "node" ? "../../dist/esm/" : "../../";
-  const extension = runtime === "node" ? "js" : "ts";
-  const { withLock } = await load<typeof import("../../mod.ts")>(
-    `${from}mod.${extension}`,
-  );
-  const { postgres } = await load<typeof import("../../src/postgres.ts")>(
-    `${from}src/postgres.${extension}`,
-  );
-  const on = postgres(small as unknown as PostgresClient);
-  const execute = async (
-    statements: (key: string) => readonly string[],
-    key: string,
-  ) => {
-    const connection = await large.connect();
-    try {
-      for (const sql of statements(key)) await connection.query(sql);
-    } finally {
-      connection.release();
-    }
-  };
-  const id = (key: string) => `hashtextextended('${key}', 0)`;
-  const subjects: Subject[] = [
-    {
-      name: "ours on PostgreSQL",
-      hold: (key) => withLock(on, key, () => {}, { waitMs: 60_000 }),
-      // And one that listens, while somebody waits.
-      connections: () => small.totalCount + 1,
-    },
-    {
-      name: "pg_advisory_lock",
-      hold: (key) =>
-        execute((key) => [
-          `SELECT pg_advisory_lock(${id(key)})`,
-          `SELECT pg_advisory_unlock(${id(key)})`,
-        ], key),
+  // This library uses one more connection to listen for notifications.
+  const subjects = [
+    { ...await oursOnPostgres(small), connections: () => small.totalCount + 1 },
+    ...advisoryLocks(large).map((subject) => ({
+      ...subject,
       connections: () => large.totalCount,
-    },
-    {
-      name: "pg_advisory_xact_lock",
-      hold: (key) =>
-        execute((key) => [
-          "BEGIN",
-          `SELECT pg_advisory_xact_lock(${id(key)})`,
-          "COMMIT",
-        ], key),
-      connections: () => large.totalCount,
-    },
-    {
-      name: "ours on Redis",
-      hold: (key) => withLock(redis, key, () => {}, { waitMs: 60_000 }),
-      connections: () => 2,
-    },
+    })),
+    { ...await ours("ours on Redis", redis), connections: () => 2 },
   ];
   try {
     const free = await inRounds(subjects, rounds, async ({ hold }) => {
@@ -122,7 +55,10 @@ export async function postgresLocks(
     const contended = await inRounds(
       subjects,
       Math.ceil(rounds / 6),
-      (subject) => rateOf(subject, quick ? 200 : 1_000),
+      (subject) => {
+        const keys = new Array<string>(CALLERS).fill(`bench:${subject.name}`);
+        return measureRate(subject, keys, quick ? 200 : 1_000);
+      },
     );
     const rows = subjects.map((subject, i): Record<string, Cell> => ({
       lock: subject.name,
@@ -137,17 +73,4 @@ export async function postgresLocks(
     redis.disconnect();
     await Promise.all([small.end(), large.end()]);
   }
-}
-
-/** How often a second `CALLERS` loops have the same lock. */
-async function rateOf({ name, hold }: Subject, ms: number): Promise<number> {
-  const until = performance.now() + ms;
-  let count = 0;
-  await Promise.all(Array.from({ length: CALLERS }, async () => {
-    while (performance.now() < until) {
-      await hold(`bench:${name}`);
-      count++;
-    }
-  }));
-  return count / ms * 1_000;
 }

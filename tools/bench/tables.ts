@@ -72,6 +72,7 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
         connections: row.connections,
       })),
     ),
+    postgres_keys: postgresKeysBlock(measured),
     quorum: rowsToTable(
       rows("quorum").map((row) => ({
         client: row.client,
@@ -162,6 +163,24 @@ function webBlock(measured: RuntimeResults): string {
       lock: nameOf(row.lock),
       "requests/s": row["requests/s"],
       "relative to bare commands": row["relative to bare"],
+    })),
+  );
+  return `${wrap(method)}\n\n${table}`;
+}
+
+function postgresKeysBlock(measured: RuntimeResults): string {
+  const setup = setupOf(measured, "postgres_keys");
+  if (setup === undefined) return NOT_MEASURED;
+  const method = `In one process, ${setup.keys} callers each acquire and ` +
+    "immediately release their own key, over and over. All locks go " +
+    `through the same \`pg\` pool of ${setup.poolSize} connections, and this ` +
+    "library uses `withLock` with `waitMs`. The figures are medians of " +
+    `${setup.rounds} turns of ${setup.windowMs} ms.`;
+  const table = rowsToTable(
+    rowsOf(measured, "postgres_keys").map((row) => ({
+      lock: nameOf(row.lock),
+      "locks/s": row["locks/s"],
+      "relative to `pg_advisory_lock`": row["relative to pg_advisory_lock"],
     })),
   );
   return `${wrap(method)}\n\n${table}`;
