@@ -1,8 +1,9 @@
 /** The benchmark derives the right figures from what it records. */
-import { assertEquals } from "@std/assert";
+import { assertEquals, assertStringIncludes } from "@std/assert";
 
 import type { Acquisition } from "../../tools/bench/contention.ts";
 import { handoversOf } from "../../tools/bench/handover.ts";
+import { summaryOf } from "../../tools/bench/summary.ts";
 import { test } from "../support/test.ts";
 
 /** Returns an acquisition that lasts 5 ms. */
@@ -31,4 +32,19 @@ test("the longest wait includes a waiter that is starved for the whole window", 
     movedShare: 0,
     longestWaitMs: 10,
   });
+});
+
+test("the caption calls the throughput about the same only if it is", () => {
+  const captionFor = (rate: number): string => {
+    const rates = { "bare queue": 200, ours: rate, slow: 50, fast: 100 };
+    const rows = Object.entries(rates)
+      .map(([lock, rate]) => ({ lock, "acquisitions/s": rate }));
+    const setup = { processes: 4, holdMs: 5, windowMs: 3_000 };
+    const reports = { handover: { name: "handover", title: "", setup, rows } };
+    return summaryOf({ version: "", machine: "", packages: {}, reports })
+      .caption.replaceAll("\n", " ");
+  };
+  assertStringIncludes(captionFor(95), "Throughput is about the same");
+  assertStringIncludes(captionFor(80), "Throughput is lower");
+  assertStringIncludes(captionFor(120), "Throughput is higher");
 });

@@ -1,23 +1,25 @@
-/** The chart of the README: bars for each library, in an SVG of its own. */
+/** Draws the README's chart as SVG, with one panel of bars for each figure. */
 
-/** One library, and how it did. */
+/** The figures of one library. */
 export interface Bar {
   readonly name: string;
   readonly isOurs: boolean;
-  readonly acquisitionsPerS: number;
-  /** Of the waiter that got the lock least often: 1 is an equal share. */
-  readonly leastShare: number;
+  readonly longestWaitMs: number;
+  /** The longest wait as it is printed next to its bar. */
+  readonly longestWaitText: string;
+  /** How often the unluckiest process got the lock. A fair share is 1. */
+  readonly worstOffShare: number;
 }
 
 const WIDTH = 760;
 const ROW = 30;
-const TOP = 92;
-/** Where the bars of each panel begin, and how long the longest is. */
-const LEFT = 190;
-const RIGHT = 500;
-const LONGEST = 200;
+const TOP = 100;
+/** The bars of the two panels start at `LEFT` and `RIGHT`, and are at most `LONGEST` wide. */
+const LEFT = 170;
+const RIGHT = 480;
+const LONGEST = 190;
 
-// A card with a background of its own is readable wherever it is shown.
+// The chart has its own background, so that it is readable on any page.
 const STYLE = `  text {
     font: 13px system-ui, "Segoe UI", Helvetica, Arial, sans-serif;
     fill: #1f2328;
@@ -61,10 +63,10 @@ const STYLE = `  text {
     }
   }`;
 
-/** The chart as the text of an SVG file, as the formatter leaves it. */
+/** Returns the SVG, laid out so that the formatter leaves it unchanged. */
 export function chartOf(title: string, bars: readonly Bar[]): string {
   const height = TOP + bars.length * ROW + 12;
-  const most = Math.max(...bars.map((bar) => bar.acquisitionsPerS));
+  const longestMs = Math.max(...bars.map((bar) => bar.longestWaitMs));
   const lines = [
     `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 ${WIDTH} ${height}" width="${WIDTH}"`,
     `  height="${height}" role="img">`,
@@ -76,24 +78,40 @@ export function chartOf(title: string, bars: readonly Bar[]): string {
       height - 1
     }" rx="8" />`,
     `  <text class="title" x="24" y="34">${title}</text>`,
-    `  <text class="head" x="${LEFT}" y="70">Acquisitions per second</text>`,
-    `  <text class="head" x="${RIGHT}" y="70">Worst-off waiter, % of a fair share</text>`,
+    ...headingOf(LEFT, "Longest wait for the lock", "lower is better"),
+    ...headingOf(
+      RIGHT,
+      "Turns of the worst-off process",
+      "100 % is a fair share",
+    ),
   ];
   for (const [i, bar] of bars.entries()) {
     const y = TOP + i * ROW;
     const kind = bar.isOurs ? ' class="ours"' : "";
-    const share = Math.min(bar.leastShare, 1);
-    const perS = Math.round(bar.acquisitionsPerS).toLocaleString("en");
+    const share = Math.min(bar.worstOffShare, 1);
     lines.push(
       `  <text${kind} x="24" y="${y + 14}">${bar.name}</text>`,
-      ...barOf(LEFT, y, bar.acquisitionsPerS / most, perS, kind),
+      ...barOf(
+        LEFT,
+        y,
+        bar.longestWaitMs / longestMs,
+        bar.longestWaitText,
+        kind,
+      ),
       ...barOf(RIGHT, y, share, `${Math.round(share * 100)} %`, kind),
     );
   }
   return [...lines, "</svg>", ""].join("\n");
 }
 
-/** A bar as long as that part of the longest, and its value behind it. */
+function headingOf(x: number, heading: string, hint: string): string[] {
+  return [
+    `  <text x="${x}" y="68">${heading}</text>`,
+    `  <text class="head" x="${x}" y="86">${hint}</text>`,
+  ];
+}
+
+/** Draws a bar whose length is `part` of the longest, followed by its value. */
 function barOf(
   x: number,
   y: number,

@@ -1,84 +1,121 @@
-/** Generates the comparison in the README. */
-import { type Bar, chartOf } from "./chart.ts";
-import { rowsToTable, textOf } from "./harness.ts";
+/** Generates the comparison in the README: the chart, its caption and the table. */
+import { chartOf } from "./chart.ts";
+import { NOT_MEASURED, rowsToTable, textOf } from "./harness.ts";
 import type { RuntimeResults } from "./results.ts";
-import { isPeer, nameOf, type Row, rowsOf } from "./rows.ts";
+import {
+  EQUIVALENTS,
+  isPeer,
+  nameOf,
+  type Row,
+  rowsOf,
+  setupOf,
+  waitText,
+  wrap,
+} from "./rows.ts";
+
+/** Two rates are "about the same" if they differ by at most this fraction. */
+const TOLERANCE = 0.1;
+
+const isOurs = ({ lock }: Row): boolean => lock === "ours";
 
 /** Returns the Markdown of each block, by the name in its marker. */
 export function summaryOf(measured: RuntimeResults): Record<string, string> {
-  return { headline: rowsToTable(headline(measured)) };
+  return {
+    caption: captionOf(measured),
+    headline: rowsToTable(headline(measured)),
+  };
 }
 
 /** Returns the chart as SVG. */
 export function summaryChartOf(measured: RuntimeResults): string {
-  return chartOf("One lock, 64 waiters in 4 processes", barsOf(measured));
+  const setup = setupOf(measured, "handover");
+  if (setup === undefined) return chartOf(NOT_MEASURED, []);
+  const bars = rowsOf(measured, "handover")
+    .filter((row) => isOurs(row) || isPeer(row))
+    .map((row) => {
+      const longestWaitMs = Number(row["longest wait ms"]);
+      return {
+        name: nameOf(row.lock).replaceAll("*", ""),
+        isOurs: isOurs(row),
+        longestWaitMs,
+        longestWaitText: `${waitText(longestWaitMs, setup.windowMs)} ms`,
+        worstOffShare: Number(row["worst-off share"]),
+      };
+    });
+  return chartOf("One lock, one waiter in each process", bars);
 }
 
-function barsOf(measured: RuntimeResults): Bar[] {
-  return rowsOf(measured, "contended")
-    .filter((row) => row["hold ms"] === 0 && isPeerOrOurs(row))
-    .map((row) => ({
-      name: nameOf(row.lock).replaceAll("*", ""),
-      isOurs: row.lock === "ours",
-      acquisitionsPerS: Number(row["acquisitions/s"]),
-      leastShare: Number(row["worst-off share"]),
-    }));
+function captionOf(measured: RuntimeResults): string {
+  const setup = setupOf(measured, "handover");
+  if (setup === undefined) return NOT_MEASURED;
+  const rows = rowsOf(measured, "handover");
+  const [ours] = valuesOf(rows.filter(isOurs), "acquisitions/s");
+  const best = Math.max(...valuesOf(rows.filter(isPeer), "acquisitions/s"));
+  const verdict = Math.abs(ours / best - 1) <= TOLERANCE
+    ? "about the same"
+    : ours < best
+    ? "lower with this library"
+    : "higher with this library";
+  return wrap(
+    `For ${setup.windowMs / 1_000} seconds, ${setup.processes} processes ` +
+      `compete for one lock. Each holds it for ${setup.holdMs} ms and then ` +
+      "immediately requests it again. The other libraries poll, which " +
+      "favors the process that has just released the lock. Throughput is " +
+      `${verdict}: we reach ${Math.round(ours)} acquisitions per second, and ` +
+      `the fastest of the others reaches ${Math.round(best)}.`,
+  );
 }
 
-/** Whether it is a library as its users have it, and could be measured. */
-function isPeerOrOurs(row: Row): boolean {
-  const lock = String(row.lock);
-  const isMeasured = typeof row["acquisitions/s"] === "number";
-  return isMeasured && (lock === "ours" || !/^(ours|bare)/.test(lock));
-}
-
-/** The README's table: this library beside the best of the others, whichever is ahead. */
+/** Puts this library next to the best of the others, whichever is ahead. */
 function headline(measured: RuntimeResults): Row[] {
-  const rows = (name: string) => rowsOf(measured, name);
+  const row = (
+    label: string,
+    report: string,
+    column: string,
+    [isThisLibrary, isOther] = [isOurs, isPeer],
+  ): Row => {
+    const lowest = (isIncluded: (row: Row) => boolean) => {
+      const values = valuesOf(
+        rowsOf(measured, report).filter(isIncluded),
+        column,
+      );
+      return values.length === 0 ? "–" : textOf(Math.min(...values));
+    };
+    return {
+      "": label,
+      "this library": lowest(isThisLibrary),
+      "best of the others": lowest(isOther),
+    };
+  };
   return [
-    beside("Commands per second for 100 idle waiters", {
-      rows: rows("contended_idle"),
-      column: "commands/s",
-    }),
-    beside("Commands per second to renew 1,000 locks", {
-      rows: rows("held"),
-      column: "commands/s",
-    }),
-    beside("Uncontended latency, relative to bare Redis commands", {
-      rows: rows("uncontended").filter((row) => row.client === "ioredis 6"),
-      column: "relative to bare",
-    }),
-    beside("CPU time to import the library, in ms", {
-      rows: rows("cold"),
-      column: "import, CPU ms",
-    }),
-    beside("Round trips for a new process to find a lock taken", {
-      rows: rows("cold"),
-      column: "first refusal, round trips",
-    }),
+    row(
+      "Commands per second for 100 idle waiters",
+      "contended_idle",
+      "commands/s",
+    ),
+    row("Commands per second to renew 1,000 locks", "held", "commands/s"),
+    row(
+      "Uncontended `withLock` with `waitMs` or its equivalent, time relative to bare commands",
+      "uncontended",
+      "relative to bare",
+      [
+        ({ lock, client }) =>
+          lock === "ours, withLock, waitMs" && client === "ioredis 6",
+        ({ lock }) => String(lock) in EQUIVALENTS,
+      ],
+    ),
+    row("CPU time to import the library, in ms", "cold", "import, CPU ms"),
+    row(
+      "Round trips for a new process to find a lock taken",
+      "cold",
+      "first refusal, round trips",
+    ),
   ];
 }
 
-/** One column of a report, of which less is better. */
-interface Measure {
-  readonly rows: readonly Row[];
-  readonly column: string;
-}
-
-function beside(what: string, { rows, column }: Measure): Row {
-  const valueOf = (row: Row): number => {
-    const cell = row[column];
-    return typeof cell === "object" ? cell.median : Number(cell);
-  };
-  const ours = rows.filter(({ lock }) => lock === "ours").map(valueOf);
-  const others = rows
-    .filter(isPeer)
-    .map(valueOf).filter((value) => !Number.isNaN(value));
-  const show = (values: number[]) =>
-    values.length === 0 ? "–" : textOf(Math.min(...values));
-  return {
-    "": what,
-    "this library": show(ours),
-    "best of the others": show(others),
-  };
+/** Returns the numbers in a column. A subject that failed has none. */
+function valuesOf(rows: readonly Row[], column: string): number[] {
+  return rows.map((row) => row[column])
+    .map((cell) => typeof cell === "object" ? cell.median : Number(cell))
+    .filter((value) => !Number.isNaN(value));
 }
