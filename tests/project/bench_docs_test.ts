@@ -1,4 +1,4 @@
-/** The figures of the documentation are those that were measured last. */
+/** The documentation shows the latest results of the benchmark. */
 import { assertEquals } from "@std/assert";
 import { readFileSync } from "node:fs";
 

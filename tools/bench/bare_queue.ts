@@ -1,16 +1,16 @@
 /**
- * The least that a queue in Redis takes: a list of owners, and a release that
- * grants the lock to the next and notifies it. Without leases, so that one dead
- * waiter stops it for good. What a lock takes longer is the price of safety.
+ * The simplest possible queue in Redis, as a baseline. It is a list of owners, and a release
+ * grants the lock to the next owner and notifies it. It has no leases, so one dead waiter
+ * blocks it.
  */
 
-/** What is called of an ioredis client. */
+/** The methods of an ioredis client that the queue calls. */
 export interface Commands {
   evalsha(...args: (string | number)[]): Promise<unknown>;
   script(command: "LOAD", lua: string): Promise<unknown>;
 }
 
-/** One that is subscribed. */
+/** The connection that receives the notifications. */
 export interface Subscriber {
   subscribe(channel: string): Promise<unknown>;
   on(
@@ -19,16 +19,16 @@ export interface Subscriber {
   ): unknown;
 }
 
-/** Runs `inside` while nobody else does. */
+/** Runs `inside` while holding the lock. */
 export type Hold = (inside: () => Promise<void> | void) => Promise<void>;
 
-/** Takes the lock, or enters the queue. The expiry only cleans up. */
+/** Acquires the lock or joins the queue. The expiry only removes keys that a run leaves behind. */
 const ACQUIRE = `if redis.call("SET", KEYS[1], ARGV[1], "NX", "PX", 60000) then
 return 1 end
 redis.call("RPUSH", KEYS[2], ARGV[1])
 return 0`;
 
-/** Grants it to the next waiter. An owner begins with its channel. */
+/** Grants the lock to the next waiter. Each owner starts with the name of its channel. */
 const HAND_OVER = `local next = redis.call("LPOP", KEYS[2])
 if not next then return redis.call("DEL", KEYS[1]) end
 redis.call("SET", KEYS[1], next, "PX", 60000)
@@ -68,7 +68,7 @@ export class BareQueue {
     return queue;
   }
 
-  /** Waits for the lock on `key`. */
+  /** Returns a function that runs its callback under the lock on `key`. */
   hold(key: string): Hold {
     return async (inside) => {
       await this.#acquire(key);
@@ -81,7 +81,7 @@ export class BareQueue {
   #acquire(key: string): Promise<void> {
     const owner = `${this.#channel} ${this.#count++}`;
     return new Promise((resolve, reject) => {
-      // Before it is asked for: the notification may come before the answer.
+      // The waiter registers first, because the notification can arrive before the reply.
       this.#waiting.set(owner, resolve);
       this.#commands.evalsha(this.#acquireSha, 2, key, `${key}:queue`, owner)
         .then((reply) => {

@@ -1,6 +1,6 @@
 /**
- * What does a process pay that takes a single lock: for the import, for the first lock, and
- * to learn that a lock is taken?
+ * Measures what a new process pays to import a library, to acquire its first lock, and to find
+ * a lock taken. Each figure comes from a separate process.
  */
 import { execFile } from "node:child_process";
 import process from "node:process";
@@ -22,10 +22,10 @@ const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const WORKER = fileURLToPath(new URL("./cold_worker.mjs", import.meta.url));
 const SUBJECTS = ["redlock 5", "ours", "redis-semaphore"];
 
-/** How long an answer takes where round trips are counted. */
+/** To count round trips, a proxy delays each reply by this much. */
 const DELAY_MS = 200;
 
-/** What a worker prints. */
+/** The figures that cold_worker.mjs prints. */
 interface Cost {
   readonly importMs: number;
   readonly lockMs: number;
@@ -33,7 +33,6 @@ interface Cost {
   readonly isTaken: boolean;
 }
 
-/** Starts a process for each figure. */
 export async function cold({ url, quick }: Settings): Promise<Report> {
   const rounds = quick ? 1 : 15;
   const { Redis } = await load<IoredisPackage>("ioredis");
@@ -43,7 +42,7 @@ export async function cold({ url, quick }: Settings): Promise<Report> {
   let serial = 0;
   const measure = async (subject: string, url: string, isTaken = false) => {
     const key = `bench:cold:${process.pid}:${++serial}`;
-    // redis-semaphore puts a word before the key.
+    // redis-semaphore adds a prefix to its keys.
     for (const name of isTaken ? [key, `mutex:${key}`] : []) {
       await client.set(name, "another owner", "PX", 60_000);
     }

@@ -1,6 +1,6 @@
 /**
- * One process that takes one lock, as a serverless function or a cron job does: prints what
- * that cost. Plain JavaScript, so that no compiler is measured.
+ * Acquires a single lock, like a serverless function or a cron job, and prints what that cost.
+ * It is plain JavaScript, so that the figures include no compiler.
  *
  *     node cold_worker.mjs NAME URL KEY
  */
@@ -9,7 +9,7 @@ import process from "node:process";
 const [, , name, url, key] = process.argv;
 const TTL_MS = 10_000;
 
-/** Imports a library; gives a function that acquires a lock, or rejects if it is taken. */
+/** Each imports a library, and returns a function that acquires the lock or rejects. */
 const subjects = {
   async ours() {
     const isNode = process.versions.bun === undefined &&
@@ -39,7 +39,7 @@ const acquire = await subjects[name]();
 const { user, system } = process.cpuUsage(before);
 const { Redis } = await import("ioredis");
 const client = new Redis(url);
-// So that the connection is not part of the first lock.
+// Connecting must not count toward the time of the first lock.
 await client.ping();
 const startedAt = performance.now();
 const isTaken = await acquire(client).then(() => false, () => true);

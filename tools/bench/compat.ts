@@ -1,7 +1,6 @@
 /**
- * What does it change to come from an older API to its face here? Each pair of
- * original and face does the same, by the same calls and on the same client:
- * one lock that nobody else wants, and one that many wait for.
+ * Compares other libraries with our implementations of their APIs. Both get the same calls and
+ * the same client, first on a free lock and then on one with many waiters.
  */
 import type { LockTarget } from "../../mod.ts";
 import { type Cell, inRounds, type Report, type Settings } from "./harness.ts";
@@ -9,20 +8,20 @@ import { load } from "./ours.ts";
 
 const TTL_MS = 10_000;
 const WAITERS = 64;
-/** More tries than anybody needs here. */
+/** A limit on retries that no run reaches. */
 const MANY = 10_000;
 
-/** One API, by one of its two implementations. */
+/** One implementation of an API. */
 interface Subject {
   readonly name: string;
-  /** Acquires `key`, waiting for it as by default, and releases it. */
+  /** Waits for `key` with the API's default retry delay, and releases it. */
   hold(key: string): Promise<void>;
 }
 
-/** Two of the same API: the original first, or what stands for it. */
+/** Two implementations of the same API. The first is the original, or a stand-in for it. */
 interface Pair {
   readonly api: string;
-  /** Set where it would take hours until the last of many had it. */
+  /** Set if the API's retry delays would keep the last waiter waiting for hours. */
   readonly isTooSlowToWait?: true;
   readonly subjects: readonly [Subject, Subject];
   close(): Promise<unknown>;
@@ -77,14 +76,14 @@ export async function compat(
   }];
 }
 
-/** The mean of so many pairs in a row, in microseconds. */
+/** Returns the mean time to acquire and release the lock, in microseconds. */
 async function meanLatency(subject: Subject, count: number): Promise<number> {
   const startedAt = performance.now();
   for (let i = 0; i < count; i++) await subject.hold("bench:compat");
   return (performance.now() - startedAt) / count * 1_000;
 }
 
-/** Until the last of many has had the lock, in milliseconds. */
+/** Returns the time until all waiters have had the lock, in milliseconds. */
 async function lastServed(subject: Subject): Promise<number> {
   const startedAt = performance.now();
   const all = Array.from(
@@ -99,7 +98,7 @@ function assertHeld(isHeld: boolean): void {
   if (!isHeld) throw new Error("The lock was not acquired, or was lost");
 }
 
-/** The original by its own calling style, on the connection that ours has. */
+/** The original expects an Upstash client, so it gets an adapter around the same connection. */
 async function upstash(url: string): Promise<Pair> {
   const { Redis } = await importPackage<IoredisPackage>("ioredis");
   const client = new Redis(url);
@@ -154,9 +153,9 @@ async function redisKit(url: string): Promise<Pair> {
 }
 
 /**
- * The original is not to be had. By its document's description it takes a key by
- * one script and frees it by one DEL: no more than these two is what ours has to
- * keep up with. Who waits asks after 1, 2, 4, 8 … seconds, all at the same time.
+ * The original isn't available. According to its documentation, it acquires a key with one
+ * script and releases it with one DEL, so those two commands stand in for it. Its waiters all
+ * retry together after 1, 2, 4, 8 and more seconds.
  */
 async function redisMutex(url: string): Promise<Pair> {
   const { Redis } = await importPackage<IoredisPackage>("ioredis");
@@ -194,7 +193,7 @@ async function redisMutex(url: string): Promise<Pair> {
   };
 }
 
-/** By a computed name, so that type-checking takes none of them. */
+/** Imports a package. The type checker doesn't follow a name that is in a variable. */
 async function importPackage<Package>(name: string): Promise<Package> {
   return await import(name);
 }

@@ -88,7 +88,7 @@ function cellsOf(turns: readonly Figures[]): Record<string, Cell> {
   };
 }
 
-/** What it costs to wait while nothing happens, one subject after the other. */
+/** Counts the commands that waiters send while the lock stays taken. */
 async function idle(pool: WorkerPool): Promise<Report> {
   const rows: Record<string, Cell>[] = [];
   for (const lock of ["ours", ...PEERS]) {
@@ -102,7 +102,7 @@ async function idle(pool: WorkerPool): Promise<Report> {
         ...{ waiters: IDLE_WAITERS, holdMs: 0, isOnce: true },
         ...{ startAt: startAt + 200, from: startAt + 700, to: stopAt - 50 },
       }),
-      // By a process whose commands are not counted.
+      // The holder is a separate process, so that its commands are not counted.
       pool.run(1, {
         ...job,
         ...{ waiters: 1, holdMs: IDLE_MS, isOnce: true },

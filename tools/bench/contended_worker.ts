@@ -1,9 +1,7 @@
 /**
- * One of the processes that want the same lock: so many waiters, each of which
- * takes it again and again, or once. Writes down when each asked, got it and let
- * go, and counts the commands that its clients send.
- *
- * contended.ts bundles it, and speaks with it in lines of JSON.
+ * A worker process whose waiters compete for one lock. It logs when each waiter requested,
+ * acquired and released the lock, and counts the commands that its clients send. worker_pool.ts
+ * starts it and sends it jobs as lines of JSON.
  */
 import { Buffer } from "node:buffer";
 import process from "node:process";
@@ -25,59 +23,57 @@ import {
   type Send,
 } from "./packages.ts";
 
-/** What to do. All times are in milliseconds of the shared clock. */
+/** One run of a subject. All times are in milliseconds on the shared clock. */
 export interface Job {
-  /** Repeated in the answer. */
+  /** The reply carries the same ID. */
   readonly id: number;
   readonly subject: string;
   readonly key: string;
   readonly waiters: number;
   readonly holdMs: number;
-  /** Whether each waiter takes the lock only once. */
+  /** Whether each waiter acquires the lock only once. */
   readonly isOnce: boolean;
-  /** When to begin, and from when and until when to count commands. */
+  /** The waiters start at `startAt`, and commands are counted between `from` and `to`. */
   readonly startAt: number;
   readonly from: number;
   readonly to: number;
-  /** When to stop asking for it again. */
+  /** After this time, no waiter requests the lock again. */
   readonly stopAt: number;
-  /** For how long after that to wait for those who still do. */
+  /** How long the remaining waiters get to finish after `stopAt`. */
   readonly drainMs: number;
 }
 
-/** What came of it. */
 export interface Reply {
   readonly id: number;
-  /** In base 64 the rows of a Float64Array: waiter, asked, got, let go. */
+  /** A Float64Array in base64, whose rows are: waiter, requestedAt, acquiredAt, releasedAt. */
   readonly log: string;
-  /** From `from` to `to`, or a little later: commands, and who got it. */
+  /** These three figures cover the time from `from` until `to`, or slightly later. */
   readonly commands: number;
   readonly acquisitions: number;
   readonly seconds: number;
-  /** How many still waited when it was time to answer. */
+  /** How many waiters had not finished when `drainMs` ran out. */
   readonly stillWaiting: number;
-  /** Why one of them gave up. */
+  /** The first error of any waiter. */
   readonly failure: string | undefined;
 }
 
-/** The columns of the log; contended.ts has the same. */
+/** The number of columns in the log. This must match contention.ts. */
 const COLUMNS = 4;
 
-/** How long the server keeps a silent hold, whoever asks. */
 const TTL_MS = 10_000;
-/** How many may hold a semaphore at once; permits.ts has the same. */
+/** This must match permits.ts. */
 const PERMITS = 8;
-/** For peers that count their tries: as many as they like. */
+/** A limit on retries or waiting time that no run reaches. */
 const UNLIMITED = 1_000_000_000;
 
 const [url] = process.argv.slice(2);
 
 /** How many commands the clients of this process have sent. */
 let sent = 0;
-/** The methods that count. */
+/** The wrappers that `count()` has installed, so that it wraps no method twice. */
 const counted = new Set<unknown>();
 
-/** Each subject once it was opened, for a key. */
+/** Each subject connects only once, and later jobs reuse its clients. */
 const opened = new Map<string, Promise<(key: string) => Hold>>();
 
 const subjects: Record<string, () => Promise<(key: string) => Hold>> = {
@@ -105,7 +101,7 @@ const subjects: Record<string, () => Promise<(key: string) => Hold>> = {
       await mutex.release();
     };
   },
-  /** Without a lock: as many waiters as there are permits are never late. */
+  /** This is the ideal for a semaphore, when it runs with one waiter per permit. */
   "no lock"() {
     return Promise.resolve(() => async (inside) => void await inside());
   },
@@ -134,7 +130,7 @@ const subjects: Record<string, () => Promise<(key: string) => Hold>> = {
       const lock = await redlock.acquire([key], TTL_MS);
       const during = inside();
       if (during) await during;
-      // Rejects where the server says that it was not ours.
+      // This rejects if the lock was no longer ours.
       await lock.release();
     };
   },
@@ -184,7 +180,6 @@ async function ours(
   };
 }
 
-/** Throws unless `held`: whoever lost it on the way held nothing. */
 function assertHeld(isHeld: boolean): void {
   if (!isHeld) throw new Error("The lock was not acquired, or was lost");
 }
@@ -201,7 +196,7 @@ async function run(job: Job): Promise<Reply> {
   const log = new Log();
   const counts: Count[] = [];
   let countAt = job.from;
-  // A busy process is late with its timers: each who gets the lock looks, too.
+  // Timers fire late in a busy process, so each new holder also checks whether a sample is due.
   const sample = (at: number) => {
     if (at < countAt) return;
     counts.push({ commands: sent, acquisitions: log.rows, at });
@@ -227,7 +222,7 @@ async function run(job: Job): Promise<Reply> {
   };
   await pause(job.startAt - now());
   const samples = [job.from, job.to]
-    // A timer may be some microseconds early.
+    // A timer can fire a few microseconds early.
     .map((at) => pause(at - now()).then(() => sample(Math.max(at, now()))));
   let stillWaiting = waiters;
   let failure: string | undefined;
@@ -261,7 +256,7 @@ async function run(job: Job): Promise<Reply> {
   };
 }
 
-/** What had been done at some time. */
+/** A sample of the counters. */
 interface Count {
   readonly commands: number;
   readonly acquisitions: number;
@@ -272,7 +267,7 @@ function pause(ms: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
-/** Rows of numbers, by the hundred thousand. */
+/** Stores its rows in a typed array, so that logging creates no garbage to collect. */
 class Log {
   #numbers = new Float64Array(COLUMNS << 16);
   #length = 0;
@@ -317,13 +312,13 @@ async function openNodeRedis(): Promise<NodeRedis> {
   const { createClient } = await load<NodeRedisPackage>("redis");
   const client = createClient({ url });
   count(client);
-  // Without a listener a cut ends the process before anybody is told why.
+  // Without a listener, a broken connection crashes the process before it can report why.
   client.on("error", () => {});
   await client.connect();
   return client;
 }
 
-/** Counts what `client`, and any other of its kind, sends from now on. */
+/** Counts the commands that `client` and all other clients of its class send from now on. */
 function count(client: object): void {
   let owner = client as { sendCommand: Send };
   while (!Object.hasOwn(owner, "sendCommand")) {
@@ -340,12 +335,12 @@ function count(client: object): void {
 }
 
 for await (const job of jobs<Job | { id: number; subject: string }>()) {
-  // Without waiting: several may be under way at a time.
+  // The job is not awaited, because several can run concurrently.
   const { id } = job;
   const reply = "key" in job
     ? run(job)
     : open(job.subject).then(() => ({ id }));
   void reply.catch((error) => ({ id, failure: String(error) })).then(say);
 }
-// Nobody is left who could want anything.
+// The parent has closed stdin, but open connections would keep this process alive.
 process.exit();

@@ -1,11 +1,9 @@
 /**
- * How is a thing compared with another on a machine that is never quite the
- * same? In rounds: each runs every subject once, so that whatever slows one of
- * them down slows the others of that round, too, and only the ratio within a
- * round counts.
+ * Measures subjects in turns, and formats the results as tables.
  *
- * Our own, and not tinybench or mitata: those run each task to its end before
- * they begin the next, and then compare a quiet minute with a busy one.
+ * A machine's speed changes from minute to minute. Each round therefore runs every subject
+ * once, and we compare the subjects within a round. tinybench and mitata finish one task before
+ * they start the next, so they can compare a quiet minute with a busy one.
  */
 
 /** The lease that every library gets. */
@@ -14,25 +12,23 @@ export const TTL_MS = 10_000;
 /** What the documentation shows in place of missing results. */
 export const NOT_MEASURED = "Not measured yet.";
 
-/** How a suite is to be run. */
 export interface Settings {
-  /** The server. */
+  /** The URL of the Redis server. */
   readonly url: string;
-  /** Fewer rounds: to see that it runs, not to quote it. */
+  /** A quick run only checks that the suite works. Its figures are not reliable. */
   readonly quick: boolean;
 }
 
-/** The middle of many values, and where a quarter of them end and begin. */
 export interface Quartiles {
   readonly q1: number;
   readonly median: number;
   readonly q3: number;
 }
 
-/** What stands in one place of a table. */
+/** One value in a table. */
 export type Cell = string | number | Quartiles;
 
-/** What a suite found out: its table, for the eye and for results.json. */
+/** The table that a suite produces. It is printed, and saved in results.json. */
 export interface Report {
   readonly name: string;
   readonly title: string;
@@ -41,11 +37,10 @@ export interface Report {
   readonly rows: readonly Readonly<Record<string, Cell>>[];
 }
 
-/** What came of one subject, round by round. */
+/** The results of one subject over all rounds. */
 export interface Outcome {
-  /** What was measured. */
   readonly absolute: Quartiles;
-  /** The same as a multiple of the first subject's in the same round. */
+  /** The subject's value divided by that of the first subject in the same round. */
   readonly ratio: Quartiles;
 }
 
@@ -89,7 +84,7 @@ function orderOf(round: number, size: number): number[] {
   return round % 2 === 0 ? order : order.reverse();
 }
 
-/** The value below which that part of `values` lies. */
+/** Returns the value below which the fraction `part` of `values` lies. */
 export function quantile(values: readonly number[], part: number): number {
   const sorted = [...values].sort((a, b) => a - b);
   const at = (sorted.length - 1) * part;
@@ -111,12 +106,11 @@ export function quartiles(values: readonly number[]): Quartiles {
   return { q1, median, q3 };
 }
 
-/** A report as a title and a table. */
 export function tableOf({ title, rows }: Report): string {
   return `${title}\n\n${rowsToTable(rows)}`;
 }
 
-/** Rows as a Markdown table with aligned columns. */
+/** Formats rows as a Markdown table with aligned columns. */
 export function rowsToTable(rows: Report["rows"]): string {
   if (rows.length === 0) return NOT_MEASURED;
   const names = [...new Set(rows.flatMap((row) => Object.keys(row)))];
@@ -134,7 +128,7 @@ export function rowsToTable(rows: Report["rows"]): string {
   return [head, rule, ...body].join("\n");
 }
 
-/** A cell as it is shown. */
+/** Formats a cell, with fewer decimals for larger numbers. */
 export function textOf(cell: Cell | undefined): string {
   if (cell === undefined) return "";
   if (typeof cell === "string") return cell;

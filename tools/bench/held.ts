@@ -1,6 +1,6 @@
 /**
- * What does it cost to hold a thousand locks, each renewed by its library?
- * Commands and processor time per second, memory per lock.
+ * Measures the commands, CPU time and memory that each library needs to hold and renew a
+ * thousand locks.
  */
 import process from "node:process";
 import { setTimeout as pause } from "node:timers/promises";
@@ -17,29 +17,28 @@ import {
   type Redlock5Package,
 } from "./packages.ts";
 
-/** How many locks are held. */
 const LOCKS = 1_000;
-/** How many are acquired, or given back, at a time. */
+/** How many locks are acquired or released concurrently. */
 const BATCH_SIZE = 100;
 
-/** A library that renews what it holds. */
+/** A library that renews its locks in the background. */
 interface Subject {
   readonly name: string;
   /** How often it renews each lock, in milliseconds. */
   readonly everyMs: number;
-  /** What it puts before each key on the server. */
+  /** The prefix that the library adds to each key on the server. */
   readonly prefix?: string;
-  /** Holds `key`, renewed in the background, until the result is called. */
+  /** Acquires `key`, and returns a function that releases it. */
   hold(key: string): Promise<() => Promise<unknown>>;
 }
 
-/** What it took to keep them all. */
+/** The cost of holding all the locks. */
 interface Cost {
   readonly commandsPerS: number;
-  /** Processor time of the whole server, reading and writing included. */
+  /** The CPU time of the whole server, including its network I/O. */
   readonly serverMsPerS: number;
   readonly clientMsPerS: number;
-  /** NaN where it can't be told. */
+  /** This is NaN if the runtime can't measure it. */
   readonly bytesPerLock: number;
 }
 
@@ -47,7 +46,7 @@ export async function held({ url }: Settings): Promise<Report> {
   const ttlMs = 10_000;
   const { Redis } = await load<IoredisPackage>("ioredis");
   const client = new Redis(url);
-  // A second one asks for the figures, so that the first has no part in them.
+  // A second client reads the statistics, so that the first does nothing but renew.
   const observer = new Redis(url);
   const rows: Record<string, Cell>[] = [];
   try {
@@ -67,7 +66,7 @@ export async function held({ url }: Settings): Promise<Report> {
           ? "–"
           : cost.bytesPerLock,
       });
-    // What the two processes do without any lock.
+    // This row shows what the client and the server use when they are idle.
     row(0, "none", await measure(subjects[0], 0, ttlMs, observer));
     for (const subject of subjects) {
       row(LOCKS, subject.name, await measure(subject, LOCKS, ttlMs, observer));
@@ -81,15 +80,15 @@ export async function held({ url }: Settings): Promise<Report> {
   return { name: "held", title, rows };
 }
 
-/** Holds `size` locks for a whole number of renewals, and looks at the bill. */
+/** Holds `size` locks for a whole number of renewal periods, and returns the cost. */
 async function measure(
   { everyMs, hold, prefix = "" }: Subject,
   size: number,
   ttlMs: number,
   observer: Ioredis,
 ): Promise<Cost> {
-  // There and back, or each is still the sum of its parts, and lighter once
-  // somebody has sent it.
+  // The trip through JSON flattens the strings. Otherwise V8 would flatten them when they are first
+  // sent, and the memory that this frees would distort the figure.
   const keys: string[] = JSON.parse(JSON.stringify(
     Array.from({ length: size }, () => `bench:held:${crypto.randomUUID()}`),
   ));
@@ -112,14 +111,14 @@ async function measure(
       await Promise.all(some.map((release) => release()));
     }
   };
-  // Once for nothing: code, scripts and buffers are nobody's locks. Where it
-  // is weighed, up to and with a renewal, whose code would count as well.
+  // The first pass is a warm-up, so that code, scripts and buffers don't count as memory of the
+  // locks. It includes a renewal for the same reason.
   const first = await holdAll();
   if (size > 0) await pause(everyMs * 1.5);
   await releaseAll(first);
   const heapBefore = await measureHeap();
   const releases = await holdAll();
-  // In the middle between two renewals, the first of which is behind them.
+  // The measurement starts halfway between the first and the second renewal.
   await pause(everyMs * 1.5);
   await observer.config("RESETSTAT");
   const server = busyMs(await observer.info("cpu"));
@@ -143,12 +142,12 @@ async function measure(
   };
 }
 
-/** How many scripts clients ran: in each library that is how it renews. */
+/** Returns how many scripts have run. Every library renews its locks with a script. */
 function scriptsIn(stats: string): number {
   return sumOf(stats, /^cmdstat_eval(?:sha)?:calls=(\d+)/gm);
 }
 
-/** For how long the server's processor was busy. */
+/** Returns the CPU time that the server has used. */
 function busyMs(stats: string): number {
   return sumOf(stats, /^used_cpu_(?:sys|user):([\d.]+)/gm) * 1000;
 }
@@ -165,14 +164,14 @@ function* chunks<T>(all: readonly T[]): Generator<T[]> {
 }
 
 /**
- * What is alive on the heap between two renewals, where a collection can be
- * asked for: the least of several looks, as one may fall on a renewal.
+ * Returns the size of the heap after garbage collection, or NaN outside Node. It uses the
+ * smallest of several samples, because one can coincide with a renewal.
  */
 async function measureHeap(): Promise<number> {
   if (runtime !== "node") return NaN;
   const { setFlagsFromString } = await import("node:v8");
   const { runInNewContext } = await import("node:vm");
-  // As --expose-gc, which nobody would think of.
+  // This spares users from starting Node with --expose-gc.
   setFlagsFromString("--expose_gc");
   const collect = runInNewContext("gc") as () => void;
   let least = Infinity;
@@ -196,13 +195,13 @@ function ours(client: IoredisClient, ttlMs: number): Subject {
   };
 }
 
-/** By `using`, its one way of automatic extension, as it comes. */
+/** Only `using` renews a lock automatically in this library. */
 async function redlock5(client: Ioredis, ttlMs: number): Promise<Subject> {
   const { default: Redlock } = await load<Redlock5Package>("redlock");
   const redlock = new Redlock([client], { retryCount: 0 });
   return {
     name: "redlock 5, using",
-    // Less its allowance for drift, and its threshold.
+    // redlock subtracts its allowance for clock drift, and renews 500 ms before the rest runs out.
     everyMs: ttlMs - (ttlMs * 0.01 + 2) - 500,
     hold: (key) =>
       new Promise((resolve, reject) => {
@@ -215,7 +214,7 @@ async function redlock5(client: Ioredis, ttlMs: number): Promise<Subject> {
   };
 }
 
-/** Refreshed after four fifths of its time, which is its default. */
+/** By default, this library renews a lock after four fifths of its lease. */
 async function redisSemaphore(
   client: Ioredis,
   ttlMs: number,

@@ -1,10 +1,8 @@
 /**
- * Runs the benchmark under this runtime, prints its tables, and writes them to
- * results.json, where each runtime has an entry of its own.
+ * Runs the suites under the current runtime, prints their tables, and saves them in
+ * results.json. Start it with `npm run bench`.
  *
- *     node tools/bench/run.mjs [--runtime node,deno,bun] [--suite size] [--quick]
- *
- * A further suite is a file of its own, and a name in the list below.
+ * To add a suite, put it in its own file and list it below.
  */
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { arch, cpus, platform } from "node:os";
@@ -36,7 +34,7 @@ import { young } from "./young.ts";
 
 type Suite = (settings: Settings) => Promise<Report | readonly Report[]>;
 
-/** Those that docs/benchmarks.md shows. */
+/** These suites run by default, because docs/benchmarks.md shows them. */
 const DOCUMENTED: Record<string, Suite> = {
   cold,
   uncontended,
@@ -89,10 +87,10 @@ try {
       const found = [await SUITES[name]({ url, quick })].flat();
       reports.push(...found);
       for (const report of found) console.log(`\n${tableOf(report)}`);
-      // Each at once, as all take a quarter of an hour.
+      // Saving after each suite keeps the results of a run that is interrupted.
       save();
     } catch (error) {
-      // The others are worth having; this one can be run again by itself.
+      // The remaining suites still run, and this one can be repeated with --suite.
       console.error(`\nThe suite "${name}" failed:`, error);
       process.exitCode = 1;
     }
@@ -101,7 +99,7 @@ try {
   await server?.stop();
 }
 
-/** A suite that was left out this time keeps what it had. */
+/** Saves the new reports. A suite that didn't run keeps its previous results. */
 function save(): void {
   const results: Results = existsSync(RESULTS)
     ? JSON.parse(readFileSync(RESULTS, "utf8"))
@@ -118,7 +116,7 @@ function save(): void {
   writeFileSync(RESULTS, JSON.stringify(results, null, 2) + "\n");
 }
 
-/** What it ran on: processors, system and server. */
+/** Describes the processors, the operating system and the Redis server. */
 async function machineOf(url: string): Promise<string> {
   const all = cpus();
   const { Redis } = await load<IoredisPackage>("ioredis");
@@ -130,7 +128,7 @@ async function machineOf(url: string): Promise<string> {
     `${arch()}), Redis ${redis} on the same machine`;
 }
 
-/** Which version of each package it was. */
+/** Returns the installed version of each package. */
 function packages(): Record<string, string> {
   const read = (path: string) =>
     JSON.parse(readFileSync(new URL(path, import.meta.url), "utf8"));

@@ -1,7 +1,4 @@
-/**
- * How much does a busy process get done? 256 keys at once, each acquired and
- * released one time after the other: pairs per second, times the bare commands.
- */
+/** Measures how many free locks a busy process acquires and releases per second. */
 import { compare } from "./compare.ts";
 import type { Report, Settings } from "./harness.ts";
 import type { Subject } from "./subjects.ts";

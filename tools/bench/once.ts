@@ -1,7 +1,6 @@
 /**
- * How soon does everybody have the result of a run? Many callers in several
- * processes want it at the same time: the time from the end of the run until the
- * last of them has it, and the commands that it took.
+ * Measures how soon many callers in several processes get the result of a single run, and how
+ * many commands that takes.
  */
 import { rm } from "node:fs/promises";
 import { pathToFileURL } from "node:url";

@@ -1,4 +1,4 @@
-/** A process whose callers all want one result: the far side of once.ts. */
+/** A worker process for once.ts, whose callers all request the same result. */
 import process from "node:process";
 
 import { once } from "../../mod.ts";
@@ -6,7 +6,6 @@ import { args, lines, say } from "../../tests/support/child.ts";
 import { now } from "./clock.ts";
 import { type Ioredis, type IoredisPackage, load } from "./packages.ts";
 
-/** What to do. */
 export interface Job {
   readonly subject: string;
   readonly key: string;
@@ -15,9 +14,9 @@ export interface Job {
   readonly runMs: number;
 }
 
-/** What came of it; times are in milliseconds of the clock that all share. */
+/** The outcome of a job, with times in milliseconds on the shared clock. */
 export interface Reply {
-  /** When the function ended, if it ran here. */
+  /** When the function finished, if it ran in this process. */
   readonly endedAt: number | undefined;
   /** When the last caller had the result. */
   readonly servedAt: number;
@@ -34,7 +33,7 @@ const subjects: Readonly<Record<string, Get>> = {
   "a loop, every 10 ms": (client, key, run) => loop(client, key, run, 10),
 };
 
-/** What people write by hand: whoever gets the lock runs, and the others look. */
+/** The usual hand-written solution: the holder runs the function, and the others poll. */
 async function loop(
   client: Ioredis,
   key: string,
@@ -45,7 +44,7 @@ async function loop(
   let stored = await readResult();
   while (stored === null) {
     if (await client.set(key, "owner", "PX", 10_000, "NX") === "OK") {
-      // A run may have ended between the two commands.
+      // Another caller may have finished a run between the two commands.
       stored = await readResult();
       if (stored === null) {
         stored = JSON.stringify(await run());

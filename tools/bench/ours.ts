@@ -1,7 +1,7 @@
 /**
- * Ours, as its users run it. Deno and Bun take the sources as they are; Node 20
- * is given JavaScript, as the registries give it: tsx would wrap every closure
- * to keep its name, which shows in the figures.
+ * Loads this library as its users run it. Deno and Bun run the sources, and Node gets
+ * JavaScript. Under tsx, every closure would be wrapped to preserve its name, which is slow
+ * enough to show in the figures.
  */
 import { rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
@@ -17,7 +17,7 @@ export const withLock: typeof library.withLock = library.withLock;
 export const redis: typeof library.redis = library.redis;
 export const redlock: typeof library.redlock = library.redlock;
 
-/** The module at `path`, seen from here, each with a library of its own. */
+/** Imports `path`, relative to this file. Under Node, each call loads a separate copy. */
 export async function load<Module>(path: string): Promise<Module> {
   const source = new URL(path, import.meta.url);
   if ("Deno" in globalThis || "Bun" in globalThis) {

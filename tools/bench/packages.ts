@@ -1,6 +1,6 @@
 /**
- * The packages that are measured, described by the members that are called and
- * imported by computed names: type-checking the benchmark takes none of them.
+ * Types for the packages that we measure, limited to the members that we call. The packages are
+ * imported dynamically, so the benchmark type-checks without them being installed.
  */
 import type {
   IoredisClient,
@@ -9,7 +9,7 @@ import type {
 } from "../../mod.ts";
 import type { Commands, Subscriber } from "./bare_queue.ts";
 
-/** The package of that name, which is to be such a one. */
+/** Imports a package. The type checker doesn't follow a name that is in a variable. */
 export async function load<Package>(name: string): Promise<Package> {
   return await import(name);
 }
@@ -28,10 +28,9 @@ export interface Ioredis extends IoredisClient, Commands, Subscriber {
   disconnect(): void;
 }
 
-/** How such clients send whatever it is. */
+/** The `sendCommand` method of a client, through which all its commands pass. */
 export type Send = (this: unknown, command: unknown, more: unknown) => unknown;
 
-/** `ioredis`. */
 export interface IoredisPackage {
   Redis: {
     new (url: string): Ioredis;
@@ -50,19 +49,18 @@ export interface NodeRedis extends NodeRedisClient {
   destroy(): void;
 }
 
-/** `redis`. */
+/** The package `redis`. */
 export interface NodeRedisPackage {
   createClient(options: { url: string }): NodeRedis;
 }
 
-/** What `redis-semaphore` calls a mutex. */
+/** A lock of redis-semaphore. */
 interface Mutex {
   readonly isAcquired: boolean;
   acquire(): Promise<void>;
   release(): Promise<void>;
 }
 
-/** `redis-semaphore`. */
 export interface RedisSemaphorePackage {
   Mutex: new (client: Ioredis, key: string, options: object) => Mutex;
   Semaphore: new (
@@ -78,21 +76,19 @@ export interface RedisSemaphorePackage {
   ) => Mutex;
 }
 
-/** What `redlock-universal` calls a lock. */
+/** A lock of redlock-universal. */
 interface UniversalLock {
   acquire(): Promise<unknown>;
   release(handle: unknown): Promise<boolean>;
   using<T>(routine: () => Promise<T>): Promise<T>;
 }
 
-/** `redlock-universal`. */
 export interface RedlockUniversalPackage {
   IoredisAdapter: new (client: Ioredis) => object;
   createLock(options: object): UniversalLock;
   createRedlock(options: object): UniversalLock;
 }
 
-/** `redlock`, version 5. */
 export interface Redlock5Package {
   default: new (clients: readonly Ioredis[], options: object) => {
     on(event: "error", listener: () => void): unknown;
@@ -107,7 +103,6 @@ export interface Redlock5Package {
   };
 }
 
-/** `@redis-kit/lock`. */
 export interface RedisKitPackage {
   Redlock: new (clients: readonly NodeRedis[], options: object) => {
     acquire(key: string, ttlMs: number): Promise<
@@ -134,20 +129,19 @@ export interface PgPackage {
   default: { Pool: new (options: object) => PgPool };
 }
 
-/** `esbuild`. */
 export interface Esbuild {
   build(options: object): Promise<unknown>;
   stop(): Promise<void>;
 }
 
-/** Opens a client of node-redis, of the package of that name. */
+/** Connects a node-redis client. `name` selects the package, and with it the version. */
 export async function openNodeRedis(
   name: string,
   url: string,
 ): Promise<NodeRedis> {
   const { createClient } = await load<NodeRedisPackage>(name);
   const client = createClient({ url });
-  // Without a listener a cut ends the process before anybody is told why.
+  // Without a listener, a broken connection crashes the process before it can report why.
   client.on("error", () => {});
   await client.connect();
   return client;

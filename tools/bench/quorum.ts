@@ -1,8 +1,7 @@
 /**
- * What does a quorum cost, and what does it cost when a server says nothing?
- * One key, acquired and released one time after the other over 3 servers: times
- * the bare commands sent to all at once, which wait for all. Then again with one
- * server stopped (SIGSTOP), where those commands never return.
+ * Measures the time to acquire and release a free lock on a quorum of three servers, first
+ * normally and then with one server stopped by SIGSTOP. The baseline sends the bare commands to
+ * all servers concurrently.
  */
 import type { LockTarget } from "../../mod.ts";
 import {
@@ -31,16 +30,16 @@ import {
 
 const TTL_MS = 10_000;
 const SERVERS = 3;
-/** How long a pair may take with one server stopped before it counts as none. */
+/** With one server stopped, a subject that needs longer than this is considered to hang. */
 const TIMEOUT_MS = 3_000;
 
-/** One way of locking over several servers. */
+/** One way to lock a key on several servers. */
 interface Subject {
   readonly name: string;
   hold(): Promise<void>;
 }
 
-/** All that runs on clients of one kind. */
+/** The subjects that use the same kind of client. */
 interface Group {
   readonly client: string;
   readonly subjects: readonly Subject[];
@@ -105,7 +104,7 @@ async function compare(
   return { name: "quorum", title, rows };
 }
 
-/** Each once more, with one server that says nothing; "none" where it hangs. */
+/** Measures each subject while `server` is unresponsive, unless the subject hangs. */
 async function withOneStopped(
   server: RedisServer,
   subjects: readonly Subject[],
@@ -135,7 +134,7 @@ async function withOneStopped(
   }
 }
 
-/** Whether a pair comes to an end. */
+/** Acquires and releases the lock once, and returns whether that succeeded in time. */
 async function finishesInTime({ hold }: Subject): Promise<boolean> {
   let timer: ReturnType<typeof setTimeout>;
   const timeout = new Promise<false>((resolve) => {
@@ -147,7 +146,7 @@ async function finishesInTime({ hold }: Subject): Promise<boolean> {
   );
 }
 
-/** The median of so many pairs, in microseconds. */
+/** Returns the median time to acquire and release the lock, in microseconds. */
 async function medianLatency(
   hold: () => Promise<void>,
   cycles: number,
@@ -210,7 +209,7 @@ async function onNodeRedis(servers: readonly RedisServer[]): Promise<Group> {
   }, () => clients.forEach((client) => client.destroy()));
 }
 
-/** Makes the subjects and tries each; what fails is left out, with the reason. */
+/** Sets up and tries the subjects. Another library that fails is listed with the reason. */
 async function createGroup(
   client: string,
   makers: Record<string, (key: string) => Promise<Subject["hold"]>>,
@@ -220,7 +219,7 @@ async function createGroup(
   const unavailable: { name: string; reason: string }[] = [];
   for (const [name, make] of Object.entries(makers)) {
     try {
-      // A key for each: one that was given up on may still come to hold its own.
+      // Each subject has its own key, because an attempt that timed out can still succeed.
       const hold = await make(`bench:quorum:${client}:${name}`);
       await hold();
       subjects.push({ name, hold });
@@ -232,12 +231,11 @@ async function createGroup(
   return { client, subjects, unavailable, close };
 }
 
-/** Throws unless `held`: what was not held is no pair. */
 function assertHeld(isHeld: boolean): void {
   if (!isHeld) throw new Error("The lock was not acquired, or was lost");
 }
 
-/** The first answers that are a majority. */
+/** Resolves as soon as a majority of the servers has replied. */
 function majority<T>(requests: Promise<T>[]): Promise<T[]> {
   return new Promise((resolve, reject) => {
     const replies: T[] = [];
@@ -250,7 +248,7 @@ function majority<T>(requests: Promise<T>[]): Promise<T[]> {
   });
 }
 
-/** The commands alone, to all at once: what every quorum costs at least. */
+/** Sends the bare commands to all servers. `gather` decides which replies to wait for. */
 // deno-lint-ignore require-await
 async function bare<Client>(
   key: string,
@@ -291,7 +289,7 @@ async function redlock5(
     retryCount: 0,
     automaticExtensionThreshold: 0,
   });
-  // It tells of each server that fails; with nobody to hear, the process ends.
+  // redlock emits an error for each server that fails, which would crash the process.
   redlock.on("error", () => {});
   return async () => {
     const lock = await redlock.acquire([key], TTL_MS);

@@ -1,9 +1,8 @@
 /**
- * How soon does a quorum change hands, and what does that cost, where others
- * wait? One more than so many take the same lock again and again and hold it
- * for a moment, each by clients of its own, as so many processes would: the
- * time from a release to the next acquisition, and the commands for one. Who
- * has released it asks again once another has it, or, greedily, at once.
+ * Measures the gap between two holders of a contended lock on a quorum, and the commands per
+ * acquisition. Each caller has its own clients, as separate processes would. After a release, a
+ * greedy caller requests the lock again immediately, and any other waits until someone else has
+ * acquired it.
  */
 
 import {
@@ -114,7 +113,7 @@ async function contend(
   }
 }
 
-/** Counts what clients of that kind send from now on. */
+/** Counts the commands that all clients with this prototype send from now on. */
 function countCommands(kind: { sendCommand: Send }) {
   const { sendCommand } = kind;
   const counts = {

@@ -1,16 +1,15 @@
-/** What results.json holds: `main.ts` writes it, `document.ts` reads it. */
+/** The format of results.json, which main.ts writes and document.ts reads. */
 import type { Report } from "./harness.ts";
 
-/** What was measured under one runtime. */
 export interface RuntimeResults {
   readonly version: string;
-  /** Processors, system and server, in a line. */
+  /** A one-line description of the processors, the operating system and the Redis server. */
   readonly machine: string;
   /** The versions of the packages, by name. */
   readonly packages: Readonly<Record<string, string>>;
-  /** By the name of the report. */
+  /** The latest report of each name. */
   readonly reports: Readonly<Record<string, Report>>;
 }
 
-/** By runtime: `node`, `deno`, `bun`. */
+/** The results of each runtime: `node`, `deno` or `bun`. */
 export type Results = Partial<Record<string, RuntimeResults>>;

@@ -1,13 +1,12 @@
 /**
- * The benchmark, from nothing but Node and npm: under Node, or under several
- * runtimes, one after the other. It writes tools/bench/results.json; the tables and the
- * chart of the documentation are made from that by `--docs`.
+ * Installs what the benchmark needs, and runs it under each chosen runtime. The results go to
+ * tools/bench/results.json, and `--docs` updates the documentation from that file.
  *
  *     node tools/bench/run.mjs
  *     node tools/bench/run.mjs --docs
  *     node tools/bench/run.mjs --runtime node,deno,bun --suite many_keys --quick
  *
- * The server is the one at REDIS_URL, or else one of its own.
+ * The benchmark starts its own Redis server unless REDIS_URL is set.
  */
 import { spawn } from "node:child_process";
 import { join } from "node:path";
@@ -42,8 +41,8 @@ const runners = {
   deno: async () => [
     await bringDeno(),
     ...["run", "-A", "--no-config", "--no-lock"],
-    // The same files as for the other two, and none of the root's: its
-    // deno.json speaks of other versions of the clients.
+    // Deno must use the same packages as Node and Bun. The root's deno.json names other versions of
+    // the clients.
     "--node-modules-dir=manual",
   ],
   bun: async () => [await bringBun(), "run"],
@@ -65,7 +64,7 @@ if (docs) {
 }
 
 await bringBenchPackages();
-// A new process loads what users install.
+// Some suites load the built package, because that is what users install.
 await run(process.execPath, [join("tools", "build.mjs")]);
 if (!process.env.REDIS_URL) await bringRedis();
 await bringPostgres();
@@ -80,9 +79,9 @@ for (const name of chosen) {
   if (code !== 0) process.exitCode = 1;
 }
 
-/** Runs it in the root, talking to the same terminal; gives its exit code. */
+/** Runs a program in the project's root, and resolves to its exit code. */
 function run(program, args) {
-  // the packages of tools/bench, and not those of the tests.
+  // This makes tsx resolve the benchmark's packages instead of those of the tests.
   const settings = join(ROOT, "tools", "bench", "tsconfig.json");
   const env = { ...process.env, TSX_TSCONFIG_PATH: settings };
   return new Promise((resolve) => {

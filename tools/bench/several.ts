@@ -1,7 +1,6 @@
 /**
- * What do several keys at once cost? 2, 5 and 20 of them, beside one, acquired
- * and released one time after the other: times the bare commands, which take all
- * of them or none by one script and give them back by another.
+ * Measures the time to acquire and release several keys together. The baseline acquires all or
+ * none of them with one script, and releases them with another.
  */
 import {
   type Cell,
@@ -21,7 +20,7 @@ import {
 const SIZES = [1, 2, 5, 20];
 const TTL_MS = 10_000;
 
-/** One way of locking all of some keys. */
+/** One way to lock several keys together. */
 interface Subject {
   readonly name: string;
   hold(): Promise<void>;
@@ -62,7 +61,7 @@ export async function several({ url, quick }: Settings): Promise<Report> {
   return { name: "several", title, rows };
 }
 
-/** The median of so many pairs, in microseconds. */
+/** Returns the median time to acquire and release the keys, in microseconds. */
 async function medianLatency(
   hold: () => Promise<void>,
   cycles: number,

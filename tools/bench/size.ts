@@ -1,7 +1,6 @@
 /**
- * What does it cost to have the library in a program at all? Its size as one
- * minified file, the packages that it brings, and how much later a process is
- * done that imports it than one that does nothing.
+ * Measures the size of the minified library, and the time that importing it adds to the start
+ * of a process.
  */
 import { spawnSync } from "node:child_process";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
@@ -69,14 +68,11 @@ interface Esbuild {
   stop(): Promise<void>;
 }
 
-/**
- * All of mod.ts, or of another file, in one, and how many packages came or
- * stayed out.
- */
+/** Bundles `file`, which is mod.ts by default. Throws if it imports any package. */
 export async function bundle(
   { minify = true, file = MOD } = {},
 ): Promise<{ code: Uint8Array; packages: number }> {
-  // By a computed name, as in subjects.ts.
+  // The name is in a variable for the reason given in packages.ts.
   const name = "esbuild";
   const { build, stop }: Esbuild = await import(name);
   const { outputFiles, metafile } = await build({
@@ -86,7 +82,7 @@ export async function bundle(
     minify,
     format: "esm",
     target: "es2022",
-    // Left outside, a package shows as an import of the output.
+    // An external package shows up as an import of the output, where we can detect it.
     packages: "external",
     metafile: true,
     write: false,
@@ -103,7 +99,7 @@ export async function bundle(
   return { code: outputFiles[0].contents, packages: packages.size };
 }
 
-/** How much longer a process takes with `file` than with the `empty` one. */
+/** Returns how much longer a process takes to run `file` than to run `empty`. */
 async function startMs(
   empty: string,
   file: string,
@@ -116,7 +112,7 @@ async function startMs(
     durations.get(path)!.push(ms);
     return Promise.resolve(ms);
   });
-  // The first of each was the warm-up.
+  // The first run of each file was the warm-up.
   const [withoutImport, withImport] = [empty, file].map((path) =>
     durations.get(path)!.slice(1)
   );
@@ -127,7 +123,7 @@ function processMs(file: string, typescript: boolean): number {
   const args = {
     deno: ["run", "--no-config", "--no-lock", "--quiet"],
     bun: ["run"],
-    // Node 20 reads no TypeScript of its own.
+    // Node 20 needs a loader for TypeScript.
     node: typescript ? typescriptArgs() : [],
   }[runtime];
   const startedAt = performance.now();

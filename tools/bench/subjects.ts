@@ -39,13 +39,13 @@ export interface Subject {
 /** The functions that set up subjects, by the subject's name. */
 type Factories = Readonly<Record<string, () => Promise<Subject["hold"]>>>;
 
-/** A subject that cannot run here. */
+/** A subject that failed to start or to lock correctly. */
 export interface Unavailable {
   readonly name: string;
   readonly reason: string;
 }
 
-/** All that is compared on one client: the first is what the others do more than. */
+/** The subjects that use one client. The first is the bare commands. */
 export interface Group {
   readonly client: string;
   readonly subjects: readonly Subject[];
@@ -53,7 +53,7 @@ export interface Group {
   close(): Promise<unknown>;
 }
 
-/** Opens one field after the other, closing each before the next. */
+/** Opens the groups one at a time, and closes each before it opens the next. */
 export async function* openGroups(url: string): AsyncGenerator<Group> {
   for (const open of [onIoredis, onNodeRedis5, onNodeRedis6]) {
     const group = await open(url);
@@ -159,7 +159,6 @@ async function verify(
   }
 }
 
-/** Throws unless `held`: what was not held is no pair. */
 function assertHeld(isHeld: boolean): void {
   if (!isHeld) throw new Error("The lock was not acquired, or was lost");
 }
@@ -179,7 +178,7 @@ const RELEASE = `if redis.call("GET", KEYS[1]) == ARGV[1] then
 return redis.call("DEL", KEYS[1]) end
 return 0`;
 
-/** The commands alone: what every lock on one server costs at least. */
+/** The bare commands are the least that any lock on one server has to send. */
 async function bareIoredis(client: Ioredis): Promise<Subject["hold"]> {
   const sha = String(await client.script("LOAD", RELEASE));
   return async (key, during) => {
@@ -201,7 +200,7 @@ async function bareNodeRedis(client: NodeRedis): Promise<Subject["hold"]> {
   };
 }
 
-/** A new Mutex each time: it draws its owner as it is made. */
+/** Creates a `Mutex` for each lock, because the constructor generates the owner. */
 async function redisSemaphore(client: Ioredis): Promise<Subject["hold"]> {
   const { Mutex } = await load<RedisSemaphorePackage>("redis-semaphore");
   const options = {
@@ -218,7 +217,7 @@ async function redisSemaphore(client: Ioredis): Promise<Subject["hold"]> {
   };
 }
 
-/** One lock object for each key, made once, as its documentation shows. */
+/** Keeps one lock object for each key, as the library's documentation shows. */
 async function redlockUniversal(
   client: Ioredis,
   performance: "standard" | "lean",
@@ -250,7 +249,7 @@ async function redlock5(client: Ioredis): Promise<Subject["hold"]> {
   return async (key, during) => {
     const lock = await redlock.acquire([key], TTL_MS);
     if (during) await during();
-    // Rejects where the server says that it was not ours.
+    // This rejects if the lock was no longer ours.
     await lock.release();
   };
 }

@@ -102,7 +102,7 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
   };
 }
 
-/** Both holds side by side, and what it costs merely to wait. */
+/** Combines the figures for both hold times and for the idle waiters into one table. */
 function contendedRows(measured: RuntimeResults): Row[] {
   const all = rowsOf(measured, "contended");
   const idle = new Map(
@@ -186,7 +186,7 @@ function postgresKeysBlock(measured: RuntimeResults): string {
   return `${wrap(method)}\n\n${table}`;
 }
 
-/** The hardware and versions, wrapped as the formatter would wrap them. */
+/** Describes the hardware, and the versions of the runtime and the packages. */
 function machineLine(measured: RuntimeResults): string {
   const { version, machine, packages } = measured;
   const versions = Object.entries(packages)

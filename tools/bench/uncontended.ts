@@ -1,8 +1,4 @@
-/**
- * What does a lock cost that nobody else wants? One key, acquired and released
- * one time after the other: the median of a pair, times that of the bare
- * commands.
- */
+/** Measures the time to acquire and release a lock that is always free. */
 import { compare } from "./compare.ts";
 import { quantile, type Report, type Settings } from "./harness.ts";
 import type { Subject } from "./subjects.ts";
@@ -10,8 +6,8 @@ import type { Subject } from "./subjects.ts";
 const KEY = "bench:uncontended";
 
 export async function uncontended(settings: Settings): Promise<Report> {
-  // Short turns, many rounds: on a shared machine a round trip takes 40 µs now
-  // and 110 a second later, and a round is to fit into one of the two.
+  // On a shared machine, a round trip can take 40 µs now and 110 µs a second later. The rounds are
+  // short, so that all subjects of a round see the same conditions.
   const rounds = settings.quick ? 5 : 121;
   const cycles = 100;
   const rows = await compare(settings, {
@@ -25,7 +21,7 @@ export async function uncontended(settings: Settings): Promise<Report> {
   return { name: "uncontended", title, rows };
 }
 
-/** How long each of so many pairs takes, in microseconds. */
+/** Returns the time of each acquire and release, in microseconds. */
 async function latencies(subject: Subject, cycles: number): Promise<number[]> {
   const durations: number[] = [];
   for (let i = 0; i < cycles; i++) {

@@ -9,7 +9,7 @@ import { runtime } from "../../tests/support/process.ts";
 import type { Job, Reply } from "./contended_worker.ts";
 import { type Esbuild, load } from "./packages.ts";
 
-/** Some processes; each is started when it is first needed. */
+/** A set of worker processes, each of which starts when it is first needed. */
 export class WorkerPool implements AsyncDisposable {
   readonly #file: string;
   readonly #url: string;
@@ -20,19 +20,19 @@ export class WorkerPool implements AsyncDisposable {
     this.#url = url;
   }
 
-  /** Processes with clients of the server at `url`. */
+  /** Creates a pool whose workers connect to the server at `url`. */
   static async create(url: string): Promise<WorkerPool> {
     return new WorkerPool(await bundleWorker("./contended_worker.ts"), url);
   }
 
-  /** Has those workers connect, load, and be ready for `subject`. */
+  /** Waits until the given workers have loaded `subject` and connected. */
   async open(subject: string, workers: readonly number[]): Promise<void> {
     await Promise.all(
       workers.map((worker) => this.#worker(worker).send({ subject })),
     );
   }
 
-  /** Rejects if one of its waiters failed. */
+  /** Runs a job in one worker. Rejects if one of its waiters failed. */
   run(worker: number, job: Omit<Job, "id">): Promise<Reply> {
     return this.#worker(worker).send(job);
   }
@@ -41,7 +41,7 @@ export class WorkerPool implements AsyncDisposable {
     return this.#workers[index] ??= new Worker([this.#file, this.#url]);
   }
 
-  /** Ends all processes; the next order starts new ones. */
+  /** Stops all processes. The next job starts new ones. */
   async restart(): Promise<void> {
     const workers = this.#workers.splice(0);
     await Promise.all(workers.map((worker) => worker?.close()));
@@ -53,7 +53,7 @@ export class WorkerPool implements AsyncDisposable {
   }
 }
 
-/** One process; orders and answers are lines of JSON. */
+/** One process, which reads jobs and writes replies as lines of JSON. */
 class Worker {
   readonly #child: ChildProcess;
   readonly #replies: ((reply: Reply | Error) => void)[] = [];
@@ -67,17 +67,17 @@ class Worker {
         "--node-modules-dir=manual",
       ],
       bun: ["run"],
-      // Not through tsx: see ours.ts.
+      // The worker is bundled and runs without tsx, for the reason given in ours.ts.
       node: [],
     }[runtime];
     const child = spawn(process.execPath, [...options, ...args], {
       stdio: ["pipe", "pipe", "inherit"],
     });
     this.#child = child;
-    // Writing to a process that has ended is no fault of its own.
+    // A write fails if the process has exited, which the "close" listener reports.
     child.stdin!.on("error", () => {});
     createInterface({ input: child.stdout! }).on("line", (line) => {
-      // A library may log something.
+      // A library may print its own messages to stdout.
       if (!line.startsWith("{")) return;
       const reply: Reply = JSON.parse(line);
       this.#replies[reply.id]?.(reply);
@@ -94,7 +94,7 @@ class Worker {
     });
   }
 
-  /** Rejects if the answer tells of a failure. */
+  /** Rejects if the reply reports a failure. */
   send(job: Omit<Job, "id"> | { subject: string }): Promise<Reply> {
     return new Promise((resolve, reject) => {
       if (this.#end !== undefined) return reject(this.#end);
@@ -109,7 +109,7 @@ class Worker {
     });
   }
 
-  /** Ends it; by force if it takes longer than two seconds. */
+  /** Stops the process, and kills it if it hasn't exited after two seconds. */
   async close(): Promise<void> {
     this.#child.stdin!.end();
     const limit = setTimeout(() => this.#child.kill("SIGKILL"), 2_000);
@@ -118,7 +118,10 @@ class Worker {
   }
 }
 
-/** A worker and the library in one file of JavaScript, beside the packages. */
+/**
+ * Bundles a worker with the library, and returns the bundle's path. The file is placed in
+ * node_modules, so that it can import the benchmark's packages.
+ */
 export async function bundleWorker(worker: string): Promise<string> {
   const path = `./node_modules/.cache/worker-${crypto.randomUUID()}.mjs`;
   const file = fileURLToPath(new URL(path, import.meta.url));
