@@ -27,7 +27,7 @@ const PROCESSES = [
   "tests/stress/comparison/client_process.ts",
   "tests/stress/soak/worker_process.ts",
 ];
-const PAGES = ["docs/guarantees.md", "README.md"];
+const PAGES = ["docs/benchmarks.md", "README.md"];
 
 await bringBenchPackages();
 await bringRedis();

@@ -70,7 +70,7 @@ ${
     ])
   }
 
-See the [results for each fault](docs/guarantees.md#seen-under-faults).`;
+See the [results for each fault](docs/benchmarks.md#seen-under-faults).`;
 }
 
 /** For example, `13 of 22`. Faults that don't apply to the library are left out. */
