@@ -68,7 +68,7 @@ export async function fencedSet(
   }
   checkOptions(action, options, new Set(["ttl", "ttlMs"]));
   const ttlMs = readTtlOptions(action, options);
-  const connected = connect(on, "on", fencedWrites);
+  const connected = connect(on, fencedWrites);
   const backend = requireMember(connected, "writeFenced", action, ONE_SERVER);
   const writing = backend.writeFenced({ key, value, fencingToken, ttlMs });
   return await withReplyLimit(backend, "write", key, writing);

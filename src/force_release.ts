@@ -77,12 +77,12 @@ export async function forceRelease(
   key: string,
   options: ForceReleaseOptions = {},
 ): Promise<boolean> {
-  checkKey("free a lock", key);
+  checkKey("release a lock by force", key);
   const action = `free "${key}"`;
   checkOptions(action, options, new Set(["id"]));
   const { id } = options;
   if (id !== undefined) checkString(action, "id", id);
-  const found = connect(on, "on", inspection);
+  const found = connect(on, inspection);
   const backend = requireMember(found, "forceRelease", action, INSPECTED);
   let isOver = false;
   const releasing = id === undefined
@@ -113,7 +113,7 @@ async function releaseById(
 /** Reads the lock as `listLocks()` does, which works on a quorum even while its votes are split. */
 async function entryOf(backend: Backend, key: string): Promise<Entry> {
   if (backend.servers === undefined || backend.inspectAll === undefined) {
-    return await inspectable(backend, "free a lock").inspect(key);
+    return await inspectable(backend, "release a lock by force").inspect(key);
   }
   const [entry] = await backend.inspectAll([key]);
   if (entry instanceof Error) throw entry;

@@ -77,7 +77,7 @@ export async function* listLocks(
   checkBoolean(action, "foreign", foreign);
   checkString(action, "pattern", pattern);
   if (pattern === "") outOfRange(action, "pattern must not be empty", pattern);
-  const found = connect(on, "on", inspection);
+  const found = connect(on, inspection);
   const isWanted = ({ isForeign }: LockInfo) => foreign || !isForeign;
   if (waiting) {
     const listWaiting = `${action} with waiters`;

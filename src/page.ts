@@ -84,7 +84,7 @@ export function lockPage(
       wrongType(action, `${name} must be a function`, value, kindOf(value));
     }
   }
-  const overview = new Overview(connect(on, "on", inspection), pattern);
+  const overview = new Overview(connect(on, inspection), pattern);
 
   async function release(request: Request, key: string, id: string) {
     if (!isFromPage(request) || !await canRelease(request)) {

@@ -292,7 +292,7 @@ testFew([
     await server.command("LPUSH", "list", "x");
     const { code, stderr } = await look("show", "list");
     assertEquals(code, 69);
-    const data = '"list" or one of "{list}:*" holds other data than a lock';
+    const data = '"list" or one of "{list}:*" holds data that is not a lock';
     assertStringIncludes(stderr, data);
   }],
 
@@ -308,7 +308,7 @@ testFew([
       assertEquals([code, stdout], [69, ""]);
       assertStringIncludes(
         stderr,
-        '"a list" or one of "{a list}:*" holds other',
+        '"a list" or one of "{a list}:*" holds data',
       );
     }
   }],

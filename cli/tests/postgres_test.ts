@@ -328,7 +328,7 @@ testFew([
     assertEquals([code, stderr], [1, ""]);
   }],
 
-  ["run waits while the server has no connection left", async () => {
+  ["run waits while the server has too many connections", async () => {
     const url = server.url.replace("lock@", "postgres@");
     await using admin = await pgKind.open(url);
     await admin.query("CREATE ROLE busy LOGIN CONNECTION LIMIT 0");
@@ -337,7 +337,7 @@ testFew([
       asked(["run", ...args, "k", "--", "true"], { env: { LOCK_SERVER } });
     const refused = await run("--no-wait");
     assertEquals(refused.code, 69);
-    assertStringIncludes(refused.stderr, "no connection left (53300)");
+    assertStringIncludes(refused.stderr, "too many connections (53300)");
     const waiting = run("--wait", "30s");
     await new Promise((go) => setTimeout(go, 1_000));
     await admin.query("GRANT USAGE ON SCHEMA dreamer_lock TO busy");
@@ -399,7 +399,7 @@ testFew([
       asked(["run", ...args, "k", "--", "true"], { env: { LOCK_SERVER } });
     const refused = await run("--no-wait");
     assertEquals(refused.code, 69);
-    assertStringIncludes(refused.stderr, "no connections for now (55000)");
+    assertStringIncludes(refused.stderr, "not accepting connections (55000)");
     const earlier = logins();
     const waiting = run("--wait", "30s");
     await until("it has tried again", () => logins() >= earlier + 4);
@@ -460,7 +460,7 @@ testFew([
     const password = encodeURIComponent("s3same/ @");
     const calls: [url: string, code: number, says: string][] = [
       [`lock@127.0.0.1:${none}/x`, 69, `:${none}/x: connection refused`],
-      [`closed:hunter2@${here}/lock`, 69, "user and password (28P01)"],
+      [`closed:hunter2@${here}/lock`, 69, "user name or password (28P01)"],
       [
         `closed@${here}/lock`,
         69,

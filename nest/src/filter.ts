@@ -92,7 +92,7 @@ export class LockNotAcquiredFilter {
   constructor({ status = 423 }: LockNotAcquiredFilterOptions = {}) {
     if (!Object.hasOwn(ERRORS, status)) {
       throw new RangeError(
-        `Cannot make a LockNotAcquiredFilter: status must be 423 or 409, got ${status}`,
+        `Cannot create a LockNotAcquiredFilter: status must be 423 or 409, got ${status}`,
       );
     }
     this.#status = status;

@@ -42,7 +42,7 @@ export function addInjected(name: string, token: string, place: Place): void {
 /** The message for a lock that is not registered. */
 export function unknownLock(name: string): string {
   const names = [...registered].sort().join(", ");
-  return `no lock named "${name}" is registered; there are: ${names}`;
+  return `no lock named "${name}" is registered; the registered locks are ${names}`;
 }
 
 /** An empty module class: see {@linkcode missingLocks}. */

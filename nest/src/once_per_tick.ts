@@ -130,7 +130,7 @@ export function OncePerTick(
     schedule(target, method, descriptor);
     const options = cronOptionsOf(run);
     if (options === undefined) {
-      fail(method, "the schedule must be that of Cron()");
+      fail(method, "it must be scheduled with Cron()");
     }
     const { name } = options;
     if (typeof name !== "string" || name === "") {

@@ -390,7 +390,7 @@ test("injecting a lock that nobody registered is an error that names all", async
   InjectLock("nosuch")(Unlucky, undefined, 0);
   const message = await whyNot(imports, [Unlucky]);
   const start = 'Cannot create Unlucky: no lock named "nosuch" is registered; ';
-  assertStringIncludes(message, `${start}there are: `);
+  assertStringIncludes(message, `${start}the registered locks are `);
   assertStringIncludes(message.slice(start.length), "other");
   // Applications that don't inject it start.
   await inApp(imports, () => {});
@@ -448,7 +448,7 @@ test("an heir of nobody is an error at start that names both", async () => {
       inherit({ name: "redis2", inheritFrom: "redis1" }),
     ]),
     'Cannot provide the lock "redis2", which inherits from "redis1": ' +
-      'no lock named "redis1" is registered; there are: ',
+      'no lock named "redis1" is registered; the registered locks are ',
   );
 });
 
@@ -484,14 +484,14 @@ test("a registration that makes no sense is refused, and named", async () => {
     }
   }
   assertThrows(() => register(bad({ adapter: () => {} })), TypeError, "config");
-  assertThrows(() => register([GOOD, GOOD]), TypeError, '"root": there must');
+  assertThrows(() => register([GOOD, GOOD]), TypeError, '"root": another lock');
   assertThrows(() => register(bad({ ...GOOD, name: 1 })), TypeError, "name");
   assertThrows(
     () => registerAsync({ useFactory: bad(undefined) as never }),
     TypeError,
     "useFactory",
   );
-  assertThrows(() => inherit({ name: "root" }), TypeError, "than itself");
+  assertThrows(() => inherit({ name: "root" }), TypeError, "from itself");
   assertStringIncludes(
     await whyNot([registerAsync({ useFactory: () => bad({ config: {} }) })]),
     'Cannot provide the lock "root": adapter must be a function',

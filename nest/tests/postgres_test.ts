@@ -69,7 +69,7 @@ test("WithLock() and OncePerTick() work on postgres(pool)", async () => {
 test("a pool alone is refused, with what to pass instead", async () => {
   const pool = { query() {}, connect() {}, totalCount: 0 };
   const sql = Object.assign(() => {}, { unsafe() {}, begin() {} });
-  const told = "must be passed as postgres(client)";
+  const told = "wrap a PostgreSQL client in postgres(client)";
   for (const client of [pool, sql, "postgres://ann:hunter2@localhost/app"]) {
     const make = () => redisMutexLockAdapter({ client });
     const { message } = assertThrows(make, TypeError, told);

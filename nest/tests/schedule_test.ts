@@ -521,7 +521,7 @@ test("OncePerTick() needs the schedule of Cron(), with a name", () => {
   assertThrows(
     use(Interval(1_000)),
     TypeError,
-    "Cannot run nightly() once per tick: the schedule must be that of Cron()",
+    "Cannot run nightly() once per tick: it must be scheduled with Cron()",
   );
   assertThrows(use(Cron("0 3 * * *")), TypeError, "Cron() must have a name");
   // @ts-expect-error: the instances that do not run it have no result

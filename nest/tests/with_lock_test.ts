@@ -141,7 +141,7 @@ test("WithLock({ ttlMs }) sets the lease, but not together with lockTimeout", as
   service.running.get("a")!();
   await working;
   const both = { ttlMs: 1_000, lockTimeout: 1_000 };
-  assertThrows(() => WithLock("redis", "timed", both), TypeError, "got both");
+  assertThrows(() => WithLock("redis", "timed", both), TypeError, "not both");
 });
 
 test("WithLock() locks several resources, each by its parts", async () => {
@@ -214,8 +214,8 @@ test("WithLock() refuses what it cannot decorate, and options that it does not k
   await assertRejects(
     () => new Service().work(),
     TypeError,
-    "the object of work() must be created by NestJS; in a unit test, call " +
-      'useFakeLock("redis") first',
+    "the class that has work() must be instantiated by NestJS; in a unit " +
+      'test, call useFakeLock("redis") first',
   );
 });
 
@@ -267,7 +267,7 @@ test("WithLock({ fencing }) refuses an adapter that draws no token", async () =>
   await assertRejects(
     () => new Service().work(),
     TypeError,
-    "no fencing token",
+    "does not issue fencing tokens",
   );
 });
 

@@ -64,7 +64,9 @@ export function notAcquired(
 ): LockNotAcquiredError {
   const cause = isEndless
     ? new Error(
-      `"${shortKey(key)}" has no expiry, so it may hold other data than a lock`,
+      `"${
+        shortKey(key)
+      }" has no expiry, so it may hold data rather than a lock`,
     )
     : undefined;
   return new LockNotAcquiredError(

@@ -126,7 +126,7 @@ test("a client that is subscribed is named as the cause", async () => {
       await assertRejects(
         () => acquireLock(on, "k", { waitMs }),
         LockBackendError,
-        'Cannot acquire "k": the client is subscribed to channels',
+        'Cannot acquire "k": the client is in subscriber mode',
       );
     }
   }
@@ -148,11 +148,11 @@ test(
   "an unexpected HTTP reply is not reported as a timeout",
   async () => {
     const answers = [
-      ["<html>", "the answer is not that of Redis over HTTP"],
-      ['{"ok":true}', "the answer is not that of Redis over HTTP"],
+      ["<html>", "the response is not a Redis reply"],
+      ['{"ok":true}', "the response is not a Redis reply"],
       [
         '{"error":"ERR max requests limit exceeded. Limit: 9, Usage: 9."}',
-        "the server's limit of requests is exceeded",
+        "the server's request limit is exceeded",
       ],
     ];
     for (const [answer, says] of answers) {
@@ -193,7 +193,7 @@ test("foreign data beside a lock is named as the cause", async () => {
   await assertRejects(
     () => acquireLock(client, "spoilt", { fencing: true }),
     LockBackendError,
-    '"spoilt" or one of "{spoilt}:*" holds other data than a lock',
+    '"spoilt" or one of "{spoilt}:*" holds data that is not a lock',
   );
 });
 
@@ -209,7 +209,7 @@ test("a missing permission is named with the client's prefix", async () => {
     await assertRejects(
       () => acquireLock(on, "k"),
       LockBackendError,
-      'needs the right to "app:k" and "app:{k}:*"',
+      'needs permission for the keys "app:k" and "app:{k}:*"',
     );
   }
   ioredis.disconnect();
@@ -223,7 +223,7 @@ test("listLocks() names the key that it has no permission for", async () => {
   await assertRejects(
     () => listLocks(bob, "jobs:*", { waiting: true }).next(),
     LockBackendError,
-    'needs the right to "lock:inbox:queues"',
+    'needs permission for the keys "lock:inbox:queues"',
   );
   bob.disconnect();
 });
@@ -278,13 +278,13 @@ test("the error suggests that the server may be a sentinel", async () => {
   await assertRejects(
     () => inspectLock(on, "k"),
     LockBackendError,
-    "the server answered ERR; it does not know EVALSHA: is it a sentinel?",
+    "the server replied with ERR; it does not support EVALSHA, so it may be a Sentinel",
   );
   for (const options of [{}, { waitMs: 10_000 }, { permits: 2 }]) {
     await assertRejects(
       () => acquireLock(on, "k", options),
       LockBackendError,
-      "which locks need; it does not know EVAL: is it a sentinel?",
+      "which locks need; it does not support EVAL, so it may be a Sentinel",
     );
   }
   on.disconnect();
@@ -301,7 +301,7 @@ test("missing replicas are not reported as a timeout", async () => {
     () => acquireLock(send, "replicated", { replicas: 1 }),
     RangeError,
   );
-  assertStringIncludes(message, "only clients of ioredis and node-redis");
+  assertStringIncludes(message, "replicas needs ioredis, or node-redis");
 });
 
 test(
@@ -320,7 +320,7 @@ test(
     await assertRejects(
       () => acquireLock(on, "k", { ttl: 0.3 }),
       LockBackendError,
-      "not connected (the server is silent, or still loads its data)",
+      "not connected (the server is unresponsive, or is still loading its data)",
     ).finally(() => ioredis.disconnect());
   },
   { allowTimers: "the clean-up of a failed attempt is retried" },
@@ -358,7 +358,7 @@ test("a pipeline or a transaction is refused in place of a client", async () => 
     await assertRejects(
       () => acquireLock(wrong(on), "k"),
       TypeError,
-      "Cannot find the server: `on` must",
+      "Cannot use this client: the first argument must",
     );
   }
 });
@@ -423,7 +423,7 @@ for (const [name, open] of Object.entries(CLIENTS)) {
         const error = await assertRejects(
           () => acquireLock(on, "k"),
           LockBackendError,
-          "the client is not connected (its login is refused: WRONGPASS)",
+          "the client is not connected (the server rejected the login: WRONGPASS)",
         );
         assert(!inspect(error, { depth: 9 }).includes(password));
       } finally {

@@ -172,7 +172,10 @@ for (const { name, open } of clients) {
       );
       // Four methods ask by GET, which says nothing of an expiry.
       if (name === "minimal" && waitMs === 0) continue;
-      assertMatch(`${error.cause}`, /no expiry, so it may hold other data/);
+      assertMatch(
+        `${error.cause}`,
+        /no expiry, so it may hold data rather than a lock/,
+      );
     }
     await server.command("SET", key, "a lock of another program", "EX", 60);
     const error = await assertRejects(

@@ -135,7 +135,7 @@ test("the probe deletes no lock on a test double that treats every script as a r
   await assertRejects(
     () => acquireLock(on, "kept", { permits: 2 }),
     LockBackendError,
-    "runs no scripts",
+    "need Lua scripts",
   );
   assertEquals(await server.command("GET", "kept"), "theirs");
 });
@@ -166,7 +166,7 @@ test("a key in a test double's error message is not mistaken for the cause", asy
   await assertRejects(
     () => acquireLock(on, "fetch-prices", { permits: 2 }),
     LockBackendError,
-    "runs no scripts",
+    "need Lua scripts",
   );
 });
 
@@ -280,7 +280,7 @@ test("pipelines, batches and client classes are refused as targets", () => {
       assert(error.message.includes(name), error.message);
     }
     assert(/Bun's RedisClient.*a function that sends/.test(error.message));
-    assert(/set, get, del and eval.*memory\(\)/.test(error.message));
+    assert(/memory\(\).*set, get, del and eval/.test(error.message));
   }
 });
 

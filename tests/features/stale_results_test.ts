@@ -96,8 +96,8 @@ test("a process that is frozen before its refresh gets the lock refreshes in its
 
 test("once() refuses both spellings of a duration, and invalid values", async () => {
   const invalid: [OnceOptions, ErrorConstructor, string][] = [
-    [{ keep: 1, keepMs: 1 }, TypeError, "give either keep or keepMs"],
-    [{ stale: 0, staleMs: 1 }, TypeError, "give either stale or staleMs"],
+    [{ keep: 1, keepMs: 1 }, TypeError, "pass either keep or keepMs"],
+    [{ stale: 0, staleMs: 1 }, TypeError, "pass either stale or staleMs"],
     [{ keepMs: -1 }, RangeError, "keepMs must be at least 0"],
     [{ staleMs: wrong("1") }, TypeError, "staleMs must be a number"],
     [{ waitUntil: wrong({}) }, TypeError, "waitUntil must be a function"],

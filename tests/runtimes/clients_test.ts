@@ -289,7 +289,10 @@ for (
         );
         await dropped;
         assertEquals(error.reply, undefined);
-        assertMatch(error.message, /^Cannot acquire "lost [^"]+": no answer/);
+        assertMatch(
+          error.message,
+          /^Cannot acquire "lost [^"]+": the server did not/,
+        );
         await until(
           "it is cleaned away",
           async () => await server.command("EXISTS", key) === 0,

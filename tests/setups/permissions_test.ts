@@ -139,20 +139,20 @@ for (const { name, open } of clients) {
         await assertRejects(
           () => acquireLock(it.client, key, options),
           LockBackendError,
-          `needs the right to "${key}" and "{${key}}:*"`,
+          `needs permission for the keys "${key}" and "{${key}}:*"`,
         );
       }
       await assertRejects(
         () => acquireLock(it.client, "another"),
         LockBackendError,
-        'needs the right to "another" and "{another}:*"',
+        'needs permission for the keys "another" and "{another}:*"',
       );
     });
     await without(["-set"], async () => {
       await assertRejects(
         () => acquireLock(it.client, key),
         LockBackendError,
-        "its user may not run set",
+        "the Redis user may not run set",
       );
     });
   });

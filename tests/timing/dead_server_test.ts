@@ -34,7 +34,7 @@ async function comeBack(away: RedisServer, on: LockTarget): Promise<void> {
   await worksAgain(on, key, (error) => {
     assertInstanceOf(error, LockBackendError, String(error));
     // Only the end of our own patience has no cause.
-    if (/no answer from the server in \d+ ms/.test(error.message)) {
+    if (/the server did not reply within \d+ ms/.test(error.message)) {
       const { code, key: about, reply, cause } = error;
       assertEquals([code, about], ["LOCK_BACKEND", key]);
       assertEquals([reply, cause], [undefined, undefined]);
@@ -104,14 +104,22 @@ for (const { name, open, givesUp } of clients) {
     await dead.kill();
     const notExtended = await caught(() => lock.extend());
     assertBackendError(notExtended, "errors:k", undefined);
-    assert(notExtended.message.startsWith(`Cannot extend "errors:k": no`));
+    assert(
+      notExtended.message.startsWith(
+        `Cannot extend "errors:k": the server did not`,
+      ),
+    );
     assert(lock.isAcquired(), "it is held for as long as it was anyway");
     assertFalse(lock.signal.aborted);
 
     for (let i = 0; i < 2; i++) {
       const notReleased = await caught(() => lock.release());
       assertBackendError(notReleased, "errors:k", undefined);
-      assert(notReleased.message.startsWith(`Cannot release "errors:k": no`));
+      assert(
+        notReleased.message.startsWith(
+          `Cannot release "errors:k": the server did not`,
+        ),
+      );
       assertFalse(lock.isAcquired(), "it counts as released all the same");
     }
 

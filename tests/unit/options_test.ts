@@ -137,7 +137,7 @@ const badOptions: [
   [
     { label: LONG_LABEL },
     RangeError,
-    "label must be of at most 200 characters",
+    "label must be at most 200 characters long",
     `"${"x".repeat(80)}…"`,
   ],
   [
@@ -265,7 +265,7 @@ for (const [key, kind, rule, value] of badKeys) {
         await assertRefused(
           () => new DistributedLock(on, wrong(key), "owner", 10),
           kind,
-          `Cannot make a lock${ending}`,
+          `Cannot create a lock${ending}`,
         );
       }
     }));
@@ -344,7 +344,7 @@ for (const [what, on, value] of noClients) {
       for (const doing of doings) {
         const error = await caught(doing);
         assertEquals(error.constructor, TypeError);
-        assert(error.message.startsWith("Cannot find the server: `on` must"));
+        assert(error.message.startsWith("Cannot use this client: the first"));
         assert(error.message.endsWith(`, got ${value}`));
         assertNoSecrets(error, "cache");
       }
@@ -407,7 +407,7 @@ for (const [value, ttl, kind, ending] of badLocks) {
         await assertRefused(
           () => new DistributedLock(on, newKey(), wrong(value), wrong(ttl)),
           kind,
-          `Cannot make a lock: ${ending}`,
+          `Cannot create a lock: ${ending}`,
         );
       }
     }));
@@ -569,7 +569,7 @@ test("a backend factory is refused in place of a backend", async () => {
       await assertRejects(
         () => acquireLock(on, "k", options),
         TypeError,
-        "`on` must be a backend, such as memory(), got the function that makes one",
+        "`on` must be a backend, such as memory(), got the function itself; call it",
       );
     }
     await assertRejects(() => inspectLock(on, "k"), TypeError, "`on` must be");

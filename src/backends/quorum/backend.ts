@@ -166,7 +166,7 @@ export class QuorumBackend implements Backend {
     if (verdict === "taken") return { granted: false };
     if (isFailure(verdict)) throw verdict;
     const message =
-      `Cannot acquire "${key}": it was gone before its token was known to a majority`;
+      `Cannot acquire "${key}": the lock was lost before a majority of the servers stored its fencing token`;
     throw new LockBackendError(key, message);
   }
 
@@ -298,11 +298,11 @@ export class QuorumBackend implements Backend {
   inquire(hold: Hold): Promise<Standing> {
     const { key } = hold;
     const { ttlMs } = hold as Partial<Claim>;
-    return askAll<Standing, Standing>(this, "ask for", key, {
+    return askAll<Standing, Standing>(this, "check", key, {
       ask: (member) => member.inquire(hold),
       decide: (heard) => {
         const each = heard.map((it) => isAnswer(it) ? it.verdict : it);
-        const verdict = verdictOf("ask for", key, each);
+        const verdict = verdictOf("check", key, each);
         if (isFailure(verdict)) throw verdict;
         if (verdict !== "done") return verdict && { verdict, leftMs: 0 };
         const left = heard.filter(isAnswer)

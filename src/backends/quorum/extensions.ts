@@ -41,7 +41,7 @@ export async function extendAt(
     const { key, owner } = claims[i];
     if (!hasNoReply(answer)) unanswered.delete(claims[i]);
     if (answer !== "done" || !earlier.has(mapKeyOf(owner, key))) return answer;
-    const why = "a shorter lease may still be under way";
+    const why = "an earlier request to shorten the lease has no reply yet";
     return new LockBackendError(key, `Cannot extend "${key}": ${why}`);
   });
 }

@@ -36,8 +36,8 @@ const STEP_MS = 8;
  * The reason to report if the connection doesn't open. A server disconnects right after some
  * refusals, and few clients pass its error on.
  */
-const NOT_OPENED = "No connection for notifications can be opened: the " +
-  "server is away, has too many clients, or refuses the login";
+const NOT_OPENED = "Cannot open a connection for notifications: the " +
+  "server is unreachable, has too many clients, or rejected the login";
 
 /** A message on the channel of a process. */
 export type Message =
@@ -148,7 +148,7 @@ export class Subscription {
     this.#state = "connecting";
     this.#refusal = undefined;
     // Start the countdown first, because `#listen()` can fail immediately and cancel it.
-    this.#afterSteps("It takes long to subscribe", OPENING_STEPS);
+    this.#afterSteps("Subscribing timed out", OPENING_STEPS);
     this.#listen();
     return promise;
   }
@@ -157,12 +157,16 @@ export class Subscription {
   renew(): void {
     if (this.#close === undefined) return;
     this.#close();
-    this.#afterSteps("The connection was silent");
+    this.#afterSteps("The subscription's connection is unresponsive");
     this.#listen();
   }
 
   /** Stops subscribing for a while, because no messages arrive. */
-  giveUp(reason: unknown = new Error("The server can't be heard")): void {
+  giveUp(
+    reason: unknown = new Error(
+      "Notifications from the server are not arriving",
+    ),
+  ): void {
     this.#givenUpAt = systemClock.now();
     this.unsubscribe();
     this.#listener?.onDisconnected(reason);

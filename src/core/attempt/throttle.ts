@@ -137,7 +137,7 @@ export class Throttle {
       };
       const ignore = signal && onAbort(signal, () => fail(reasonOf(signal)));
       const cancel = unlessAnswered(clock, deferredAt, limitMs, () => {
-        const why = "it has not answered earlier commands yet";
+        const why = "it has not replied to earlier commands yet";
         fail(noAnswer(backend, "acquire", key, limitMs, why));
       });
       this.#waiting.add(admit);

@@ -4,7 +4,7 @@ import type { Backend } from "./backend.ts";
 import { wrongType } from "../common/checks.ts";
 
 /** Describes the targets that support single-server features, for error messages. */
-export const ONE_SERVER = "one server, and no quorum";
+export const ONE_SERVER = "a single server, not a quorum";
 
 /** A backend that has `Member`. */
 export type BackendWith<Member extends keyof Backend> =

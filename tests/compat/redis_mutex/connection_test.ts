@@ -352,7 +352,7 @@ test("a client of another kind is refused, and never taken for options", () => {
     );
     assertStringIncludes(
       error.message,
-      "client must be one that acquireLock()",
+      "client must be a supported Redis client",
     );
   }
   class Config {

@@ -381,11 +381,11 @@ test("the error for a bad parameter has its name, value and type", async () => {
   }
   for (const others of [[], [memory(), memory()]]) {
     const clients = [...others, null as never];
-    const name = `\`redisClients[${others.length}]\` must be a client`;
+    const name = `redisClients[${others.length}] must be a Redis client`;
     assertThrows(() => new Redlock(clients), TypeError, name);
   }
   const members = [memory(), undefined as never, memory()];
-  assertThrows(() => quorum(members), TypeError, "`targets[1]` must be");
+  assertThrows(() => quorum(members), TypeError, "targets[1] must be");
   assertThrows(() => new Redlock([on, on]), RangeError, "once");
 
   const redlock = new Redlock([on], ONCE);

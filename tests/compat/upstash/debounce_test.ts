@@ -88,7 +88,7 @@ for (const { name, open } of worlds) {
   inWorld(
     "a call whose request is delayed leaves the run to the next",
     async (world) => {
-      const debouncer = connect(world.on, "on", everything).debouncer!;
+      const debouncer = connect(world.on, everything).debouncer!;
       const key = "held up";
       const [first, last] = [
         await debouncer.join(key, 1),
@@ -146,7 +146,7 @@ for (const { name, open } of worlds) {
   inWorld(
     "a request that is repeated after a lost reply gets the same reply",
     async ({ on }) => {
-      const { debouncer } = connect(on, "on", everything);
+      const { debouncer } = connect(on, everything);
       const one = await debouncer!.join("twice", 0);
       const two = await debouncer!.join("twice", 0);
       assert(two > one && Number.isSafeInteger(two));
@@ -158,7 +158,7 @@ for (const { name, open } of worlds) {
   );
 
   inWorld("there are never two runs within one wait", async ({ on }) => {
-    const { debouncer } = connect(on, "on", everything);
+    const { debouncer } = connect(on, everything);
     const [key, waitMs] = [`spaced on ${name}`, 60_000];
     const ask = async (nextMs?: number) => {
       const number = await debouncer!.join(key, waitMs);
@@ -170,7 +170,7 @@ for (const { name, open } of worlds) {
   });
 
   inWorld("once a burst is over only its last call runs", async ({ on }) => {
-    const { debouncer } = connect(on, "on", everything);
+    const { debouncer } = connect(on, everything);
     const [key, waitMs] = [`over on ${name}`, 100];
     const join = () => debouncer!.join(key, waitMs);
     const ask = (number: number) => debouncer!.ask({ key, number, waitMs });
@@ -185,7 +185,7 @@ for (const { name, open } of worlds) {
   });
 
   inWorld("a caller that is very late is treated as dead", async ({ on }) => {
-    const { debouncer } = connect(on, "on", everything);
+    const { debouncer } = connect(on, everything);
     const key = `late on ${name}`;
     const waitMs = 60_000;
     const patient = await debouncer!.join(key, waitMs);
@@ -338,7 +338,7 @@ test("on a server calls that keep coming run, and leave no key", async () => {
 test("a server's clock that is set back holds up no call for more than a wait", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
-  const debouncer = connect(opened.client, "on", everything).debouncer!;
+  const debouncer = connect(opened.client, everything).debouncer!;
   const [key, waitMs, hourUs] = ["set back", 60_000, 3_600_000_000];
   const join = () => debouncer.join(key, waitMs);
   const ask = (number: number) => debouncer.ask({ key, number, waitMs });

@@ -37,7 +37,7 @@ const ONCE = { attempts: 1 };
 
 /** What the server has left for `key`, in milliseconds. */
 async function leftMs(on: LockTarget, key: string): Promise<number> {
-  const { leftMs } = await connect(on, "on", everything).inspect!(key);
+  const { leftMs } = await connect(on, everything).inspect!(key);
   return leftMs ?? 0;
 }
 
@@ -222,7 +222,7 @@ for (const { name, open } of worlds) {
     for (const uuid of ["12345", "{}", "true", "a 7 b", "0@0"]) {
       assert(await lock.acquire({ uuid }));
       assertEquals(
-        (await connect(on, "on", everything).inspect!("uuid")).owner,
+        (await connect(on, everything).inspect!("uuid")).owner,
         uuid,
       );
       assertEquals(await lock.getStatus(), "ACQUIRED");
@@ -247,7 +247,7 @@ for (const { name, open } of worlds) {
         const retry = { attempts: 50, delay: 100 };
         const rival = new Lock({ id: "uuid-line", redis, retry });
         return rival.acquire({ uuid: `rival-${i}` }).then(async (isMine) => {
-          const { owner } = await connect(on, "on", everything).inspect!(
+          const { owner } = await connect(on, everything).inspect!(
             "uuid-line",
           );
           assertEquals(owner, `rival-${i}`);

@@ -113,7 +113,7 @@ export function lockCases(
       await assertRejects(
         () => DistributedLock.resume(on, json),
         LockLostError,
-        "somebody else has it",
+        "someone else holds it",
       );
       for (let i = 0; i < 12; i++) {
         await pass(90);

@@ -61,7 +61,7 @@ test("tables that were dropped are named, and SETUP restores them", async () => 
   await assertRejects(
     () => acquireLock(postgres(db.client), "k"),
     LockBackendError,
-    'a part of the schema "dreamer_lock" was dropped, as by an ORM: run SETUP',
+    'part of the schema "dreamer_lock" was dropped, possibly by an ORM; run SETUP again',
   );
   await db.query(SETUP);
   assertEquals(await lockAndRelease(db), "done");
@@ -123,7 +123,7 @@ test("listing locks doesn't examine the rows that have no holders", async () => 
     await query("SET LOCAL track_functions = 'all'");
     await query(`SELECT dreamer_lock.list('{"start": ""}')`);
     return await query(
-      "SELECT calls::int FROM pg_stat_xact_user_functions WHERE funcname = 'live'",
+      "SELECT calls::int FROM pg_stat_xact_user_functions WHERE funcname = 'describe_holders'",
     );
   });
   assertEquals(calls, [{ calls: 1 }]);
@@ -174,7 +174,7 @@ test("a process uses a newer schema, and does not replace it", async () => {
   const error = await assertRejects(() => db.query(SETUP), Error);
   assertEquals(
     error.message,
-    'The schema "dreamer_lock" is of a newer version',
+    'The schema "dreamer_lock" was installed by a newer version of this library',
   );
 });
 

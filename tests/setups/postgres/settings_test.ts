@@ -73,8 +73,8 @@ test("locks work through a client that renames columns", async () => {
 });
 
 const SHUT = [
-  ["CONNECTION LIMIT 0", "the server has no connection left"],
-  ["ALLOW_CONNECTIONS false", "the database takes no connections for now"],
+  ["CONNECTION LIMIT 0", "the server has too many connections"],
+  ["ALLOW_CONNECTIONS false", "the database is not accepting connections"],
 ];
 
 for (const [i, [setting, reason]] of SHUT.entries()) {

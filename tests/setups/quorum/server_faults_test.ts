@@ -216,7 +216,7 @@ test("a fence is raised by the owner only, in full digits, for a day", async () 
   await using server = await startRedis();
   for (const kind of clients) {
     await using opened = await kind.open(server.url);
-    const on = connect(opened.client, "on", everything);
+    const on = connect(opened.client, everything);
     const claim = { key: "k", owner: "o", ttlMs: 20_000 };
     assertEquals(await on.raiseFence!(claim, 7), "absent");
     await on.tryAcquire(claim);

@@ -258,8 +258,8 @@ stories.push([
     assert(others.length > 0);
     const quorum = redlock([memory(), memory(), memory()]);
     const text =
-      'Cannot acquire "k": replicas must be 0 here, as only clients ' +
-      "of ioredis and node-redis (4 or later, without callbacks) can ask them, got 1";
+      'Cannot acquire "k": replicas needs ioredis, or node-redis 4 or later ' +
+      "without callbacks, got 1";
     try {
       for (const on of [memory(), quorum, ...others.map((it) => it.client)]) {
         const error = await assertRejects(

@@ -22,7 +22,7 @@ testInFakeTime(
               return value.apply(target, args);
             }
             isReady = true;
-            const text = "Cannot acquire: the server answered LOADING";
+            const text = "Cannot acquire: the server replied with LOADING";
             return Promise.reject(
               new LockBackendError("report", text, undefined, "LOADING"),
             );

@@ -35,7 +35,7 @@ export function adapterOf(client: PostgresClient): PostgresAdapter {
       return pgPool(client as PgPool);
     }
   }
-  const action = "keep locks in PostgreSQL";
+  const action = "use PostgreSQL for locks";
   refuseOrm(action, client);
   const isOne = isSingle || has("query", "connect");
   wrongType(
@@ -54,8 +54,8 @@ export function checkBun(global: object): void {
   const { version = "" } = (global as { Bun?: { version?: string } }).Bun ?? {};
   if (!/^1\.[0-3]\./.test(version)) return;
   throw new TypeError(
-    `Cannot keep locks in PostgreSQL by the client of Bun ${version}, as it mixes ` +
-      "up the answers to statements. Use Bun 1.4 or later, or a Pool of pg",
+    `The SQL client of Bun ${version} can mix up replies, so it is unsafe for locks. ` +
+      "Use Bun 1.4 or later, or a pg Pool",
   );
 }
 
@@ -66,7 +66,7 @@ export function checkBun(global: object): void {
 function checkPostgresJs(options: object): void {
   if (!("max_pipeline" in options) || "sslnegotiation" in options) return;
   throw new TypeError(
-    "Cannot keep locks in PostgreSQL by postgres.js before 3.4.8, as it reports " +
-      "statements as done before they are committed. Use 3.4.8 or later, or a Pool of pg",
+    "postgres.js before 3.4.8 reports success before the commit, so it is unsafe for locks. " +
+      "Upgrade it, or use a pg Pool",
   );
 }

@@ -72,6 +72,6 @@ function socketCounter(client: Extras): () => number {
  */
 function plain(error: Error): Error {
   return error.name === "AbortError"
-    ? new Error(`No answer: ${error.message}`, { cause: error })
+    ? new Error(`No reply: ${error.message}`, { cause: error })
     : error;
 }

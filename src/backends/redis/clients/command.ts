@@ -62,7 +62,7 @@ export function commandFunction(send: CommandFunction): RedisAdapter {
       if (!isWrongType(error)) throw error;
       // It is a function of this library, which takes something else.
       const rule = "`on` must be a backend, such as memory()";
-      wrongType("find the server", rule, send, "the function that makes one");
+      wrongType("use this client", rule, send, "the function itself; call it");
     }
   };
   return { ...command(sendOrTell), unverified: { client: send } };

@@ -55,14 +55,14 @@ const CUT =
 const HIDDEN: readonly [text: RegExp, what: string][] = [
   [
     /subscriber mode|SUBSCRIBE .* allowed in this context/,
-    "the client is subscribed to channels, and can't lock; use another one",
+    "the client is in subscriber mode; use a separate client for locks",
   ],
-  [NO_ROOM, "the server has no connection left"],
+  [NO_ROOM, "the server has too many connections"],
   // Hosted services limit the number of requests.
-  [/requests? limit exceeded/, "the server's limit of requests is exceeded"],
+  [/requests? limit exceeded/, "the server's request limit is exceeded"],
   [
     /^(?:SyntaxError|UpstashJSONParseError)|did not return a result/,
-    "the answer is not that of Redis over HTTP: the URL is wrong, or a proxy failed",
+    "the response is not a Redis reply; check the URL and any proxy",
   ],
   // Match the text as well, because `fetch()` throws TypeErrors for network failures.
   [
@@ -126,15 +126,15 @@ export function failure(
     : reply === "MOVED" && wasRedirected
     ? "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)"
     : reply === "WRONGTYPE"
-    ? `the server answered WRONGTYPE; ${heldData(action, key, redis)}`
+    ? `the server replied with WRONGTYPE; ${heldData(action, key, redis)}`
     : reply === "OOM"
     ? "Redis is out of memory (OOM)"
     : reply !== undefined
-    ? `the server answered ${reply}${missingPermission(key, cause, redis)}`
+    ? `the server replied with ${reply}${missingPermission(key, cause, redis)}`
     : name === "UpstashError"
-    ? "the service answered with an error: see the cause"
+    ? "the service replied with an error; see the cause"
     : name === "UnexpectedReply"
-    ? "the client's answer is not that of a script; it changes answers, or " +
+    ? "the script's reply is invalid; the client may transform replies, or " +
       heldData(action, key, redis)
     : whyNoReply(cause, redis);
   const message = `Cannot ${action} "${key}": ${what}`;
@@ -155,10 +155,10 @@ export function failure(
 
 /** Matches the errors of a connection that is missing, broken or unresponsive. */
 const OF_NETWORK =
-  /timed? ?out|conn|\bE(?:HOST|NET|NOTFOUND|NOENT|AI_|PIPE)|socket|stream|fetch|network|max ?retries|offline|closed|abort|no answer|slots|terminated/i;
+  /timed? ?out|conn|\bE(?:HOST|NET|NOTFOUND|NOENT|AI_|PIPE)|socket|stream|fetch|network|max ?retries|offline|closed|abort|no (?:answer|reply)|slots|terminated/i;
 
 /** How the explanation starts if the network or the server is at fault, rather than the client. */
-const NO_REPLY = "no answer from the server";
+const NO_REPLY = "the server did not reply";
 
 /** Explains an error that is not a reply from the server. */
 function whyNoReply(cause: unknown, redis: RedisAdapter): string {
@@ -190,7 +190,7 @@ function codeIn(error: unknown, depth = 4): string | undefined {
 /** Explains that another program stores its data in one of the lock's keys. */
 function heldData(action: string, key: string, redis: RedisAdapter): string {
   return `"${key}" or one of "${derivedKey(redis, key, "*")}" ` +
-    "holds other data than a lock" +
+    "holds data that is not a lock" +
     // A listing inspects many locks with one command, and its error names only the first.
     (action === "inspect" ? ", or a key of a lock that is listed with it" : "");
 }
@@ -203,18 +203,18 @@ function missingPermission(
 ): string {
   const text = String(cause);
   if (/no permissions to access database/i.test(text)) {
-    return "; its user may not use this database";
+    return "; the Redis user may not use this database";
   }
   if (/no permissions to access|can't access at least one/i.test(text)) {
     const { keyPrefix = "" } = redis;
     const [own, others] = [key, derivedKey(redis, key, "*")]
       .map((name) => `"${keyPrefix}${name}"`);
-    return `; its user needs the right to ${own} and ${others}`;
+    return `; the Redis user needs permission for the keys ${own} and ${others}`;
   }
   const [, command] = /no permissions to run the '([^']+)'/.exec(text) ?? [];
-  if (command !== undefined) return `; its user may not run ${command}`;
+  if (command !== undefined) return `; the Redis user may not run ${command}`;
   return /can't run this command/.test(text)
-    ? "; its user may not run a command of the script"
+    ? "; the Redis user may not run a command of the script"
     : unknownCommand(cause);
 }
 
@@ -223,7 +223,7 @@ export function unknownCommand(cause: unknown): string {
   const [, command] = /unknown command ['`](\w+)/.exec(String(cause)) ?? [];
   return command === undefined
     ? ""
-    : `; it does not know ${command.toUpperCase()}: is it a sentinel?`;
+    : `; it does not support ${command.toUpperCase()}, so it may be a Sentinel`;
 }
 
 /** Returns a `catch()` handler that throws the result of `failure()`. */

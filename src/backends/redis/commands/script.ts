@@ -68,7 +68,7 @@ export class UnexpectedReply extends Error {
   override readonly name = "UnexpectedReply";
 
   constructor() {
-    super("The answer is none of the script's");
+    super("The script's reply has an unexpected format");
   }
 }
 

@@ -50,7 +50,7 @@ async function attempt(
   const first = await set(owner);
   if (typeof first === "boolean" || first === undefined) {
     // Clients that take callbacks return such values.
-    return { fault: `its answer to SET is ${first}` };
+    return { fault: `it returned ${first} for SET` };
   }
   // A client that sent the SET twice reports only the second reply.
   const isOurs = inText(first) === "OK" ||
@@ -61,9 +61,9 @@ async function attempt(
   if (second !== null && second !== undefined) {
     // The key may have expired between the two SETs, or the server may have lost it.
     if (!isLast) return await attempt(redis, key, true);
-    return { fault: "it sets a key that exists in spite of NX" };
+    return { fault: "it ignores the NX option of SET" };
   }
-  if (leftMs === -1) return { fault: "it sets a key without its expiry" };
+  if (leftMs === -1) return { fault: "it ignores the expiry of SET" };
   return { proven: true };
 }
 

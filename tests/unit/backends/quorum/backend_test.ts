@@ -190,7 +190,7 @@ test("a quorum explains which features it doesn't support", async () => {
   );
   assertMatch(
     error.message,
-    /one server, and no quorum, got redlock$/,
+    /a single server, not a quorum, got redlock$/,
   );
   const plain: Backend = { ...new FlakyServer().on };
   delete plain.raiseFence;
@@ -198,7 +198,7 @@ test("a quorum explains which features it doesn't support", async () => {
   await assertRejects(
     () => acquireLock(fenceless, "k", { fencing: true }),
     RangeError,
-    "fencing must be false on redlock, which draws none",
+    "fencing must be false on redlock, which issues no fencing tokens",
   );
 });
 
@@ -219,10 +219,15 @@ test("redlock() rejects invalid servers and options", () => {
       [a, b, a],
       {},
       RangeError,
-      /each server must come once, and server 3 is server 1/,
+      /server 3 is the same as server 1; list each server once/,
     ],
-    [[client, b, client], {}, RangeError, /server 3 is server 1/],
-    [[a, client, redis(client)], {}, RangeError, /server 3 is server 2/],
+    [[client, b, client], {}, RangeError, /server 3 is the same as server 1/],
+    [
+      [a, client, redis(client)],
+      {},
+      RangeError,
+      /server 3 is the same as server 2/,
+    ],
     [[a, b, redlock([a, b, c])], {}, TypeError, /server 3 must not be a/],
     [[a, b, wrong("redis://:secret@host")], {}, TypeError, /got a string$/],
     [[a, b, c], wrong(7), TypeError, /options must be an object/],
@@ -233,7 +238,7 @@ test("redlock() rejects invalid servers and options", () => {
   ];
   for (const [targets, options, kind, text] of bad) {
     const error = assertThrows(() => redlock(targets, options), kind);
-    assertMatch((error as Error).message, /^Cannot (set up|find)/);
+    assertMatch((error as Error).message, /^Cannot (set up|use)/);
     assertMatch((error as Error).message, text);
     assertFalse((error as Error).message.includes("secret"));
   }

@@ -107,7 +107,7 @@ testQuorum(
     assertInstanceOf(error, LockBackendError);
     assertMatch(
       (error.cause as AggregateError).errors[0].message,
-      /no answer from the server in 500 ms/,
+      /the server did not reply within 500 ms/,
     );
     assertEquals(q.clock.pending, 0);
     await q.recover();

@@ -109,12 +109,12 @@ testInFakeTime(
   "a release that the client resends after a disconnect is not reported as a loss",
   async () => {
     for (const isCut of [true, false]) {
-      let connection = "the first";
+      let connection = 1;
       const port: RedisAdapter = {
         setIfAbsent: () => Promise.resolve("OK"),
         resends: () => connection,
         eval() {
-          if (isCut) connection = "the second";
+          if (isCut) connection = 2;
           return Promise.resolve("0");
         },
       };
@@ -338,7 +338,7 @@ for (const [name, ask, replies] of REPLIES) {
       } catch (error) {
         const shown = `${JSON.stringify(reply)}: ${error}`;
         assert(error instanceof LockBackendError, shown);
-        assertNotMatch(error.message, /no answer|Error/, shown);
+        assertNotMatch(error.message, /did not reply|Error/, shown);
         return;
       }
       assertSound(result, JSON.stringify(reply));

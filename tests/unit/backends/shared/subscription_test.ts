@@ -205,7 +205,7 @@ testInFakeTime(
   "a client that reconnects may be at another server, and subscribes there",
   async () => {
     const { it, port } = listening("0 30000 1 0 5 1 0");
-    let connection = "to the first server";
+    let connection = 1;
     port.resends = () => connection;
     const queue = queueOf(port);
     const notified: string[] = [];
@@ -229,7 +229,7 @@ testInFakeTime(
     };
     await queue.enqueue([request]);
     assertEquals(it.channels.length, 1);
-    connection = "to the second server";
+    connection = 2;
     await queue.enqueue([request]);
     await queue.enqueue([request]);
     assertEquals(it.channels.length, 2);

@@ -43,7 +43,7 @@ test("a grant that took longer than the lease is rejected and released", async (
   const error = await assertRejects(() => late, LockBackendError);
   assertEquals(
     error.message,
-    'Cannot acquire "k": the answer took 9900 ms, longer than the lease',
+    'Cannot acquire "k": the reply took 9900 ms, which is longer than the lease; raise ttl',
   );
   assertEquals(await isTaken(), false);
 });

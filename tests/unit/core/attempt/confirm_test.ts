@@ -109,7 +109,8 @@ test("a lock that is gone fails no other call that shares its request", async ()
   await settle();
   await forceRelease(on, "k2");
   await clock.advance(2_000);
-  const gone = 'Cannot acquire "k2": it was gone before its replicas had it';
+  const gone =
+    'Cannot acquire "k2": the server lost it before the replicas confirmed it';
   assertEquals(await all, [true, true, gone, true]);
 });
 
@@ -213,14 +214,14 @@ test("a lock that is acquired again is not held before its replicas have it", as
 
 test("replicas are not blamed for a request that the server refuses", async () => {
   const { clock, on, call } = start();
-  const text = 'Cannot replicate "k": the server answered ASK';
+  const text = 'Cannot replicate "k": the server replied with ASK';
   on.confirm = () =>
     Promise.reject(new LockBackendError("k", text, undefined, "ASK"));
   const message = call("k");
   await clock.advance(2_000);
   assertEquals(
     await message,
-    'Cannot acquire "k": 0 of 1 replicas confirmed it in 1000 ms: the server answered ASK',
+    'Cannot acquire "k": 0 of 1 replicas confirmed it in 1000 ms: the server replied with ASK',
   );
 });
 
@@ -269,7 +270,7 @@ testInFakeTime(
     // Without patience it is told what happened.
     owners.length = 0;
     const once = () => acquireLock(on, "k", { replicas: 1 });
-    await assertRejects(once, LockBackendError, "gone before its replicas");
+    await assertRejects(once, LockBackendError, "lost it before the replicas");
   },
 );
 

@@ -155,8 +155,8 @@ test("a deferred call sends nothing, and ends when its reply would come too late
   await run(200);
   assertEquals(
     await stateOf(call),
-    'Cannot acquire "late": no answer from the server in 4333 ms; ' +
-      "it has not answered earlier commands yet",
+    'Cannot acquire "late": the server did not reply within 4333 ms; ' +
+      "it has not replied to earlier commands yet",
   );
   assertEquals(server.sent.filter((one) => one.endsWith(" late")), []);
 });

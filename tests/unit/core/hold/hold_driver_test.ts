@@ -120,7 +120,7 @@ test("the loss of a renewed lock says for how long the process was blocked", asy
     [message, reason],
     [
       'Lost the lock "k": this process was blocked or paused for at least ' +
-      "6.7 s, longer than its lease of 10.0 s allows",
+      "6.7 s, which is too long for its lease of 10.0 s; raise ttl",
       "expired",
     ],
   );
@@ -257,7 +257,7 @@ test("a shortening without a reply limits the lease of a later extension", async
   await assertRejects(() => lock.extend(2), LockBackendError);
   await lock.extend(60);
   assert(lock.remainingMs <= 2_000, `${lock.remainingMs} ms`);
-  assertThrows(() => lock.toJSON(), LockError, "without an answer");
+  assertThrows(() => lock.toJSON(), LockError, "got no reply");
   const next = acquireLock(on, "k", options);
   await clock.advance(1_000);
   arrive();

@@ -64,7 +64,7 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
   });
 
   const ttlMs = 300 + Math.round(upTo(700));
-  /** When the server lets go; `isOurs` until somebody else has it. */
+  /** When the server lets go; `isOurs` until someone else holds it. */
   const server = { endsAt: ttlMs, isOurs: true };
   const due: { at: number; run: () => void }[] = [];
   const soon = (ms: number, run: () => void) => {

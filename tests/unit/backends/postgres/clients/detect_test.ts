@@ -9,7 +9,7 @@ test("Bun.sql is refused before 1.4, with the version and a way out", () => {
     assertThrows(
       () => checkBun({ Bun: { version } }),
       TypeError,
-      `Bun ${version}, as it mixes up the answers to statements. Use Bun 1.4`,
+      `Bun ${version} can mix up replies, so it is unsafe for locks. Use Bun 1.4`,
     );
   }
   for (const version of ["1.4.0", "1.30.0", "2.0.0"]) {

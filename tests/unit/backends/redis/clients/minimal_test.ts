@@ -66,8 +66,8 @@ test("permits name the cause if the server is down, and the client if it runs no
   const { message } = await refused();
   assertEquals(
     message,
-    'Cannot acquire "k": no answer from the server (ECONNREFUSED)',
+    'Cannot acquire "k": the server did not reply (ECONNREFUSED)',
   );
   isAway = false;
-  assertStringIncludes((await refused()).message, "the client runs no scripts");
+  assertStringIncludes((await refused()).message, "need Lua scripts");
 });

@@ -58,7 +58,7 @@ test("the code of a failed fetch() is found", () => {
   const error = new TypeError("fetch failed", { cause: refused });
   assertEquals(
     failure("acquire", "k", error, NO_PORT).message,
-    'Cannot acquire "k": no answer from the server (ECONNREFUSED)',
+    'Cannot acquire "k": the server did not reply (ECONNREFUSED)',
   );
 });
 
@@ -77,7 +77,7 @@ test("a server with too many clients is reported as a transient failure", () => 
   for (const what of ["clients", "clients + cluster connections"]) {
     const cause = new Error(`ERR max number of ${what} reached`);
     const error = failure("acquire", "k", cause, NO_PORT);
-    const why = "the server has no connection left";
+    const why = "the server has too many connections";
     assertEquals(error.message, `Cannot acquire "k": ${why}`);
     assert(isTransient(error));
   }
@@ -86,7 +86,7 @@ test("a server with too many clients is reported as a transient failure", () => 
   cause.toString = () =>
     `RedisError [ERR_REDIS_AUTHENTICATION_FAILED]: ${cause.message}`;
   const error = failure("acquire", "k", cause, NO_PORT);
-  assert(error.message.endsWith("no connection left") && !isTransient(error));
+  assert(error.message.endsWith("too many connections") && !isTransient(error));
 });
 
 for (const [server, text, reply] of wordings) {
@@ -101,7 +101,7 @@ test("an HTTP error of Upstash is not reported as a missing reply", () => {
   cause.name = "UpstashError";
   assertEquals(
     failure("acquire", "k", cause, {} as RedisAdapter).message,
-    'Cannot acquire "k": the service answered with an error: see the cause',
+    'Cannot acquire "k": the service replied with an error; see the cause',
   );
 });
 
@@ -163,6 +163,9 @@ for (const text of NO_KEY) {
       new Error(text),
       {} as RedisAdapter,
     );
-    assertStringIncludes(message, 'needs the right to "k" and "{k}:*"');
+    assertStringIncludes(
+      message,
+      'needs permission for the keys "k" and "{k}:*"',
+    );
   });
 }

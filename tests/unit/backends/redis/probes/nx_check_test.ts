@@ -83,7 +83,7 @@ for (const [how, overrides] of Object.entries(unfit)) {
           TypeError,
         );
         assert(error.message.startsWith('Cannot acquire "k"'), error.message);
-        assert(/Pass .*ioredis.*@db\/redis.*memory\(\)/.test(error.message));
+        assert(/Pass a supported Redis client.*memory\(\)/.test(error.message));
       }
       let isCalled = false;
       await assertRejects(

@@ -38,7 +38,7 @@ const cases: [what: string, answer: unknown, plain: string, waiting: string][] =
     ...[
       [
         "ERR unknown command 'EVALSHA', with args beginning with: '9ab3'",
-        "; it does not know EVALSHA: is it a sentinel?",
+        "; it does not support EVALSHA, so it may be a Sentinel",
       ],
       ["NOPERM User app has no permissions to run the 'evalsha' command"],
       ["ERR This instance has Lua scripting support disabled"],
@@ -58,20 +58,20 @@ const cases: [what: string, answer: unknown, plain: string, waiting: string][] =
       new Error(
         "WRONGPASS invalid username-password pair or user is disabled.",
       ),
-      "the server answered WRONGPASS",
-      "the server answered WRONGPASS",
+      "the server replied with WRONGPASS",
+      "the server replied with WRONGPASS",
     ],
     [
       "an error that passes",
       new Error("LOADING Redis is loading"),
-      "the server answered LOADING",
-      "the server answered LOADING",
+      "the server replied with LOADING",
+      "the server replied with LOADING",
     ],
     [
       "an error of any kind",
       new Error("ERR internal error"),
-      "the server answered ERR",
-      "the server answered ERR",
+      "the server replied with ERR",
+      "the server replied with ERR",
     ],
   ];
 

@@ -51,7 +51,7 @@ test("a waiter continues after the subscription and the connection were lost", a
   const waiting = wait();
   await settle();
   const reconnect = replace(queue, "enqueue", () => () => {
-    const error = new LockBackendError("k", "no answer from the server");
+    const error = new LockBackendError("k", "the server did not reply");
     return Promise.reject(error);
   });
   const { inbox } = queue;
@@ -324,7 +324,7 @@ test("a waiter that was notified continues if the server hangs and then goes dow
     queue.enqueue = () => new Promise(() => {});
     await holder.release();
     await clock.advance(2_500);
-    const silence = new LockBackendError("taken", "no answer from the server");
+    const silence = new LockBackendError("taken", "the server did not reply");
     queue.enqueue = () => Promise.reject(silence);
     Object.assign(queue, { inbox: undefined });
     listener!.onDisconnected(silence);

@@ -277,7 +277,7 @@ for (const ttl of [2, 30]) {
     const waiting = assertRejects(
       () => acquireLock(on, "k", { ttl, waitMs: 60_000 }),
       LockBackendError,
-      "no answer from the server by the end of the wait",
+      "the server did not reply by the end of the wait",
     );
     await clock.advance(40_000);
     on.queue!.enqueue = () => new Promise(() => {});
