@@ -12,16 +12,16 @@ import { dirname, join } from "node:path";
 import process from "node:process";
 import { parseArgs } from "node:util";
 
-import { bringBun, bringPackages, capture, ROOT } from "./bring.mjs";
+import { capture, installBun, installPackages, ROOT } from "./install.mjs";
 
-await bringPackages();
+await installPackages();
 const { values: { binary }, positionals: [file] } = parseArgs({
   options: { binary: { type: "boolean" } },
   allowPositionals: true,
 });
 if (binary) {
   const program = file ?? join(ROOT, "cli", "dist", "lock-cli");
-  const { code, output } = await capture(await bringBun(), [
+  const { code, output } = await capture(await installBun(), [
     ...["build", "--compile", "--minify-syntax", join(ROOT, "cli", "mod.ts")],
     // So it starts in half the time.
     ...["--bytecode", "--format", "esm"],

@@ -10,7 +10,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 
-import { bringBun, bringDeno, capture, ROOT } from "./bring.mjs";
+import { capture, installBun, installDeno, ROOT } from "./install.mjs";
 
 const rounds = Number(process.argv[2] ?? 20);
 const folder = mkdtempSync(join(tmpdir(), "lock-start-"));
@@ -23,7 +23,7 @@ for (const args of [[file], ["--binary", binary]]) {
   const { code, output } = await capture(process.execPath, [tool, ...args]);
   if (code !== 0) throw new Error(output);
 }
-const [deno, bun] = await Promise.all([bringDeno(), bringBun()]);
+const [deno, bun] = await Promise.all([installDeno(), installBun()]);
 const source = join(ROOT, "cli", "mod.ts");
 const command = ["run", "lock:start-time", "--", "echo", "x"];
 const subjects = {

@@ -9,7 +9,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { pathToFileURL } from "node:url";
 
-import { ROOT } from "./bring.mjs";
+import { ROOT } from "./install.mjs";
 
 const folders = [];
 process.on("exit", () => {

@@ -14,12 +14,12 @@ import { spawn } from "node:child_process";
 import process from "node:process";
 
 import {
-  bringBenchPackages,
-  bringDeno,
-  bringPostgres,
-  bringRedis,
+  installBenchPackages,
+  installDeno,
+  installPostgres,
+  installRedis,
   ROOT,
-} from "./bring.mjs";
+} from "./install.mjs";
 import { compile } from "./compile.mjs";
 
 const MAIN = "tests/stress/main.ts";
@@ -29,9 +29,9 @@ const PROCESSES = [
 ];
 const PAGES = ["docs/benchmarks.md", "README.md"];
 
-await bringBenchPackages();
-await bringRedis();
-await bringPostgres();
+await installBenchPackages();
+await installRedis();
+await installPostgres();
 const places = await compile([MAIN, ...PROCESSES], "tools/bench");
 const args = process.argv.slice(2);
 const code = await run(
@@ -40,7 +40,7 @@ const code = await run(
   { COMPILED: JSON.stringify(places) },
 );
 if (args.includes("--write")) {
-  await run(await bringDeno(), ["fmt", "--quiet", ...PAGES]);
+  await run(await installDeno(), ["fmt", "--quiet", ...PAGES]);
 }
 process.exitCode = code;
 

@@ -12,7 +12,7 @@ import { openScene } from "./demo/scene.ts";
 import { startBrowser } from "../tests/support/browser.ts";
 import { servePage } from "../tests/support/page_server.ts";
 import { until } from "../tests/support/until.ts";
-import { ROOT } from "./bring.mjs";
+import { ROOT } from "./install.mjs";
 
 const page = lockPage(await openScene(), { canRelease: () => true });
 const server = await servePage(page);

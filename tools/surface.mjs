@@ -7,12 +7,12 @@ import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 
-import { bringDeno, capture, ROOT } from "./bring.mjs";
+import { capture, installDeno, ROOT } from "./install.mjs";
 import { doorsOf, membersOf } from "./members.mjs";
 
 const LIST = join(ROOT, "tests", "public_surface.txt");
 
-const deno = await bringDeno();
+const deno = await installDeno();
 const doors = [".", ...membersOf(ROOT)]
   .flatMap((member) => doorsOf(ROOT, member));
 const now = (await Promise.all(doors.map(symbols))).flat();

@@ -7,7 +7,11 @@ import { reasonOf, type Signal, unlessAborted } from "../core/util/aborts.ts";
 import { perObject } from "../core/util/per_object.ts";
 import { type Backend, clockOf } from "../core/backend/backend.ts";
 import type { LockNotAcquiredError } from "../core/common/errors.ts";
-import { noAnswer, responseMs, withTimeout } from "../core/backend/timeout.ts";
+import {
+  responseMs,
+  timeoutError,
+  withTimeout,
+} from "../core/backend/timeout.ts";
 
 /** How an attempt ended. */
 export type Outcome =
@@ -84,7 +88,7 @@ export async function shareAttempt(
     const limitMs = leftMs() + responseMs(backend);
     const shared = withTimeout(backend, limitMs, other.begun, () => {
       throw other.progress.error ??
-        noAnswer(backend, "read the result of", key, limitMs);
+        timeoutError(backend, "read the result of", key, limitMs);
     }).then(() =>
       withTimeout(backend, leftMs(), other.outcome, () => undefined)
     );

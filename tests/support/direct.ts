@@ -3,7 +3,7 @@ import { RedisBackend } from "../../src/backends/redis/backend.ts";
 import type { RedisAdapter } from "../../src/backends/redis/clients/adapter.ts";
 import { everything } from "../../src/connect.ts";
 import type { Backend, Claim } from "../../src/core/backend/backend.ts";
-import { drawOwner } from "../../src/core/common/owners.ts";
+import { generateOwner } from "../../src/core/common/owners.ts";
 import type { RedisServer } from "./redis_server.ts";
 
 /** All members, of which each is there. */
@@ -27,6 +27,6 @@ export function direct(
 
 /** A claim of a new owner: of one of several holders with `permits`. */
 export function claimOf(key: string, permits = 0, inbox?: string): Claim {
-  const owner = drawOwner(undefined, inbox, false, permits);
+  const owner = generateOwner(undefined, inbox, false, permits);
   return { key, owner, ttlMs: 60_000 };
 }

@@ -17,7 +17,7 @@ export class FlakyServer {
   /** The server itself, always well. */
   inner: Backend;
   /** What it was asked, by the names of methods. */
-  readonly asked: string[] = [];
+  readonly calls: string[] = [];
   /** Whether its word of a release gets lost. */
   isMute = false;
   readonly #options: MemoryOptions;
@@ -28,7 +28,7 @@ export class FlakyServer {
     this.#options = options;
     this.inner = memory(options);
     const ask = <T>(what: keyof Backend, key: string, fn: () => Promise<T>) => {
-      this.asked.push(what);
+      this.calls.push(what);
       return this.#ask(key, fn);
     };
     const { clock } = this.inner;
@@ -78,7 +78,7 @@ export class FlakyServer {
       },
       // Tried again until it succeeds, as a real one's.
       discard: (claim) => {
-        this.asked.push("discard");
+        this.calls.push("discard");
         if (this.#state === "well" || this.#state === "lost") {
           this.inner.discard(claim);
         } else this.#waiting.push(() => this.inner.discard(claim));

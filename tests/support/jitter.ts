@@ -1,15 +1,15 @@
 /** The random pauses of the library, from a seed. */
 import process from "node:process";
 
-import { randomBy } from "./overlap.ts";
 import { test } from "./test.ts";
+import { seededRandom } from "./random.ts";
 
 /** A test during which `Math.random` is seeded. A failure names the seed. */
 export function withJitter(name: string, fn: () => unknown): void {
   test(name, async () => {
     const { random } = Math;
     const seed = Number(process.env.SOAK_SEED ?? random() * 2 ** 31 | 0);
-    Math.random = randomBy(seed);
+    Math.random = seededRandom(seed);
     try {
       await fn();
     } catch (cause) {

@@ -6,7 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 
-import { findPgBouncer } from "../../tools/bring.mjs";
+import { findPgBouncer } from "../../tools/install.mjs";
 import { freePort } from "./ports.ts";
 import { type PostgresServer, serverUser } from "./postgres_server.ts";
 import { until } from "./until.ts";

@@ -18,7 +18,7 @@ import { delimiter, join } from "node:path";
 import process from "node:process";
 
 import { freePort } from "./ports.ts";
-import { Onlooker } from "./resp.ts";
+import { AdminConnection } from "./resp.ts";
 
 /** How to start a server. */
 export interface RedisOptions {
@@ -88,7 +88,7 @@ export async function startRedis(
   let port = options.port ?? 0;
   let busPort = 0;
   let child: ChildProcess;
-  let onlooker: Onlooker;
+  let admin: AdminConnection;
 
   async function start(): Promise<void> {
     // Between finding a port free and taking it, somebody else may take it; one
@@ -96,7 +96,7 @@ export async function startRedis(
     for (let tries = options.port ? 1 : port ? 20 : 5;; tries--) {
       const at = port || await freePort();
       const busAt = busPort || (hasBusPort ? await freePort() : 0);
-      onlooker = new Onlooker(at, password);
+      admin = new AdminConnection(at, password);
       child = launch(program!, [
         ...sentinel ? [settings, "--sentinel"] : [],
         ...["--port", `${at}`, "--bind", "127.0.0.1", "--dir", dir],
@@ -108,12 +108,12 @@ export async function startRedis(
         ...args,
       ]);
       try {
-        await answered(child, onlooker);
+        await answered(child, admin);
         port = at;
         busPort = busAt;
         return;
       } catch (cause) {
-        onlooker.close();
+        admin.close();
         await end(child);
         if (tries > 1) {
           if (port) await new Promise((done) => setTimeout(done, 50));
@@ -142,22 +142,22 @@ export async function startRedis(
       return child.pid!;
     },
     async stop() {
-      onlooker.close();
+      admin.close();
       await end(child);
       remove(dir);
     },
     async kill() {
-      onlooker.close();
+      admin.close();
       await end(child);
     },
     freeze: () => signal(child, "SIGSTOP"),
     thaw: () => signal(child, "SIGCONT"),
     async restart() {
-      onlooker.close();
+      admin.close();
       await end(child);
       await start();
     },
-    command: (...args) => onlooker.ask(...args),
+    command: (...args) => admin.send(...args),
     [Symbol.asyncDispose]: () => server.stop(),
   };
   return server;
@@ -199,17 +199,20 @@ function launch(program: string, args: string[]): ChildProcess {
 }
 
 /** Waits until it is this very child that answers at its port. */
-async function answered(child: ChildProcess, server: Onlooker): Promise<void> {
+async function answered(
+  child: ChildProcess,
+  server: AdminConnection,
+): Promise<void> {
   const deadline = performance.now() + 10_000;
   for (let pause = 5;; pause = Math.min(2 * pause, 100)) {
     if (!running.has(child)) throw new Error("The server ended by itself");
     try {
-      const info = await server.ask("INFO", "server");
+      const info = await server.send("INFO", "server");
       if (!String(info).includes(`process_id:${child.pid}\r\n`)) {
         throw new Error("Somebody else answers at this port");
       }
       // INFO is answered while it still reads its data; PING says LOADING.
-      await server.ask("PING");
+      await server.send("PING");
       return;
     } catch (error) {
       // Not yet listening, or still loading.

@@ -1,4 +1,4 @@
-/** The RESP2 protocol, as much as an onlooker and a proxy need of it. */
+/** The RESP2 protocol, as much as an admin and a proxy need of it. */
 import { Buffer } from "node:buffer";
 import { createConnection, type Socket } from "node:net";
 
@@ -53,7 +53,7 @@ export function encode(args: readonly (string | number)[]): string {
  * One connection that asks one thing after another. It stands beside the client
  * libraries, so that a test which uses it trusts none of them.
  */
-export class Onlooker {
+export class AdminConnection {
   #socket: Socket | undefined;
   #bytes: Buffer = Buffer.alloc(0);
   readonly #waiting: {
@@ -69,7 +69,7 @@ export class Onlooker {
   }
 
   /** Sends a command; an error reply rejects with the server's own words. */
-  async ask(...args: (string | number)[]): Promise<unknown> {
+  async send(...args: (string | number)[]): Promise<unknown> {
     const socket = this.#socket ??= this.#connect();
     const reply = await new Promise<Reply>((resolve, reject) => {
       this.#waiting.push({ resolve, reject });

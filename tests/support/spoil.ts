@@ -1,6 +1,6 @@
 /** Messages as they should never arrive: cut off, changed, or something else. */
-import { randomBy } from "./overlap.ts";
 import { test } from "./test.ts";
+import { seededRandom } from "./random.ts";
 
 /** Numbers in [0, 1). */
 export type Random = () => number;
@@ -13,9 +13,9 @@ export function often(name: string, look: (random: Random) => unknown): void {
   test(name, async () => {
     for (let seed = SEED; seed < SEED + TIMES; seed++) {
       try {
-        await look(randomBy(seed));
+        await look(seededRandom(seed));
       } catch (cause) {
-        throw new Error(`With randomBy(${seed}): ${cause}`, { cause });
+        throw new Error(`With seededRandom(${seed}): ${cause}`, { cause });
       }
     }
   });

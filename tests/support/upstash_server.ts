@@ -7,7 +7,7 @@ import { Buffer } from "node:buffer";
 import { createServer, type IncomingMessage } from "node:http";
 import type { AddressInfo } from "node:net";
 
-import { Onlooker, type Reply } from "./resp.ts";
+import { AdminConnection, type Reply } from "./resp.ts";
 
 /** A running server. */
 export interface UpstashServer extends AsyncDisposable {
@@ -31,11 +31,11 @@ const TOKEN = "a-token";
 /** Starts one in front of the Redis server at `url`. */
 export async function startUpstash(url: string): Promise<UpstashServer> {
   const { port, password } = new URL(url);
-  const redis = new Onlooker(Number(port), password || undefined);
+  const redis = new AdminConnection(Number(port), password || undefined);
 
   /** Rejects only where there is no answer. */
   const ask = (words: Words): Promise<Reply> =>
-    redis.ask(...words).catch((error) => {
+    redis.send(...words).catch((error) => {
       if (/^[A-Z]{2,} /.test(error.message)) return error;
       throw error;
     }) as Promise<Reply>;
@@ -83,7 +83,7 @@ export async function startUpstash(url: string): Promise<UpstashServer> {
   return {
     url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`,
     token: TOKEN,
-    connect: () => redis.ask("PING"),
+    connect: () => redis.send("PING"),
     stop,
     [Symbol.asyncDispose]: stop,
   };

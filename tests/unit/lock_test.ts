@@ -50,11 +50,11 @@ test("withLock() reports no loss if only the clock was set", async () => {
 });
 
 test("after a sleep, a slow reply to the release is a loss, and is reported once", async () => {
-  for (const answerMs of [3_990, 6_000]) {
+  for (const replyMs of [3_990, 6_000]) {
     const clock = new FakeClock();
     const events: string[] = [];
     const on = memory({ clock, onEvent: ({ type }) => events.push(type) });
-    const release = () => pause(clock, answerMs).then(() => "absent");
+    const release = () => pause(clock, replyMs).then(() => "absent");
     const inquire = () => new Promise(() => {});
     Object.assign(on, { release, inquire, isLocal: false });
     const running = withLock(on, "k", () => clock.suspend(60_000), { ttl: 4 });

@@ -15,14 +15,14 @@ import { pathToFileURL } from "node:url";
 import { parseArgs } from "node:util";
 
 import {
-  bringBenchPackages,
-  bringBun,
-  bringDeno,
-  bringPackages,
-  bringPostgres,
-  bringRedis,
+  installBenchPackages,
+  installBun,
+  installDeno,
+  installPackages,
+  installPostgres,
+  installRedis,
   ROOT,
-} from "../bring.mjs";
+} from "../install.mjs";
 
 const { runtime, suite, quick, docs } = parseArgs({
   options: {
@@ -35,17 +35,17 @@ const { runtime, suite, quick, docs } = parseArgs({
 
 const runners = {
   node: async () => {
-    const tsx = join(await bringPackages(), "tsx", "dist", "loader.mjs");
+    const tsx = join(await installPackages(), "tsx", "dist", "loader.mjs");
     return [process.execPath, "--import", pathToFileURL(tsx).href];
   },
   deno: async () => [
-    await bringDeno(),
+    await installDeno(),
     ...["run", "-A", "--no-config", "--no-lock"],
     // Deno must use the same packages as Node and Bun. The root's deno.json names other versions of
     // the clients.
     "--node-modules-dir=manual",
   ],
-  bun: async () => [await bringBun(), "run"],
+  bun: async () => [await installBun(), "run"],
 };
 
 const chosen = runtime.split(",");
@@ -63,11 +63,11 @@ if (docs) {
   );
 }
 
-await bringBenchPackages();
+await installBenchPackages();
 // Some suites load the built package, because that is what users install.
 await run(process.execPath, [join("tools", "build.mjs")]);
-if (!process.env.REDIS_URL) await bringRedis();
-await bringPostgres();
+if (!process.env.REDIS_URL) await installRedis();
+await installPostgres();
 for (const name of chosen) {
   const [program, ...args] = await runners[name]();
   const code = await run(program, [

@@ -7,15 +7,15 @@
 import { spawn } from "node:child_process";
 import process from "node:process";
 
-import { bringDemoPackages, bringRedis, ROOT } from "../bring.mjs";
+import { installDemoPackages, installRedis, ROOT } from "../install.mjs";
 import { compile } from "../compile.mjs";
 
 const args = process.argv.slice(2);
 const isPage = args.includes("--page");
 const script = isPage ? "tools/demo/page.ts" : "tools/demo/main.ts";
-await bringDemoPackages();
+await installDemoPackages();
 // Where none can be had, it runs in memory and says why.
-if (!isPage && !process.env.REDIS_URL) await bringRedis().catch(() => {});
+if (!isPage && !process.env.REDIS_URL) await installRedis().catch(() => {});
 const places = await compile(
   [script, "tools/demo/worker.ts"],
   "tools/demo/packages",

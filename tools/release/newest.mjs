@@ -5,7 +5,7 @@
 import { spawnSync } from "node:child_process";
 import process from "node:process";
 
-import { bringDeno, ROOT } from "../bring.mjs";
+import { installDeno, ROOT } from "../install.mjs";
 
 const CLIENTS = [
   ...["ioredis", "redis", "@upstash/redis", "@valkey/valkey-glide"],
@@ -14,7 +14,7 @@ const CLIENTS = [
 
 const latest = CLIENTS.map((name) => `${name}@latest`);
 run("npm", ["install", "--prefix", "tests", "--no-audit", ...latest]);
-run(await bringDeno(), ["outdated", "--update", "--latest", ...CLIENTS]);
+run(await installDeno(), ["outdated", "--update", "--latest", ...CLIENTS]);
 
 function run(program, args) {
   const { status } = spawnSync(program, args, { cwd: ROOT, stdio: "inherit" });

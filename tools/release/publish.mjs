@@ -14,7 +14,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { parseArgs } from "node:util";
 
-import { bringDeno, ROOT } from "../bring.mjs";
+import { installDeno, ROOT } from "../install.mjs";
 import { membersOf } from "../members.mjs";
 import { versions } from "./version.mjs";
 
@@ -32,7 +32,7 @@ const [{ version }] = versions();
 try {
   // CI tries it before the suite, so that a wrong tag is noticed at once.
   if (!isTrial || refType === "tag") check();
-  const deno = await bringDeno();
+  const deno = await installDeno();
   for (const folder of [".", ...membersOf(ROOT)]) {
     publishToJSR(deno, folder);
     publishToNpm(folder);

@@ -9,7 +9,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { parseArgs } from "node:util";
 
-import * as bring from "../bring.mjs";
+import * as bring from "../install.mjs";
 import { filesIn, isIn } from "./files.mjs";
 import { runCommand, runTests } from "./runtimes.mjs";
 import { CHECKS, FOLDERS, RUNTIMES } from "./tiers.mjs";
@@ -29,9 +29,9 @@ const CONCURRENT_JOBS = isFull ? 1 : 3;
 
 /** What only some folders need. */
 const EXTRAS = {
-  browser: bring.bringBrowser,
-  workerd: bring.bringWorkerd,
-  pgbouncer: bring.bringPgBouncer,
+  browser: bring.installBrowser,
+  workerd: bring.installWorkerd,
+  pgbouncer: bring.installPgBouncer,
   cliBinary: buildCliBinary,
 };
 
@@ -40,11 +40,11 @@ checkArguments();
 const jobs = [...testJobs(), ...checkJobs()];
 
 await Promise.all([
-  bring.bringPackages(),
-  bring.bringBun(),
-  bring.bringDenoPackages(),
-  bring.bringRedis(),
-  bring.bringPostgres(),
+  bring.installPackages(),
+  bring.installBun(),
+  bring.installDenoPackages(),
+  bring.installRedis(),
+  bring.installPostgres(),
 ]);
 for (const name of new Set(jobs.flatMap(({ needs = [] }) => needs))) {
   await EXTRAS[name]();
@@ -134,7 +134,7 @@ async function runJob({ name, run }) {
 
 /** Builds lock-cli once for all its tests, because the binary starts faster than the sources. */
 async function buildCliBinary() {
-  const binary = join(await bring.bringPackages(), ".cache", "lock-cli");
+  const binary = join(await bring.installPackages(), ".cache", "lock-cli");
   const args = ["tools/build_cli.mjs", "--binary", binary];
   const { failed, output } = await runCommand("node", { args });
   if (failed) throw new Error(output);

@@ -1,7 +1,7 @@
 /** Runs test files with a runtime's own test command, and counts the results. */
 import process from "node:process";
 
-import { bringBun, bringDeno, capture } from "../bring.mjs";
+import { capture, installBun, installDeno } from "../install.mjs";
 import { compile } from "../compile.mjs";
 import { filesIn } from "./files.mjs";
 
@@ -11,8 +11,8 @@ const CONCURRENT_FILES = 3;
 const LIMIT_MS = 1_200_000;
 
 const PROGRAMS = {
-  deno: bringDeno,
-  bun: bringBun,
+  deno: installDeno,
+  bun: installBun,
   node: () => process.execPath,
 };
 

@@ -1,5 +1,5 @@
 /** Installs Redis and PostgreSQL if they are missing, for `deno task test`. */
-import { bringPostgres, bringRedis } from "../bring.mjs";
+import { installPostgres, installRedis } from "../install.mjs";
 
-await bringRedis();
-await bringPostgres();
+await installRedis();
+await installPostgres();

@@ -2,7 +2,7 @@
 import { existsSync } from "node:fs";
 import { join, posix } from "node:path";
 
-import { ROOT } from "../bring.mjs";
+import { ROOT } from "../install.mjs";
 import { doorsOf, membersOf } from "../members.mjs";
 
 export const RUNTIMES = ["deno", "bun", "node"];

@@ -140,7 +140,7 @@ export async function whenReady(
   for (;;) {
     let isReady = true;
     const asking = ask().catch((error) => {
-      isReady = !mayPass(error);
+      isReady = !isRetryable(error);
       throw error;
     });
     const leftMs = until === undefined ? FIRST_MS : until - performance.now();
@@ -161,7 +161,7 @@ function failedAt(begunAt: number): number {
 }
 
 /** Whether the same request may succeed soon. */
-function mayPass(error: unknown): boolean {
+function isRetryable(error: unknown): boolean {
   if (!(error instanceof LockBackendError)) return false;
   return error.reply === undefined || error.isTransient || isLockedOut(error);
 }

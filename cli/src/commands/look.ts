@@ -240,8 +240,8 @@ export function stateOf(servers: Servers, key: string): Promise<LockInfo> {
       try {
         return await inspectLock(on, key);
       } catch (error) {
-        const mayPass = on.servers && error instanceof LockBackendError;
-        if (!mayPass) throw error;
+        const isRetryable = on.servers && error instanceof LockBackendError;
+        if (!isRetryable) throw error;
         if (looks === MOST_LOOKS || performance.now() > until) {
           return await asListed(on, key, error);
         }

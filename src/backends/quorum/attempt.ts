@@ -10,11 +10,11 @@ import {
 } from "../../core/backend/backend.ts";
 import {
   failureOf,
-  type Heard,
-  isAnswer,
   isFailure,
+  isReply,
   majorityOf,
-  type Question,
+  type Outcomes,
+  type QuorumRequest,
   type Servers,
   timeoutOf,
 } from "./quorum.ts";
@@ -49,15 +49,15 @@ export function attempting(
   quorum: Servers,
   votes: Votes,
   claim: Claim,
-  ask: Question<Vote, Vote>["ask"],
-): Question<Vote, Vote> {
+  send: QuorumRequest<Vote, Vote>["send"],
+): QuorumRequest<Vote, Vote> {
   const { servers: members, clock } = quorum;
   const majority = majorityOf(members.length);
   const most = members.length - majority;
   const open = votes.begin(claim);
   const dueAt = clock.now() + timeoutOf(quorum, claim.ttlMs);
   let isCleaned = false;
-  const cleanUp = (heard: Heard<Vote>) => {
+  const cleanUp = (heard: Outcomes<Vote>) => {
     if (isCleaned) return;
     isCleaned = true;
     open.isWanted = false;
@@ -69,8 +69,8 @@ export function attempting(
     }
   };
   return {
-    ask,
-    onAnswer(answer, index) {
+    send,
+    onReply(answer, index) {
       const now = clock.now();
       if (now > dueAt) failedAt.set(members[index], now);
       else if (!isFailure(answer)) failedAt.delete(members[index]);
@@ -106,16 +106,16 @@ export function attempting(
   };
 }
 
-function grantOf(heard: Heard<Vote>): Grant {
-  const tokens = heard.filter(isAnswer)
+function grantOf(heard: Outcomes<Vote>): Grant {
+  const tokens = heard.filter(isReply)
     .flatMap((vote) => vote.granted ? vote.fencingToken ?? [] : []);
   if (tokens.length === 0) return GRANTED;
   return { granted: true, fencingToken: Math.max(...tokens) };
 }
 
 /** A refusal that says after how long a majority could be free. */
-function refusalOf(heard: Heard<Vote>): Refusal {
-  const endless = heard.filter(isAnswer)
+function refusalOf(heard: Outcomes<Vote>): Refusal {
+  const endless = heard.filter(isReply)
     .filter((vote) => !vote.granted && vote.isEndless);
   if (heard.length - endless.length < majorityOf(heard.length)) {
     return { granted: false, isEndless: true };

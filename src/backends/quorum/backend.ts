@@ -16,7 +16,7 @@ import {
 import { awaitCleanUps } from "../../core/backend/clean_ups.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
 import type { LockEvent } from "../../core/common/events.ts";
-import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
+import type { ExtensionOutcome } from "../../core/hold/renewal.ts";
 import type { Clock } from "../../core/util/clock.ts";
 import { attempting, type Vote } from "./attempt.ts";
 import { extendAt } from "./extensions.ts";
@@ -29,14 +29,14 @@ import {
   scan,
 } from "./inspect.ts";
 import {
-  askAll,
   count,
-  isAnswer,
   isFailure,
+  isReply,
   majorityOf,
   majorityReaches,
   type Outcome,
-  type Question,
+  type QuorumRequest,
+  sendToAll,
   verdictOf,
 } from "./quorum.ts";
 import { renaming } from "./rename.ts";
@@ -57,7 +57,7 @@ export interface RedlockOptions {
 }
 
 /** A verdict or an error for each of several claims. */
-type Extended = readonly ExtensionAnswer[];
+type Extended = readonly ExtensionOutcome[];
 
 /** For how long to clean up after a hold whose lease is unknown. */
 const CLEAN_UP_MS = 30_000;
@@ -151,9 +151,9 @@ export class QuorumBackend implements Backend {
     );
     if (!drawn.granted) return drawn;
     const token = drawn.fencingToken!;
-    const verdict = await askAll(this, "acquire", key, {
+    const verdict = await sendToAll(this, "acquire", key, {
       // Servers without an answer are asked too: one of the first may be down.
-      ask: async (member, index): Promise<Verdict> => {
+      send: async (member, index): Promise<Verdict> => {
         const draw = await draws[index];
         if (!draw.granted) return "taken";
         if (draw.fencingToken! >= token) return "done";
@@ -171,10 +171,13 @@ export class QuorumBackend implements Backend {
   }
 
   /** Asks all for `claim`, and cleans up unless a majority grants it. */
-  #attempt(claim: Claim, ask: Question<Vote, Vote>["ask"]): Promise<Vote> {
+  #attempt(
+    claim: Claim,
+    ask: QuorumRequest<Vote, Vote>["send"],
+  ): Promise<Vote> {
     this.#freed.delete(claim);
     const question = attempting(this, this.#votes, claim, ask);
-    return askAll(this, "acquire", claim.key, question, claim.ttlMs)
+    return sendToAll(this, "acquire", claim.key, question, claim.ttlMs)
       .then(async (answer) => {
         // The process may end right after it.
         if (!answer.granted) await awaitCleanUps(this);
@@ -188,15 +191,15 @@ export class QuorumBackend implements Backend {
     const verdicts: Outcome<Verdict>[] = claims.map(() => undefined);
     /** Claims a lock anew on a server that lacks it, once a majority has extended it. */
     const reclaim = (i: number, answer: Outcome<Extended>, index: number) => {
-      const isAbsent = isAnswer(answer) && answer[i] === "absent";
+      const isAbsent = isReply(answer) && answer[i] === "absent";
       if (isAbsent && verdicts[i] === "done") {
         this.#votes.reclaim(claims[i], votes[i], index);
       }
     };
     const ttlMs = Math.min(...claims.map((claim) => claim.ttlMs));
-    return askAll<Extended, Extended>(this, "extend", claims[0].key, {
-      ask: (member) => extendAt(member, claims, atLeast),
-      onAnswer: (answer, index) => {
+    return sendToAll<Extended, Extended>(this, "extend", claims[0].key, {
+      send: (member) => extendAt(member, claims, atLeast),
+      onReply: (answer, index) => {
         for (const [i, claim] of claims.entries()) {
           reclaim(i, answer, index);
           this.#votes.settle(claim, votes[i]);
@@ -205,10 +208,10 @@ export class QuorumBackend implements Backend {
       decide: (heard) => {
         for (const [i, { key }] of claims.entries()) {
           if (verdicts[i] !== undefined) continue;
-          const each = heard.map((it) => isAnswer(it) ? it[i] : it);
+          const each = heard.map((it) => isReply(it) ? it[i] : it);
           const verdict = verdicts[i] = verdictOf("extend", key, each);
           heard.forEach((answer, index) => reclaim(i, answer, index));
-          if (isAnswer(verdict) && verdict !== "done") {
+          if (isReply(verdict) && verdict !== "done") {
             votes[i].isWanted = false;
           }
         }
@@ -232,12 +235,12 @@ export class QuorumBackend implements Backend {
     const { verdicts, followUps } = release;
     this.#votes.refuse(hold, release);
     let isDecided = false;
-    return askAll<Verdict, Verdict>(this, "release", key, {
-      ask: (member, index) =>
+    return sendToAll<Verdict, Verdict>(this, "release", key, {
+      send: (member, index) =>
         before?.[index] === "done"
           ? Promise.resolve("done")
           : member.releaseAsMember?.(hold) ?? member.release(hold),
-      onAnswer: (answer, index) => {
+      onReply: (answer, index) => {
         verdicts[index] = answer;
         if (isFailure(answer) && isDecided) members[index].discard(claim);
         followUps[index]?.forEach((followUp) => followUp(answer));
@@ -269,7 +272,7 @@ export class QuorumBackend implements Backend {
     try {
       return mayBeFreed = await this.release(hold) === "done";
     } catch (error) {
-      const answers = this.#freed.get(hold)?.filter(isAnswer) ?? [];
+      const answers = this.#freed.get(hold)?.filter(isReply) ?? [];
       if (answers.length < this.#majority) throw error;
       this.discard({ ...hold, ttlMs: CLEAN_UP_MS });
       return mayBeFreed = answers.includes("done");
@@ -298,14 +301,14 @@ export class QuorumBackend implements Backend {
   inquire(hold: Hold): Promise<Standing> {
     const { key } = hold;
     const { ttlMs } = hold as Partial<Claim>;
-    return askAll<Standing, Standing>(this, "check", key, {
-      ask: (member) => member.inquire(hold),
+    return sendToAll<Standing, Standing>(this, "check", key, {
+      send: (member) => member.inquire(hold),
       decide: (heard) => {
-        const each = heard.map((it) => isAnswer(it) ? it.verdict : it);
+        const each = heard.map((it) => isReply(it) ? it.verdict : it);
         const verdict = verdictOf("check", key, each);
         if (isFailure(verdict)) throw verdict;
         if (verdict !== "done") return verdict && { verdict, leftMs: 0 };
-        const left = heard.filter(isAnswer)
+        const left = heard.filter(isReply)
           .filter((answer) => answer.verdict === "done")
           .map((answer) => answer.leftMs);
         return { verdict, leftMs: majorityReaches(left, heard.length) };
@@ -317,6 +320,6 @@ export class QuorumBackend implements Backend {
     const { key, ttlMs = CLEAN_UP_MS } = hold as Hold & Partial<Claim>;
     const former = { key, owner: hold.owner, ttlMs };
     const question = renaming(this.servers, this.#votes, former, owner);
-    return askAll(this, "change the owner of", key, question);
+    return sendToAll(this, "change the owner of", key, question);
   }
 }

@@ -8,7 +8,7 @@
 import type { Backend, Claim } from "../../core/backend/backend.ts";
 import { hasNoReply, LockBackendError } from "../../core/common/errors.ts";
 import { mapKeyOf } from "../../core/common/map_key.ts";
-import type { ExtensionAnswer } from "../../core/hold/renewal.ts";
+import type { ExtensionOutcome } from "../../core/hold/renewal.ts";
 
 /** The extensions of each member that may shorten a lease, until they are answered. */
 const shortening = new WeakMap<Backend, Set<Claim>>();
@@ -20,7 +20,7 @@ export async function extendAt(
   member: Backend,
   claims: readonly Claim[],
   atLeast?: boolean,
-): Promise<readonly ExtensionAnswer[]> {
+): Promise<readonly ExtensionOutcome[]> {
   if (member.shorten !== undefined) {
     // It keeps a late shortening from having an effect by itself.
     const shorten = async (claim: Claim) =>

@@ -27,12 +27,12 @@ import type { WaitOptions } from "../../core/wait/caller_queues.ts";
 import { driverOf } from "../../core/wait/queue_driver.ts";
 import { waitBy } from "../../core/wait/wait.ts";
 import {
-  answeredInTime,
   avoid,
   byPresence,
   noteFailure,
   wasSilent,
   whilePresent,
+  withReplyTimeout,
 } from "./presence.ts";
 import { type Quorum, timeoutOf } from "./quorum.ts";
 
@@ -156,14 +156,14 @@ async function acquireTurn(
   const leftMs = () => Math.max(0, until - clock.now());
   const silentMs = timeoutOf(quorum);
   // Beyond `waitMs`: so that there is time for other servers before the call has to end.
-  const answerMs = responseMs(quorum, ttlMs) / 4;
+  const replyMs = responseMs(quorum, ttlMs) / 4;
   let wasQueued = false;
   for (const server of byPresence(quorum.servers)) {
     const inTime = <T>(asking: Promise<T>) =>
       within(
         clock,
-        leftMs() + answerMs,
-        () => answeredInTime(server, turn.key, silentMs, asking),
+        leftMs() + replyMs,
+        () => withReplyTimeout(server, turn.key, silentMs, asking),
       );
     try {
       // A minimal client has to be probed to find out whether it has queues.
@@ -190,7 +190,7 @@ async function acquireTurn(
         if (answer instanceof HoldDriver) return { turn: answer, wasQueued };
       }
       wasQueued = true;
-      const rest = { ...options, waitMs: leftMs(), answerMs };
+      const rest = { ...options, waitMs: leftMs(), replyMs };
       const wait = (signal: AbortSignal) =>
         driverOf(server, queue).wait(turn, { ...turnTerms, signal }, rest);
       const answer = await whilePresent(server, claim, silentMs, signal, wait);
@@ -200,7 +200,7 @@ async function acquireTurn(
       if (signal?.aborted) throw reasonOf(signal);
       // The next server is used, which makes the order approximate. So other calls avoid
       // this one only if it was given its whole timeout.
-      if (answerMs >= silentMs) noteFailure(server, error);
+      if (replyMs >= silentMs) noteFailure(server, error);
     }
   }
   return { wasQueued };
@@ -240,11 +240,11 @@ async function askAgain(
       } catch (error) {
         // Who has had an answer waits for the servers to come back, too.
         const wasThere = wasAnswered || last !== undefined;
-        const mayPass = isTransient(error) ||
+        const isRetryable = isTransient(error) ||
           wasThere && hasNoReply(error) && !isLasting(error) &&
             !quorum.isClosed?.();
         const isOver = terms.signal?.aborted || clock.now() >= until;
-        if (!mayPass || isOver) throw error;
+        if (!isRetryable || isOver) throw error;
         return undefined;
       }
       const leftMs = until - clock.now();
@@ -267,7 +267,7 @@ async function releaseTurn(turn: HoldDriver | undefined): Promise<void> {
   const { backend, claim } = turn;
   const isSilent = wasSilent(backend);
   const releasing = turn.release();
-  const released = answeredInTime(backend, claim.key, RELEASE_MS, releasing)
+  const released = withReplyTimeout(backend, claim.key, RELEASE_MS, releasing)
     // The next one would wait until it expires.
     .catch(() => backend.discard(claim));
   if (!isSilent) await released;

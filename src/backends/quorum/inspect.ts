@@ -6,15 +6,15 @@ import { type LockBackendError, toFailure } from "../../core/common/errors.ts";
 import { registryOf } from "../../core/hold/registry.ts";
 import { turnOf } from "./gate.ts";
 import {
-  askAll,
   count,
   failureOf,
-  isAnswer,
   isFailure,
+  isReply,
   majorityOf,
   majorityReaches,
   type Outcome,
   type Quorum,
+  sendToAll,
 } from "./quorum.ts";
 
 /** The owner that a release sets for a moment, to keep the lock for a waiter. It holds nothing. */
@@ -32,13 +32,13 @@ export function inspect(
   quorum: Quorum,
   key: string,
   isListed = false,
-  ask = (member: Backend, _index: number) => member.inspect!(key),
+  send = (member: Backend, _index: number) => member.inspect!(key),
 ): Promise<Entry> {
   const majority = majorityOf(quorum.servers.length);
-  return askAll<Entry, Entry>(quorum, "inspect", key, {
-    ask,
+  return sendToAll<Entry, Entry>(quorum, "inspect", key, {
+    send,
     decide: (heard) => {
-      const entries = heard.filter(isAnswer);
+      const entries = heard.filter(isReply);
       const tokens = entries.map((entry) => entry.fencingToken ?? 0);
       // The token that a majority remembers. A single server may have drawn a
       // greater one, or not have been told of this one yet.
@@ -116,10 +116,10 @@ export function forceRelease(
     if (!isOver && isMeant(owner)) seen.add(owner);
     return seen.has(owner);
   };
-  return askAll<boolean, boolean>(quorum, "free", key, {
-    ask: (member) => member.forceRelease!(key, isSeen),
+  return sendToAll<boolean, boolean>(quorum, "free", key, {
+    send: (member) => member.forceRelease!(key, isSeen),
     decide: (heard) => {
-      const answers = heard.filter(isAnswer);
+      const answers = heard.filter(isReply);
       if (answers.length >= majority) return answers.includes(true);
       if (count(heard, isFailure) <= heard.length - majority) return undefined;
       throw failureOf("free", key, heard);
@@ -134,12 +134,12 @@ export function forceRelease(
  */
 export async function freeTurn(quorum: Quorum, key: string): Promise<void> {
   const registry = registryOf(quorum);
-  await askAll(quorum, "free", key, {
-    ask(member) {
+  await sendToAll(quorum, "free", key, {
+    send(member) {
       registry.beginAttempt();
       return member.forceRelease!(turnOf(key));
     },
-    onAnswer: () => registry.endAttempt(),
+    onReply: () => registry.endAttempt(),
     decide(heard) {
       const done = count(heard, (answer) => answer !== undefined);
       return done >= majorityOf(heard.length) || undefined;
@@ -164,8 +164,8 @@ export async function* scan(
     const pages = pagesOf(member, pattern, isForeignIncluded);
     try {
       for (;;) {
-        const page = await askAll(alone, "list", pattern, {
-          ask: () => pages.next(),
+        const page = await sendToAll(alone, "list", pattern, {
+          send: () => pages.next(),
           decide: ([page]) => page,
         });
         if (isFailure(page)) throw page;

@@ -9,12 +9,12 @@ import {
   clockOf,
   type Hold,
 } from "../../core/backend/backend.ts";
-import { noAnswer } from "../../core/backend/timeout.ts";
+import { timeoutError } from "../../core/backend/timeout.ts";
 import { isTransient, LockBackendError } from "../../core/common/errors.ts";
 import { onAbort, reasonOf, type Signal } from "../../core/util/aborts.ts";
 import { whenLate } from "../../core/util/clock.ts";
 import { perObject } from "../../core/util/per_object.ts";
-import { leftToAnswerMs, noteAnswer } from "./quorum.ts";
+import { leftToReplyMs, recordReply } from "./quorum.ts";
 
 /** How often to ask a server on which somebody waits. */
 const PAUSE_MS = 1_000;
@@ -54,7 +54,7 @@ export function noteFailure(server: Backend, error: unknown): boolean {
  * The result of `attempt` for `key`, or an error once `server` has not answered for
  * `limitMs`. An attempt may take two answers.
  */
-export async function answeredInTime<T>(
+export async function withReplyTimeout<T>(
   server: Backend,
   key: string,
   limitMs: number,
@@ -62,13 +62,13 @@ export async function answeredInTime<T>(
 ): Promise<T> {
   const clock = clockOf(server);
   // A backlog of commands for turns delays the votes of this server, too.
-  attempt.then(() => noteAnswer(server), () => {});
+  attempt.then(() => recordReply(server), () => {});
   let cancel = () => {};
   const silence = new Promise<never>((_, reject) => {
-    const giveUp = () => reject(noAnswer(server, "wait for", key, limitMs));
+    const giveUp = () => reject(timeoutError(server, "wait for", key, limitMs));
     cancel = whenLate(clock, () => {
       // Only once: a server that falls behind goes on answering earlier questions.
-      const leftMs = leftToAnswerMs(server, limitMs);
+      const leftMs = leftToReplyMs(server, limitMs);
       if (leftMs > 0) cancel = whenLate(clock, giveUp, leftMs);
       else giveUp();
     }, limitMs);
@@ -105,7 +105,7 @@ const watchOf = perObject((server: Backend) => {
   const look = async () => {
     const [{ hold, limitMs }] = callers;
     try {
-      await answeredInTime(server, hold.key, limitMs, server.inquire(hold));
+      await withReplyTimeout(server, hold.key, limitMs, server.inquire(hold));
     } catch (error) {
       if (noteFailure(server, error)) {
         for (const { onSilent } of [...callers]) onSilent();
@@ -138,7 +138,7 @@ export async function whilePresent<T>(
   const end = new AbortController();
   const ignore = signal && onAbort(signal, () => end.abort(reasonOf(signal)));
   const onSilent = () =>
-    end.abort(noAnswer(server, "wait for", hold.key, limitMs));
+    end.abort(timeoutError(server, "wait for", hold.key, limitMs));
   const caller = { hold, limitMs, onSilent };
   // One that lives in this process can't be silent.
   const remove = server.isLocal ? undefined : watchOf(server)(caller);

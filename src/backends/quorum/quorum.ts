@@ -5,7 +5,7 @@ import {
   clockOf,
   type Verdict,
 } from "../../core/backend/backend.ts";
-import { noAnswer, STALL_MS } from "../../core/backend/timeout.ts";
+import { STALL_MS, timeoutError } from "../../core/backend/timeout.ts";
 import {
   asLasting,
   asOutage,
@@ -44,7 +44,7 @@ export function timeoutOf(quorum: Servers, ttlMs: number = Infinity): number {
  * How much longer to wait for a server that may take `limitMs` for each answer. One
  * question can take several answers, as the first one through a client does.
  */
-export function leftToAnswerMs(server: Backend, limitMs: number): number {
+export function leftToReplyMs(server: Backend, limitMs: number): number {
   const { heardAt = -Infinity } = server;
   return heardAt + limitMs - clockOf(server).now();
 }
@@ -58,7 +58,7 @@ export function majorityOf(count: number): number {
 const answeredAt = new WeakMap<Backend, number>();
 
 /** Takes in that `server` has answered. */
-export function noteAnswer(server: Backend): void {
+export function recordReply(server: Backend): void {
   answeredAt.set(server, clockOf(server).now());
 }
 
@@ -75,18 +75,18 @@ const MOST_ANSWERS = 8;
 export type Outcome<Answer> = Answer | LockBackendError | undefined;
 
 /** The outcome of each server. */
-export type Heard<Answer> = readonly Outcome<Answer>[];
+export type Outcomes<Answer> = readonly Outcome<Answer>[];
 
 /** A question to all servers. */
-export interface Question<Answer, Result> {
-  ask(member: Backend, index: number): Promise<Answer>;
+export interface QuorumRequest<Answer, Result> {
+  send(member: Backend, index: number): Promise<Answer>;
   /** Called with each answer when it comes, also after the result or the timeout. */
-  onAnswer?(answer: Answer | LockBackendError, index: number): void;
+  onReply?(answer: Answer | LockBackendError, index: number): void;
   /**
    * The result as soon as it is certain, `undefined` before. Called after each answer. It
    * has to return a result when all servers have answered or failed.
    */
-  decide(heard: Heard<Answer>): Result | undefined;
+  decide(heard: Outcomes<Answer>): Result | undefined;
 }
 
 /**
@@ -97,11 +97,11 @@ export interface Question<Answer, Result> {
  * @param ttlMs The lease that it is about, which limits the wait for a server.
  * @throws What `decide` throws, as a rejection.
  */
-export function askAll<Answer, Result>(
+export function sendToAll<Answer, Result>(
   quorum: Servers,
   action: string,
   key: string,
-  question: Question<Answer, Result>,
+  question: QuorumRequest<Answer, Result>,
   ttlMs?: number,
 ): Promise<Result> {
   const { servers: members, clock } = quorum;
@@ -124,31 +124,31 @@ export function askAll<Answer, Result>(
       cancel?.();
     };
     const answered = (answer: Answer | LockBackendError, index: number) => {
-      question.onAnswer?.(answer, index);
+      question.onReply?.(answer, index);
       note(answer, index);
     };
-    const askedAt = clock.now();
+    const sentAt = clock.now();
     let looks = 0;
     const giveUp = () => {
       let nextMs = Infinity;
       const canWait = ++looks <= MOST_ANSWERS;
       // Rather than fail, wait for servers that work off earlier questions.
-      const lacksMajority = count(heard, isAnswer) < majorityOf(members.length);
+      const lacksMajority = count(heard, isReply) < majorityOf(members.length);
       for (const [index, member] of members.entries()) {
         if (heard[index] !== undefined) continue;
         const leftMs = Math.max(
-          leftToAnswerMs(member, limitMs),
+          leftToReplyMs(member, limitMs),
           lacksMajority ? leftForBacklogMs(member, limitMs) : 0,
         );
         if (canWait && leftMs > 0) nextMs = Math.min(nextMs, leftMs);
-        else note(noAnswer(member, action, key, limitMs), index);
+        else note(timeoutError(member, action, key, limitMs), index);
       }
       if (!isOver && nextMs < Infinity) {
         cancel = whenLate(clock, giveUp, nextMs);
       }
     };
     const halfway = () => {
-      const passedMs = clock.now() - askedAt;
+      const passedMs = clock.now() - sentAt;
       // The clients of a process that was blocked may have sent the question just now.
       const wasBlocked = passedMs > limitMs / 2 + STALL_MS;
       cancel = whenLate(clock, giveUp, limitMs - (wasBlocked ? 0 : passedMs));
@@ -156,8 +156,8 @@ export function askAll<Answer, Result>(
     // One timer for all, as they are asked at the same moment.
     if (limitMs < Infinity) cancel = clock.setTimer(halfway, limitMs / 2);
     members.forEach((member, index) => {
-      callAsync(() => question.ask(member, index)).then((answer) => {
-        noteAnswer(member);
+      callAsync(() => question.send(member, index)).then((answer) => {
+        recordReply(member);
         answered(answer, index);
       }, (cause) => answered(toFailure(action, key, cause), index));
     });
@@ -175,7 +175,7 @@ export function isFailure(answer: unknown): answer is LockBackendError {
 }
 
 /** Whether the server has answered, and without an error. */
-export function isAnswer<Answer>(outcome: Outcome<Answer>): outcome is Answer {
+export function isReply<Answer>(outcome: Outcome<Answer>): outcome is Answer {
   return outcome !== undefined && !isFailure(outcome);
 }
 
@@ -192,7 +192,7 @@ export function majorityReaches(
 export function failureOf(
   action: string,
   key: string,
-  heard: Heard<unknown>,
+  heard: Outcomes<unknown>,
 ): LockBackendError {
   const errors = heard.filter(isFailure);
   const numbers = heard.flatMap((it, index) => isFailure(it) ? index + 1 : []);
@@ -211,8 +211,8 @@ export function failureOf(
   }
   // The others may work soon, or agree at the next attempt.
   const others = heard.length - count(errors, isLasting);
-  const mayPass = others >= majorityOf(heard.length);
-  return mayPass ? asTransient(failure) : asLasting(failure);
+  const isRetryable = others >= majorityOf(heard.length);
+  return isRetryable ? asTransient(failure) : asLasting(failure);
 }
 
 const OUTCOMES = ["done", "taken", "absent", "unclear", undefined];
@@ -227,7 +227,7 @@ const OUTCOMES = ["done", "taken", "absent", "unclear", undefined];
 export function verdictOf(
   action: string,
   key: string,
-  heard: Heard<Verdict>,
+  heard: Outcomes<Verdict>,
 ): Verdict | LockBackendError | undefined {
   const majority = majorityOf(heard.length);
   const most = heard.length - majority;

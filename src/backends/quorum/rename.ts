@@ -7,7 +7,7 @@ import {
   type Verdict,
 } from "../../core/backend/backend.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
-import { isFailure, type Question, verdictOf } from "./quorum.ts";
+import { isFailure, type QuorumRequest, verdictOf } from "./quorum.ts";
 import type { Votes } from "./votes.ts";
 
 /** The question by which `members` give the lock of `former` to `owner`. */
@@ -16,7 +16,7 @@ export function renaming(
   votes: Votes,
   former: Claim,
   owner: string,
-): Question<Verdict, Verdict> {
+): QuorumRequest<Verdict, Verdict> {
   const claim = { key: former.key, owner, ttlMs: former.ttlMs };
   const open = votes.begin(claim);
   // An owner of the caller's choice may hold the lock again.
@@ -28,8 +28,8 @@ export function renaming(
     if (isRenamed && isDrawn && isMissed) members[index].discard(former);
   };
   return {
-    ask: (member) => member.rename!(former, owner),
-    onAnswer(answer, index) {
+    send: (member) => member.rename!(former, owner),
+    onReply(answer, index) {
       cleanUp(answer, index);
       // A server that does it late has given the new owner its vote.
       const vote = answer === "done" ? GRANTED : { granted: false } as const;

@@ -9,7 +9,7 @@ import type {
   QueueRequest,
   Release,
 } from "../../core/backend/server_queue.ts";
-import { drawOwner } from "../../core/common/owners.ts";
+import { generateOwner } from "../../core/common/owners.ts";
 import { systemClock } from "../../core/util/clock.ts";
 import type { Listener, Subscriber } from "./connections.ts";
 import { SubscriptionWatch } from "./subscription_watch.ts";
@@ -92,7 +92,7 @@ export class Subscription {
    * random numbers are not available, for example outside a request in a Cloudflare Worker.
    */
   get #name(): string {
-    return this.#drawnName ??= drawOwner().slice(0, INBOX_LENGTH) +
+    return this.#drawnName ??= generateOwner().slice(0, INBOX_LENGTH) +
       (this.#hasStar ? "*" : "");
   }
 

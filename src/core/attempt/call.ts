@@ -9,8 +9,8 @@ import { type Backend, clockOf } from "../backend/backend.ts";
 import {
   callsOf,
   END_OF_WAIT,
-  noAnswer,
   responseMs,
+  timeoutError,
 } from "../backend/timeout.ts";
 import { onAbort, reasonOf } from "../util/aborts.ts";
 import { firstOf, type Keys, type Settings } from "../common/settings.ts";
@@ -47,7 +47,7 @@ export function runCall<T>(
       ? undefined
       : deadlines.add(now, limitMs, () => {
         const limit = waitMs > 0 ? END_OF_WAIT : limitMs;
-        const error = noAnswer(backend, "acquire", call.key, limit);
+        const error = timeoutError(backend, "acquire", call.key, limit);
         finish(reject, error);
         call.abort(error);
       });
@@ -56,7 +56,7 @@ export function runCall<T>(
       outcome: Outcome,
     ) => {
       ignoreSignal?.();
-      if (deadline !== undefined) deadlines.answered(deadline);
+      if (deadline !== undefined) deadlines.stop(deadline);
       toResult(outcome);
       return registry.leave(call);
     };

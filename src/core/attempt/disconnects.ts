@@ -2,7 +2,7 @@
 
 import { type Backend, clockOf } from "../backend/backend.ts";
 import { isConnected } from "../backend/timeout.ts";
-import { hasNoReply, isLasting, saysCut } from "../common/errors.ts";
+import { hasNoReply, isLasting, isMarkedAsCut } from "../common/errors.ts";
 import { registryOf } from "../hold/registry.ts";
 
 /** Records the start of a call that may wait. All steps of the call share one instance. */
@@ -28,7 +28,7 @@ export class CallStart {
   isCut(error: unknown): boolean {
     const backend = this.#backend;
     // Remember the disconnect, because later errors from the same outage don't show it.
-    this.#wasCut ||= saysCut(error) ||
+    this.#wasCut ||= isMarkedAsCut(error) ||
       this.#wasConnected && !isConnected(backend);
     return hasNoReply(error) && !isLasting(error) && !backend.isClosed?.() &&
       (this.#wasCut || registryOf(backend).wasJustThere(this.at));

@@ -10,7 +10,7 @@
  */
 
 import { type Backend, clockOf } from "../backend/backend.ts";
-import { noAnswer, responseMs, unlessAnswered } from "../backend/timeout.ts";
+import { responseMs, timeoutError, unlessReplied } from "../backend/timeout.ts";
 import { onAbort, reasonOf } from "../util/aborts.ts";
 import { callAsync, hasNoReply } from "../common/errors.ts";
 import { perObject } from "../util/per_object.ts";
@@ -70,13 +70,13 @@ export class Throttle {
     return this.#waiting.size > 0 || this.#unanswered >= this.#limit;
   }
 
-  /** Counts `count` attempts that were sent at `askedAt`, until `asking` has settled. */
-  watch(asking: Promise<unknown>, askedAt: number, count = 1): void {
+  /** Counts `count` attempts that were sent at `sentAt`, until `asking` has settled. */
+  watch(asking: Promise<unknown>, sentAt: number, count = 1): void {
     const ahead = this.#unanswered += count;
     const earlierMs = this.#lastMs;
     const end = (outcome: unknown) => {
       const now = clockOf(this.#backend).now();
-      const tookMs = now - askedAt;
+      const tookMs = now - sentAt;
       if (hasNoReply(outcome)) this.#failedAt = now;
       this.#lastMs = hasNoReply(outcome) || tookMs > FARTHEST_MS ? 0 : tookMs;
       const mostMs = ahead > LEAST_IF_SLOW ? this.#roundTripMs : earlierMs;
@@ -136,9 +136,9 @@ export class Throttle {
         reject(error);
       };
       const ignore = signal && onAbort(signal, () => fail(reasonOf(signal)));
-      const cancel = unlessAnswered(clock, deferredAt, limitMs, () => {
+      const cancel = unlessReplied(clock, deferredAt, limitMs, () => {
         const why = "it has not replied to earlier commands yet";
-        fail(noAnswer(backend, "acquire", key, limitMs, why));
+        fail(timeoutError(backend, "acquire", key, limitMs, why));
       });
       this.#waiting.add(admit);
       this.#planProbe();

@@ -156,7 +156,7 @@ export interface Observed {
  * Passes an event to the observer. To save time, callers on the path of every lock check that there
  * is an observer before they create the event.
  */
-export function tell(observed: Observed, event: AnyEvent): void {
+export function emit(observed: Observed, event: AnyEvent): void {
   try {
     observed.onEvent?.(event as LockEvent);
   } catch (error) {

@@ -11,7 +11,7 @@ const BLOCK = 2_048;
  */
 const PAUSE_MS = 20;
 const DIGITS = 32;
-/** Follows the 32 digits of each owner: see `drawOwner()`. */
+/** Follows the 32 digits of each owner: see `generateOwner()`. */
 const MARK = "@";
 /** The length of an owner, up to and including the mark. */
 export const OWNER_LENGTH: number = DIGITS + MARK.length;
@@ -39,7 +39,7 @@ let usedAt = 0;
  * @param permits How many callers can hold the lock: see `permitsOf()`.
  * @param lease The encoded lease: see `leaseDigits()`.
  */
-export function drawOwner(
+export function generateOwner(
   label?: string,
   inbox?: string,
   isFenced = false,
@@ -87,13 +87,13 @@ export function sharingOwner(
 
 /** Generates a new owner with the same lease, label, inbox and other marks as `owner`. */
 export function successorOf(owner: string): string {
-  const drawn = drawOwner();
+  const drawn = generateOwner();
   if (!isOurs(owner)) return drawn;
   const kept = OWNER_LENGTH - (leaseIn(owner) ? LEASE_LENGTH + MARK.length : 0);
   return drawn.slice(0, kept) + owner.slice(kept);
 }
 
-/** Returns the label in an owner from {@linkcode drawOwner}, or `undefined` if it has none. */
+/** Returns the label in an owner from {@linkcode generateOwner}, or `undefined` if it has none. */
 export function labelOf(owner: string): string | undefined {
   return /^[0-9a-f]{32}@[0-9a-f]*\*?#?(?:&\d*)?:(.*)$/s.exec(owner)?.[1];
 }
@@ -109,7 +109,7 @@ export function hasInbox(owner: string): boolean {
 }
 
 /** Whether the hold of `owner` got a fencing token with its grant. */
-export function drewToken(owner: string): boolean {
+export function hasFencingToken(owner: string): boolean {
   return /^[0-9a-f]{32}@[0-9a-f]*\*?#/.test(owner);
 }
 

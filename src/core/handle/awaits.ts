@@ -6,7 +6,7 @@
  * in the process on Node 20 and 22.
  */
 
-import { drawOwner } from "../common/owners.ts";
+import { generateOwner } from "../common/owners.ts";
 
 /** How many stack frames to examine. */
 const DEPTH = 200;
@@ -56,7 +56,7 @@ export function awaitersNow<C extends { readonly run: Call }>(
   for (const { run } of callers) {
     if (run.name !== undefined) continue;
     // The name is random rather than a counter, because a program may load this package twice.
-    run.name = `holds a lock ${drawOwner()}`;
+    run.name = `holds a lock ${generateOwner()}`;
     Object.defineProperty(run.call, "name", { value: run.name });
   }
   const names = namesOfCallers();

@@ -11,7 +11,7 @@ export interface Extension {
   /** The new length of the lease in milliseconds, counted from when the request is sent. */
   readonly ms: number;
   /** When the request was sent. `order` is its number among all requests about this lock. */
-  asked: Moment | undefined;
+  sentAt: Moment | undefined;
   order: number;
   /** Whether the extension can make the lease expire sooner than it otherwise would. */
   canShorten: boolean;
@@ -21,7 +21,7 @@ export interface Extension {
 
 /** A request to find out whether the lock is still held, and for how long. */
 export interface Inquiry {
-  readonly asked: Moment;
+  readonly sentAt: Moment;
   readonly order: number;
 }
 
@@ -43,11 +43,11 @@ export type HoldEvent =
     readonly error: LockBackendError;
   }
   | {
-    readonly type: "answered";
-    readonly question: Inquiry;
-    readonly answer: Standing;
+    readonly type: "inquired";
+    readonly inquiry: Inquiry;
+    readonly standing: Standing;
   }
-  | { readonly type: "question failed"; readonly error: LockBackendError }
+  | { readonly type: "inquiry failed"; readonly error: LockBackendError }
   /** The server may have lost the lock. A planned renewal is brought forward to `renewAt`. */
   | { readonly type: "reconnected"; readonly renewAt: number }
   | { readonly type: "release" }
@@ -61,7 +61,7 @@ export type HoldEvent =
 /** Something that the driver has to do. */
 export type HoldEffect =
   | { readonly type: "extend"; readonly extension: Extension }
-  | { readonly type: "ask"; readonly question: Inquiry }
+  | { readonly type: "inquire"; readonly inquiry: Inquiry }
   /** Abort the signal, and inform observers. */
   | {
     readonly type: "lose";
@@ -88,7 +88,7 @@ export function newExtension(ms: number, isAwaited: boolean): Extension {
   return {
     isAwaited,
     ms,
-    asked: undefined,
+    sentAt: undefined,
     order: 0,
     canShorten: false,
     waitUntil: Infinity,

@@ -30,7 +30,7 @@ export interface RenewalPlan {
 
 /** Returns when the lease expires, on the monotonic clock. */
 export function endOf({ lease, terms }: RenewalPlan): number {
-  return lease.asked.now + validMs(lease.ms, terms);
+  return lease.sentAt.now + validMs(lease.ms, terms);
 }
 
 /** Returns the time between two renewals of a lease of `leaseMs`. */
@@ -48,26 +48,26 @@ export function retryUnitMs({ lease, ttlMs }: RenewalPlan): number {
  * `ttlMs` doesn't postpone the renewal, because a failover can lose that extension and leave the
  * earlier lease on the server.
  *
- * @param askedAt When the last extension that the server confirmed was sent.
+ * @param sentAt When the last extension that the server confirmed was sent.
  */
 export function planRenewal(
   lock: RenewalPlan,
-  askedAt: number = lock.lease.asked.now,
+  sentAt: number = lock.lease.sentAt.now,
 ): void {
   const { lease, ttlMs, terms, since } = lock;
   const ms = Math.min(lease.ms, ttlMs);
   const isWanted = (terms.autoExtend || lock.isPartial) &&
-    askedAt + validMs(ms, terms) < since + terms.maxHoldMs &&
+    sentAt + validMs(ms, terms) < since + terms.maxHoldMs &&
     // Don't renew a key that has no expiry, because the renewal would give it one.
     lease.ms < Number.MAX_SAFE_INTEGER;
-  lock.renewAt = isWanted ? askedAt + renewalPeriodMs(ms, terms) : Infinity;
+  lock.renewAt = isWanted ? sentAt + renewalPeriodMs(ms, terms) : Infinity;
 }
 
 /**
  * Postpones the next renewal of a long lease, so that renewals without a reply don't fill a pool.
  */
 export function backOff(lock: RenewalPlan, { now }: Moment): void {
-  const overdueMs = now - lock.lease.asked.now - lock.ttlMs;
+  const overdueMs = now - lock.lease.sentAt.now - lock.ttlMs;
   const pauseMs = Math.min(overdueMs, (endOf(lock) - now - lock.ttlMs) / 2);
   if (pauseMs > 0) lock.renewAt = Math.max(lock.renewAt, now + pauseMs);
 }
@@ -81,5 +81,5 @@ export function renewalMs(
   at: Moment,
 ): number {
   const isLonger = leaseStatus(lease, at, terms).leftMs > validMs(ttlMs, terms);
-  return isLonger ? Math.ceil(lease.asked.now + lease.ms - at.now) : ttlMs;
+  return isLonger ? Math.ceil(lease.sentAt.now + lease.ms - at.now) : ttlMs;
 }

@@ -146,7 +146,7 @@ export function reasonOf(signal: Signal): unknown {
  * Makes `signal` call `judge` whenever someone reads its state. After the event loop was blocked,
  * user code may read the signal before any timer has fired, and `judge` can abort it in time.
  */
-export function judgeWhenRead(signal: AbortSignal, judge: () => void): void {
+export function checkOnRead(signal: AbortSignal, judge: () => void): void {
   const judged = <T>(read: () => T) => () => (judge(), read());
   const inherited = (name: "aborted" | "reason") => {
     const { get } = Object.getOwnPropertyDescriptor(

@@ -8,7 +8,7 @@ const FIRST_PAUSE_MS = 10;
 const LAST_PAUSE_MS = 200;
 
 /**
- * Calls `attempt` until it succeeds, or until it fails with an error that `mayPass` doesn't accept.
+ * Calls `attempt` until it succeeds, or until it fails with an error that `isRetryable` doesn't accept.
  *
  * @param until When to make the last attempt, on the monotonic clock.
  * @param signal Cancels a pause. The call then rejects with the signal's reason.
@@ -16,7 +16,7 @@ const LAST_PAUSE_MS = 200;
 export async function retry<T>(
   clock: Clock,
   attempt: () => Promise<T>,
-  mayPass: (error: unknown) => boolean,
+  isRetryable: (error: unknown) => boolean,
   until: number,
   signal?: Signal,
 ): Promise<T> {
@@ -24,7 +24,7 @@ export async function retry<T>(
     try {
       return await attempt();
     } catch (error) {
-      if (!mayPass(error) || clock.now() >= until) throw error;
+      if (!isRetryable(error) || clock.now() >= until) throw error;
     }
     await pause(clock, Math.min(ms, until - clock.now()), signal);
   }

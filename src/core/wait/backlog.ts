@@ -18,7 +18,7 @@ export class Backlog {
   }
 
   /** Records that command number `nth` got its reply at `now`. */
-  answer(nth: number, now: number, master?: unknown): void {
+  recordReply(nth: number, now: number, master?: unknown): void {
     const greatest = this.#answered.get(master)?.nth ?? 0;
     this.#answered.set(master, { nth: Math.max(greatest, nth), at: now });
   }

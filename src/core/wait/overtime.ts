@@ -61,7 +61,7 @@ export class Overtime {
     for (const waiter of waiters) {
       if (waiter.deadline > now || waiter.hasOvertime) continue;
       // The extra wait has to fit within the call's time limit.
-      const mostMs = Math.min(waiter.waitMs, waiter.answerMs / 4);
+      const mostMs = Math.min(waiter.waitMs, waiter.replyMs / 4);
       // Keep the mean well below that cap, because all waiters that reach it get the same time.
       const meanMs = Math.min(wantedMs, mostMs / 4);
       const drawnMs = -Math.log(1 - this.#random()) * meanMs;

@@ -15,7 +15,7 @@ import {
   redis,
 } from "@dreamer/utils/lock";
 import { leaseDigits } from "../../../src/core/common/owner_lease.ts";
-import { drawOwner } from "../../../src/core/common/owners.ts";
+import { generateOwner } from "../../../src/core/common/owners.ts";
 import { clients, type OpenClient } from "../../support/clients.ts";
 import { concurrently } from "../../support/concurrently.ts";
 import { acquireSome, untilFree } from "../../support/lock_samples.ts";
@@ -69,7 +69,7 @@ const ENDS: Record<
 
 function requestOf(inbox?: string) {
   const lease = leaseDigits(600_000, false);
-  const owner = drawOwner(undefined, inbox, false, 0, lease);
+  const owner = generateOwner(undefined, inbox, false, 0, lease);
   return { key: "k", owner, ttlMs: 600_000, fencing: false };
 }
 

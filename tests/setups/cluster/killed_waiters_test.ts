@@ -4,7 +4,7 @@ import { Redis } from "ioredis";
 import process from "node:process";
 
 import { acquireLock, type IoredisClient, redis } from "@dreamer/utils/lock";
-import { drawOwner } from "../../../src/core/common/owners.ts";
+import { generateOwner } from "../../../src/core/common/owners.ts";
 import { clusterClients } from "../../support/cluster_clients.ts";
 import { areInLine } from "../../support/line.ts";
 import { spawnScript } from "../../support/process.ts";
@@ -83,12 +83,12 @@ test("a waiter that one master skips is not notified through another", async () 
   await using it = await open(cluster.urls);
   const on = redis(it.client as IoredisClient);
   const key = "passed over at one";
-  const channel = `lock:inbox:${drawOwner().slice(0, 16)}*`;
+  const channel = `lock:inbox:${generateOwner().slice(0, 16)}*`;
   const inbox = channel.slice("lock:inbox:".length);
   const [hold, first, second] = [undefined, inbox, undefined].map((inbox) => ({
     ...{
       key,
-      owner: drawOwner(undefined, inbox),
+      owner: generateOwner(undefined, inbox),
       ttlMs: 30_000,
       fencing: false,
     },

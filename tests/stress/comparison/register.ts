@@ -80,12 +80,12 @@ export async function openRegister<T extends Entry = Entry>(
 async function clockOffset(redis: Redis): Promise<number> {
   let best = { offset: 0, tookMs: Infinity };
   for (let i = 0; i < 20; i++) {
-    const askedAt = performance.now();
+    const sentAt = performance.now();
     const [seconds, micros] = (await redis.time()).map(Number);
-    const tookMs = performance.now() - askedAt;
+    const tookMs = performance.now() - sentAt;
     if (tookMs >= best.tookMs) continue;
     const serverMs = seconds * 1_000 + micros / 1_000;
-    best = { offset: serverMs - askedAt - tookMs / 2, tookMs };
+    best = { offset: serverMs - sentAt - tookMs / 2, tookMs };
   }
   return best.offset;
 }

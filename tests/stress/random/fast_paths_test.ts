@@ -11,9 +11,9 @@ import {
   RELEASE_TO_NEXT,
   SEVERAL,
 } from "../../../src/backends/redis/scripts/queue.ts";
-import { randomOf } from "../../support/queue_world.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { after, before, test } from "../../support/test.ts";
+import { seededRandom } from "../../support/random.ts";
 
 const SCHEDULES = 3_000;
 
@@ -103,7 +103,7 @@ const OTHERS = ["1", "a session", "f".repeat(32), "f&".repeat(40)];
 
 /** A random state, and what is asked of the scripts from there on. */
 function scheduleOf(seed: number) {
-  const random = randomOf(seed);
+  const random = seededRandom(seed);
   const pick = <T>(from: readonly T[]) =>
     from[Math.floor(random() * from.length)];
   const hex = () =>

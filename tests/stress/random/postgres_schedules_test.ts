@@ -9,10 +9,10 @@ import pg from "pg";
 import process from "node:process";
 
 import { SETUP } from "@dreamer/utils/lock/postgres";
-import { randomBy } from "../../support/overlap.ts";
 import { audit, faultsIn, mayShare } from "../../support/postgres_audit.ts";
 import { startPostgres } from "../../support/postgres_server.ts";
 import { test } from "../../support/test.ts";
+import { seededRandom } from "../../support/random.ts";
 
 const SECONDS = Number(process.env.POSTGRES_SECONDS ?? 3);
 const SEED = Number(process.env.POSTGRES_SEED ?? Date.now() % 1_000_000);
@@ -23,7 +23,7 @@ const KEYS = ["x:1", "x:2", "s:1", "s:2", "p:1", "p:2"];
 const ISOLATION = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 const LOST = /terminat|cancel|closed|connection/i;
 
-const random = randomBy(SEED);
+const random = seededRandom(SEED);
 const chance = (share: number) => random() < share;
 const pick = <T>(all: readonly T[]) => all[Math.floor(random() * all.length)];
 const hex = (length: number) =>

@@ -15,21 +15,12 @@ import { clients } from "../../support/clients.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { after, before, isFull, test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
+import { seededRandom } from "../../support/random.ts";
 
 const seconds = Number(process.env.SOAK_SECONDS ?? (isFull ? 60 : 1));
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
-
-/** Numbers in [0, 1) that follow from the seed (mulberry32). */
-function randomBy(seed: number): () => number {
-  return () => {
-    seed = seed + 0x6d2b79f5 | 0;
-    let t = Math.imul(seed ^ seed >>> 15, 1 | seed);
-    t = t + Math.imul(t ^ t >>> 7, 61 | t) ^ t;
-    return ((t ^ t >>> 14) >>> 0) / 4294967296;
-  };
-}
 
 const rest = (ms: number) => new Promise((done) => setTimeout(done, ms));
 
@@ -58,7 +49,7 @@ async function soak(
   faults: (() => Promise<unknown>)[],
 ): Promise<void> {
   const seed = Number(process.env.SOAK_SEED ?? Math.random() * 2 ** 31 | 0);
-  const random = randomBy(seed);
+  const random = seededRandom(seed);
   const key = `soak:${kind.name}:${faults.length}`;
   const open = await Promise.all([1, 2, 3].map(() => kind.open(server.url)));
   const backends = open.map(({ client }) => redis(client as never));
@@ -71,9 +62,9 @@ async function soak(
 
   const live = async (on: typeof backends[number]) => {
     while (performance.now() < endsAt) {
-      const dice = random();
+      const roll = random();
       const abort = new AbortController();
-      const timer = dice < 0.15
+      const timer = roll < 0.15
         ? setTimeout(() => abort.abort("enough"), random() * 30)
         : undefined;
       try {

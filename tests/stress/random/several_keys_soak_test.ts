@@ -9,12 +9,12 @@
 import { assert, assertEquals } from "@std/assert";
 import process from "node:process";
 
-import { randomBy } from "../../support/overlap.ts";
 import { type Script, spawnScript } from "../../support/process.ts";
 import { startCluster } from "../../support/redis_cluster.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { isFull, test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
+import { seededRandom } from "../../support/random.ts";
 
 const OVERLAPPER = new URL(
   "../../support/programs/overlapper.ts",
@@ -64,7 +64,7 @@ for (const name of isSoak ? Object.keys(WORLDS) : ["server"]) {
 
 async function soak(name: string, seconds: number): Promise<void> {
   const seed = Number(process.env.SOAK_SEED ?? Math.random() * 2 ** 31 | 0);
-  const random = randomBy(seed);
+  const random = seededRandom(seed);
   await using world = await WORLDS[name]();
   await using ledger = await startRedis();
   const urls = world.servers.map(({ url }) => url).join(",");

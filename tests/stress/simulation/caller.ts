@@ -5,7 +5,7 @@ import type {
   LockOptions,
 } from "../../../mod.ts";
 import type { Checker, Hold, Participant, Wanted } from "./checker.ts";
-import type { Dice } from "./dice.ts";
+import type { Random } from "./random.ts";
 import type { Modules } from "./program.ts";
 import type { Site } from "./site.ts";
 import type { Timeline } from "./timeline.ts";
@@ -45,12 +45,12 @@ const LONGEST_WORK_MS = 3_000;
 export class Caller {
   readonly #stage: Stage;
   readonly #process: Process;
-  readonly #dice: Dice;
+  readonly #random: Random;
 
-  constructor(stage: Stage, process: Process, dice: Dice) {
+  constructor(stage: Stage, process: Process, random: Random) {
     this.#stage = stage;
     this.#process = process;
-    this.#dice = dice;
+    this.#random = random;
   }
 
   /** Begins calls until the time `until`. */
@@ -65,31 +65,33 @@ export class Caller {
         ? []
         : [{ name: "once", call: () => this.#once() }],
     ];
-    await this.#process.machine.wait(this.#dice.span(1, 1_000));
+    await this.#process.machine.wait(this.#random.span(1, 1_000));
     while (timeline.now < until) {
-      await this.#dice.pickAllowed(ways).call();
-      await this.#process.machine.wait(this.#dice.span(1, 2_000));
+      await this.#random.pickAllowed(ways).call();
+      await this.#process.machine.wait(this.#random.span(1, 2_000));
     }
   }
 
   #request(isRenewed: boolean): Request {
-    const dice = this.#dice;
+    const random = this.#random;
     const { site, keys: all, ttls } = this.#stage;
     const isQuorum = site.setup === "quorum";
-    const keys = dice.uses("several keys") ? all : [dice.pick(all)];
-    const sharing = keys.length === 1 && !isQuorum && dice.uses("sharing", 0.6)
-      ? dice.pick<LockOptions>([{ permits: 2 }, { shared: true }])
-      : {};
+    const keys = random.uses("several keys") ? all : [random.pick(all)];
+    const sharing =
+      keys.length === 1 && !isQuorum && random.uses("sharing", 0.6)
+        ? random.pick<LockOptions>([{ permits: 2 }, { shared: true }])
+        : {};
     const options = {
       ...sharing,
-      ttl: dice.pick(ttls),
-      waitMs: dice.pick([0, 30, 400, 3_000, 12_000]),
+      ttl: random.pick(ttls),
+      waitMs: random.pick([0, 30, 400, 3_000, 12_000]),
       autoExtend: isRenewed,
-      ...dice.uses("fencing") && { fencing: true },
-      ...dice.uses("localTurns") && { localTurns: 0 },
-      ...dice.uses("signal") &&
-        { signal: this.#abortIn(dice.span(0.1, 3_000)) },
-      ...this.#process.client.canAskReplicas && dice.uses("replicas", 0.2) &&
+      ...random.uses("fencing") && { fencing: true },
+      ...random.uses("localTurns") && { localTurns: 0 },
+      ...random.uses("signal") &&
+        { signal: this.#abortIn(random.span(0.1, 3_000)) },
+      ...this.#process.client.supportsReplicas &&
+        random.uses("replicas", 0.2) &&
         { replicas: 1 },
       throwOnFail: true as const,
     };
@@ -163,7 +165,7 @@ export class Caller {
     const { library, client } = this.#process;
     const { wanted, options: { ttl } } = this.#request(true);
     const [key] = wanted.keys;
-    const waitMs = this.#dice.span(100, 15_000);
+    const waitMs = this.#random.span(100, 15_000);
     const options = { ttl, signal: this.#abortIn(waitMs) };
     this.#trace(`lead ${key}`, options);
     const holdsMeanwhile = this.#stage.site.setup === "quorum";
@@ -206,7 +208,7 @@ export class Caller {
 
   async #acquireLock(): Promise<void> {
     const { library, client } = this.#process;
-    const { wanted, key, options } = this.#request(this.#dice.chance(0.4));
+    const { wanted, key, options } = this.#request(this.#random.chance(0.4));
     this.#trace(`acquireLock ${key}`, options);
     await this.#byHand(
       wanted,
@@ -230,9 +232,9 @@ export class Caller {
     const hold = this.#beginHold(wanted, lock);
     await this.#work(hold);
     const again = { ...wanted, waitMs: 0, isResumed: false };
-    if (this.#dice.uses("resume") && this.#handOver(hold, again)) return;
+    if (this.#random.uses("resume") && this.#handOver(hold, again)) return;
     await this.#release(hold);
-    if (!this.#dice.uses("acquire again")) return;
+    if (!this.#random.uses("acquire again")) return;
     this.#trace("acquires again");
     await this.#byHand(again, async () => {
       const isHeld = await lock.acquire();
@@ -270,15 +272,15 @@ export class Caller {
     checker.endHold(hold);
     // If it is not resumed, it stays until its lease ends.
     checker.excuse(hold.owners);
-    const next = this.#dice.pick(processes);
-    const heir = new Caller(this.#stage, next, this.#dice.fork());
+    const next = this.#random.pick(processes);
+    const heir = new Caller(this.#stage, next, this.#random.fork());
     this.#stage.waitFor(next, heir.#resume(json, wanted));
     return true;
   }
 
   async #resume(json: string, wanted: Wanted): Promise<void> {
     const { library, client, machine } = this.#process;
-    await machine.wait(this.#dice.span(0.1, 300));
+    await machine.wait(this.#random.span(0.1, 300));
     this.#trace("resumes", JSON.parse(json).owner);
     await this.#byHand(
       { ...wanted, holdsMeanwhile: true, isRenewed: false, isResumed: true },
@@ -298,19 +300,19 @@ export class Caller {
 
   /** Holds a lock for a while, and now and then extends or shortens it. */
   async #work(hold: Hold, mostMs = LONGEST_WORK_MS): Promise<void> {
-    const dice = this.#dice;
+    const random = this.#random;
     const { lock, ttlMs } = hold;
-    const signal = dice.chance(0.5) ? lock.signal : undefined;
+    const signal = random.chance(0.5) ? lock.signal : undefined;
     do {
-      await this.#process.machine.wait(dice.span(0.5, mostMs), signal);
-      if (!dice.uses("extend")) continue;
-      const ttl = dice.pick([0.5, 1, 1, 3]) * ttlMs / 1000;
+      await this.#process.machine.wait(random.span(0.5, mostMs), signal);
+      if (!random.uses("extend")) continue;
+      const ttl = random.pick([0.5, 1, 1, 3]) * ttlMs / 1000;
       hold.wasExtended = true;
       this.#trace(`extends ${hold.owners}`, ttl);
       const extending = lock.extend(ttl)
         .catch((error) => this.#failed(hold, error));
-      if (dice.chance(0.8)) await extending;
-    } while (dice.chance(0.3));
+      if (random.chance(0.8)) await extending;
+    } while (random.chance(0.3));
     if (lock.signal.reason?.code === "LOCK_LOST") {
       this.#failed(hold, lock.signal.reason);
     }

@@ -4,7 +4,7 @@ import type { Duplex } from "node:stream";
 
 import type { CommandFunction, LockTarget } from "../../../mod.ts";
 import { encode, parseReply } from "../../support/resp.ts";
-import type { Dice } from "./dice.ts";
+import type { Random } from "./random.ts";
 import type { Modules } from "./program.ts";
 import { ENTRY, GROUP, HOST, type Site } from "./site.ts";
 
@@ -15,7 +15,7 @@ export interface Client {
   /** Whether it tells of a reconnect, so that lost releases are repeated. */
   readonly showsReconnects: boolean;
   /** Whether it supports the option `replicas`. */
-  readonly canAskReplicas: boolean;
+  readonly supportsReplicas: boolean;
   /** Whether it goes on by other connections if one is silent. */
   readonly hasSpareConnections: boolean;
   close(): void;
@@ -24,7 +24,7 @@ export interface Client {
 /** What it takes to open one. */
 export interface Means {
   readonly modules: Modules;
-  readonly dice: Dice;
+  readonly random: Random;
   connect(port: number): Duplex;
 }
 
@@ -45,14 +45,14 @@ type NodeRedisModule = Record<
 
 /** Opens a client of any kind that can reach `site`. */
 export function openClient(site: Site, means: Means): Client {
-  const { dice, modules } = means;
+  const { random, modules } = means;
   const node = { host: HOST, port: site.shards[0].primary.port };
   const entry = { host: HOST, port: ENTRY };
   switch (site.setup) {
     case "managed":
       return openSingle(ENTRY, means);
     case "sentinel":
-      return dice.chance(0.6)
+      return random.chance(0.6)
         ? ioredis(means, "Redis", {
           sentinels: [entry],
           name: GROUP,
@@ -64,7 +64,7 @@ export function openClient(site: Site, means: Means): Client {
           reserveClient: true,
         });
     case "cluster":
-      return dice.chance(0.6)
+      return random.chance(0.6)
         ? ioredis(means, "Cluster", [node])
         : nodeRedis(means, "createCluster", { rootNodes: [{ socket: node }] });
     case "quorum": {
@@ -75,7 +75,7 @@ export function openClient(site: Site, means: Means): Client {
         name: all.map(({ name }) => name).join(" + "),
         target: modules.library.redlock(all.map(({ target }) => target)),
         showsReconnects: false,
-        canAskReplicas: false,
+        supportsReplicas: false,
         hasSpareConnections: false,
         close: () => all.forEach((client) => client.close()),
       };
@@ -87,7 +87,7 @@ function openSingle(port: number, means: Means): Client {
   const socket = { host: HOST, port };
   const reconnectOnError = ({ message }: Error) =>
     /\b(READONLY|LOADING|MASTERDOWN) /.test(message) && 2;
-  return means.dice.pick([
+  return means.random.pick([
     () => ioredis(means, "Redis", socket),
     () => ioredis(means, "Redis", { ...socket, reconnectOnError }),
     () => ioredis(means, "Redis", { ...socket, commandTimeout: 1_000 }),
@@ -99,12 +99,12 @@ function openSingle(port: number, means: Means): Client {
 }
 
 function ioredis(
-  { modules, dice }: Means,
+  { modules, random }: Means,
   kind: keyof IoredisModule,
   options: object,
 ): Client {
   // Version 5 may end at a failover that it is told of.
-  const isOld = !("failoverDetector" in options) && dice.chance(0.5);
+  const isOld = !("failoverDetector" in options) && random.chance(0.5);
   const name = isOld ? "ioredis5" : "ioredis";
   const client = new (modules.load<IoredisModule>(name)[kind])(options);
   client.on("error", () => {});
@@ -112,7 +112,7 @@ function ioredis(
     name: `${name} ${kind} ${Object.keys(options).at(-1)}`,
     target: client,
     showsReconnects: kind === "Redis",
-    canAskReplicas: true,
+    supportsReplicas: true,
     hasSpareConnections: false,
     close: () => client.disconnect(),
   };
@@ -132,7 +132,7 @@ function nodeRedis(
     name: `node-redis ${kind}`,
     target: client,
     showsReconnects: kind === "createClient" || kind === "createSentinel",
-    canAskReplicas: true,
+    supportsReplicas: true,
     hasSpareConnections: kind === "createClientPool",
     close: () => void client.destroy(),
   };
@@ -161,7 +161,7 @@ function byRequests(port: number, { connect }: Means): Client {
     name: "function",
     target,
     showsReconnects: false,
-    canAskReplicas: false,
+    supportsReplicas: false,
     hasSpareConnections: true,
     close: () => open.forEach((socket) => socket.destroy()),
   };

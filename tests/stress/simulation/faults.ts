@@ -1,5 +1,5 @@
 /** The faults of a schedule, and the record of when they happened. */
-import type { Dice } from "./dice.ts";
+import type { Random } from "./random.ts";
 import type { Machine } from "./machine.ts";
 import type { Connection, Network } from "./network.ts";
 import type { Node, Shard } from "./shard.ts";
@@ -44,14 +44,14 @@ export class Faults {
   /** All that have begun. */
   readonly periods: Period[] = [];
   readonly #timeline: Timeline;
-  readonly #dice: Dice;
+  readonly #random: Random;
   readonly #targets: Targets;
   /** Those with a fault: two at once could lose all data. */
   readonly #busy = new Set<Shard>();
 
-  constructor(timeline: Timeline, dice: Dice, targets: Targets) {
+  constructor(timeline: Timeline, random: Random, targets: Targets) {
     this.#timeline = timeline;
-    this.#dice = dice;
+    this.#random = random;
     this.#targets = targets;
   }
 
@@ -61,30 +61,35 @@ export class Faults {
    * @param isSingle Whether to have one fault only, of either sort.
    */
   plan(ms: number, isSingle: boolean): void {
-    const dice = this.#dice;
-    const timed = dice.pick(isSingle ? [0, 1] : [1, 2, 3, 4, 6]);
+    const random = this.#random;
+    const timed = random.pick(isSingle ? [0, 1] : [1, 2, 3, 4, 6]);
     const { site, network, machines } = this.#targets;
     const hitShard = () => {
-      const shard = dice.pick(site.shards);
+      const shard = random.pick(site.shards);
       if (this.#busy.has(shard)) return;
       this.#busy.add(shard);
       void this.#hit(this.#ofShards(), shard, shard.primary.name)
         .then(() => this.#busy.delete(shard));
     };
-    const hitMachine = (machine = dice.pick(machines)) =>
+    const hitMachine = (machine = random.pick(machines)) =>
       void this.#hit(this.#ofMachines(machine), machine, machine.name);
     const hitConnection = (one: Connection) =>
       void this.#hit(this.#ofConnections(one), one, one.name);
     const hitAnyConnection = () =>
-      network.open.size > 0 && hitConnection(dice.pick([...network.open]));
+      network.open.size > 0 && hitConnection(random.pick([...network.open]));
     for (let left = timed; left > 0; left--) {
-      const hit = dice.pick([hitShard, hitShard, hitMachine, hitAnyConnection]);
-      this.#timeline.after(ms * dice.random(), hit);
+      const hit = random.pick([
+        hitShard,
+        hitShard,
+        hitMachine,
+        hitAnyConnection,
+      ]);
+      this.#timeline.after(ms * random.next(), hit);
     }
     // Few faults that are close together show more than a long storm, which excuses all.
-    const from = this.#timeline.now + ms * dice.random() ** 2;
-    const rate = dice.pick([0.1, 0.3, 0.6]);
-    let left = isSingle ? 1 - timed : dice.pick([2, 4, 8, 16, 32]);
+    const from = this.#timeline.now + ms * random.next() ** 2;
+    const rate = random.pick([0.1, 0.3, 0.6]);
+    let left = isSingle ? 1 - timed : random.pick([2, 4, 8, 16, 32]);
     const sent = new Map<string, number>();
     network.onSend = (connection, bytes) => {
       if (this.#timeline.now < from) return;
@@ -92,18 +97,18 @@ export class Faults {
       const kind = COMMAND.exec(bytes.toString("latin1", 0, 40))?.[0];
       const nth = kind ? (sent.get(kind) ?? 0) + 1 : 25;
       if (kind) sent.set(kind, nth);
-      if (!dice.chance(rate / Math.sqrt(nth)) || left-- <= 0) return;
-      const hit = dice.chance(0.8)
+      if (!random.chance(rate / Math.sqrt(nth)) || left-- <= 0) return;
+      const hit = random.chance(0.8)
         ? () => hitConnection(connection)
-        : dice.pick([hitShard, () => hitMachine(connection.machine)]);
+        : random.pick([hitShard, () => hitMachine(connection.machine)]);
       // Before the command arrives, or before its answer does.
-      this.#timeline.after(dice.pick([0, 1, 1.5]) * network.latencyMs(), hit);
+      this.#timeline.after(random.pick([0, 1, 1.5]) * network.latencyMs(), hit);
     };
     this.#timeline.after(4 * ms, () => network.onSend = () => {});
   }
 
   async #hit<T>(all: Fault<T>[], target: T, name: string): Promise<void> {
-    const fault = this.#dice.pickAllowed(all);
+    const fault = this.#random.pickAllowed(all);
     const isOrdinary = fault.name !== "cutAndDeliverLate";
     const period = { from: this.#timeline.now, to: Infinity, isOrdinary };
     this.periods.push(period);
@@ -116,7 +121,7 @@ export class Faults {
 
   /** A length for a fault, and a promise of its end. */
   #lasting(): { ms: number; until: number; over: Promise<void> } {
-    const ms = this.#dice.span(this.#dice.pick([5, 500]), LONGEST_MS);
+    const ms = this.#random.span(this.#random.pick([5, 500]), LONGEST_MS);
     const until = this.#timeline.now + ms;
     return { ms, until, over: this.#timeline.pause(ms) };
   }
@@ -125,7 +130,7 @@ export class Faults {
     const lasting = () => this.#lasting();
     const fallSilent: Fault<Connection> = ({ requests, replies }) => {
       replies.stalledUntil = Infinity;
-      if (this.#dice.chance(0.5)) requests.stalledUntil = Infinity;
+      if (this.#random.chance(0.5)) requests.stalledUntil = Infinity;
       return this.#timeline.pause(SILENT_MS);
     };
     return [
@@ -158,7 +163,7 @@ export class Faults {
   }
 
   #ofMachines({ name }: Machine): Fault<Machine>[] {
-    const dice = this.#dice;
+    const random = this.#random;
     const lasting = () => this.#lasting();
     const [first, , third] = this.#targets.machines;
     // No two clocks can notice a sleep that a step back makes up for.
@@ -184,13 +189,13 @@ export class Faults {
           return machine.pause(lasting().ms, true);
         }
         : function stepClock(machine) {
-          machine.stepWall(dice.pick([-1, 1]) * dice.span(100, 100_000));
+          machine.stepWall(random.pick([-1, 1]) * random.span(100, 100_000));
         },
     ];
   }
 
   #ofShards(): Fault<Shard>[] {
-    const dice = this.#dice;
+    const random = this.#random;
     const lasting = () => this.#lasting();
     const { setup } = this.#targets.site;
     const crash = (node: Node) => {
@@ -205,12 +210,12 @@ export class Faults {
         return over;
       },
       async function refuseWrites({ primary }) {
-        primary.refusal = dice.pick(REFUSALS);
+        primary.refusal = random.pick(REFUSALS);
         await lasting().over;
         primary.refusal = "";
       },
       function setClockBack(shard) {
-        shard.behindMs += Math.round(dice.span(10, 3_000));
+        shard.behindMs += Math.round(random.span(10, 3_000));
       },
       async function restartWithData({ primary }) {
         crash(primary);
@@ -230,7 +235,7 @@ export class Faults {
       },
       async function failOverAndStayOpen(shard) {
         shard.promote();
-        if (dice.chance(0.5)) await shard.breakLink();
+        if (random.chance(0.5)) await shard.breakLink();
         await lasting().over;
         shard.restoreLink();
         if (setup !== "cluster") shard.replica.hangUp();

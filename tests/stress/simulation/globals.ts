@@ -3,13 +3,13 @@ import { createHash } from "node:crypto";
 import { createRequire } from "node:module";
 import type { Duplex } from "node:stream";
 
-import type { Dice } from "./dice.ts";
+import type { Random } from "./random.ts";
 import type { Machine } from "./machine.ts";
 
 /** Where a program runs. The members are read at each use. */
 export interface Host {
   readonly machine: Machine;
-  readonly dice: Dice;
+  readonly random: Random;
   /** Opens a socket. */
   connect(port: number): Duplex;
 }
@@ -45,7 +45,7 @@ export function globalsOf(host: Host): Record<string, unknown> {
     ...timers,
     performance,
     Date: like(Date, { now: () => host.machine.wall() }),
-    Math: like(Math, { random: () => host.dice.random() }),
+    Math: like(Math, { random: () => host.random.next() }),
     AbortSignal: like(AbortSignal, {
       timeout(ms: number) {
         const controller = new AbortController();
@@ -55,8 +55,8 @@ export function globalsOf(host: Host): Record<string, unknown> {
     }),
     crypto: {
       getRandomValues(bytes: Uint8Array) {
-        const { random } = host.dice;
-        for (let i = 0; i < bytes.length; i++) bytes[i] = random() * 256;
+        const { next } = host.random;
+        for (let i = 0; i < bytes.length; i++) bytes[i] = next() * 256;
       },
       // The real one takes real time.
       subtle: {

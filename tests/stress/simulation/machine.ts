@@ -1,5 +1,5 @@
 /** One process on a machine of its own, with clocks that drift, and pauses that stop it. */
-import type { Dice } from "./dice.ts";
+import type { Random } from "./random.ts";
 import { EPOCH, type Timeline } from "./timeline.ts";
 
 /** What waits for the end of a pause. */
@@ -32,11 +32,11 @@ export class Machine {
   /** Present during a pause. */
   #pending: Pending[] | undefined;
 
-  constructor(name: string, timeline: Timeline, dice: Dice) {
+  constructor(name: string, timeline: Timeline, random: Random) {
     this.name = name;
     this.#timeline = timeline;
-    this.#rate = 1 + MOST_DRIFT * (2 * dice.random() - 1);
-    this.#wallAheadMs = dice.pick([0, 0, 40, -3_000, 60_000]);
+    this.#rate = 1 + MOST_DRIFT * (2 * random.next() - 1);
+    this.#wallAheadMs = random.pick([0, 0, 40, -3_000, 60_000]);
   }
 
   /** Whether it can run code. */

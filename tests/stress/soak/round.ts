@@ -1,5 +1,4 @@
 /** One round of a soak: everything that it uses is its own. */
-import { randomBy } from "../../support/overlap.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { openRegister, type Register } from "../comparison/register.ts";
 import type { SoakEntry } from "./checker.ts";
@@ -8,6 +7,7 @@ import { type History, judge } from "./history.ts";
 import type { Random } from "./kinds.ts";
 import type { Site } from "./site.ts";
 import { startWorker, type Worker } from "./worker.ts";
+import { seededRandom } from "../../support/random.ts";
 
 const WORKERS = 3;
 /** How long calls may take to end once all faults are over. */
@@ -34,7 +34,7 @@ export async function runRound(
   seed: number,
   seconds: number,
 ): Promise<Round> {
-  const random = randomBy(seed);
+  const random = seededRandom(seed);
   const problems: string[] = [];
   const onProblem = (text: string) => void problems.push(text);
   await using server = await startRedis();
@@ -61,7 +61,7 @@ export async function runRound(
     ];
     const faults = await Promise.all(
       lists.map((list, nth) =>
-        causeFaults(list, randomBy(seed + nth + 1), endsAt, register.now)
+        causeFaults(list, seededRandom(seed + nth + 1), endsAt, register.now)
       ),
     );
     await Promise.all(workers.map((worker) => worker.finish(FINISH_MS)))

@@ -10,7 +10,6 @@ import {
   withLock,
 } from "../../../mod.ts";
 import { args, lines, say } from "../../support/child.ts";
-import { randomBy } from "../../support/overlap.ts";
 import { stall } from "../../support/stall.ts";
 import { postgres } from "../../../src/postgres.ts";
 import {
@@ -22,6 +21,7 @@ import { openRegister } from "../comparison/register.ts";
 import type { SoakEntry } from "./checker.ts";
 import { choose, type Random } from "./kinds.ts";
 import { transact } from "./transaction.ts";
+import { seededRandom } from "../../support/random.ts";
 
 /** What it is told. */
 export type Order =
@@ -54,7 +54,7 @@ async function takeOne(random: Random): Promise<void> {
     ? undefined
     : setTimeout(() => canceller.abort(CANCELLED), cancelMs);
   const hold = crypto.randomUUID();
-  const askedAt = performance.now();
+  const sentAt = performance.now();
   let enteredAt: number | undefined;
   /** Works under the lock; gives which hold it was, and until when that is kept. */
   const work = async (lock: DistributedLock) => {
@@ -95,7 +95,7 @@ async function takeOne(random: Random): Promise<void> {
     }
   }
   clearTimeout(timer);
-  const waitedMs = (enteredAt ?? performance.now()) - askedAt;
+  const waitedMs = (enteredAt ?? performance.now()) - sentAt;
   if (waitedMs > (options.waitMs ?? 0) + GRACE_MS) {
     say({ type: "problem", text: `${keys}: no answer for ${waitedMs | 0} ms` });
   }
@@ -104,7 +104,7 @@ async function takeOne(random: Random): Promise<void> {
 const CANCELLED = new Error("cancelled");
 
 async function call(nth: number): Promise<void> {
-  const random = randomBy(Number(seed) + nth);
+  const random = seededRandom(Number(seed) + nth);
   while (!isStopping) await takeOne(random);
 }
 

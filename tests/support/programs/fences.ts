@@ -7,6 +7,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { QuorumBackend } from "../../../src/backends/quorum/backend.ts";
 import { LockBackendError } from "../../../src/core/common/errors.ts";
 import { args, say } from "../child.ts";
+import { seededRandom } from "../random.ts";
 
 const [seed, holds, how] = [Number(args[0]), Number(args[1]), args[2]];
 const SERVERS = 5;
@@ -19,14 +20,7 @@ const SKEW_MS = 500;
  */
 const AWAY_MS = how === "at once" ? 0 : 2 * SKEW_MS;
 
-/** A small generator with a seed (mulberry32). */
-let state = seed;
-function random(): number {
-  state = (state + 0x6d2b79f5) | 0;
-  let t = Math.imul(state ^ (state >>> 15), 1 | state);
-  t = (t + Math.imul(t ^ (t >>> 7), 61 | t)) ^ t;
-  return ((t ^ (t >>> 14)) >>> 0) / 4_294_967_296;
-}
+const random = seededRandom(seed);
 const upTo = (max: number) => random() * max;
 
 /** The true time in milliseconds. */

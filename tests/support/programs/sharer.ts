@@ -13,7 +13,7 @@ import {
 } from "@dreamer/utils/lock";
 import { args, say } from "../child.ts";
 import { clients } from "../clients.ts";
-import { randomBy } from "../overlap.ts";
+import { seededRandom } from "../random.ts";
 
 const PERMITS = 3;
 const KINDS: Readonly<Record<string, LockOptions>> = {
@@ -36,7 +36,7 @@ redis.call("INCR", "served")
 return counts`;
 
 const [url, ledgerUrl, seed, count, seconds] = args;
-const random = randomBy(Number(seed));
+const random = seededRandom(Number(seed));
 const ledger = new Redis(ledgerUrl);
 const it = await clients[Number(seed) % clients.length].open(url);
 const endsAt = performance.now() + Number(seconds) * 1_000;

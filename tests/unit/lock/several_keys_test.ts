@@ -231,8 +231,8 @@ test("waitMs, a signal and releaseAll() end a call for several keys during an ou
   await releasing;
 });
 
-/** A server whose answer to the attempt for all keys takes `answerMs`. */
-function slowAttempt(answerMs: number, othersMs: number) {
+/** A server whose answer to the attempt for all keys takes `replyMs`. */
+function slowAttempt(replyMs: number, othersMs: number) {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
   const asked: string[] = [];
@@ -241,7 +241,7 @@ function slowAttempt(answerMs: number, othersMs: number) {
     Reflect.set(on, name, async (...args: unknown[]) => {
       asked.push(name);
       const answer = await send(...args);
-      const ms = name === "tryAcquireAll" ? answerMs : othersMs;
+      const ms = name === "tryAcquireAll" ? replyMs : othersMs;
       await (ms === Infinity ? new Promise(() => {}) : pause(clock, ms));
       return answer;
     });

@@ -5,7 +5,7 @@
  * neither if the old master hangs, or if it still reads from the old master.
  */
 
-import { unlessAnswered } from "../../../core/backend/timeout.ts";
+import { unlessReplied } from "../../../core/backend/timeout.ts";
 import { systemClock, within } from "../../../core/util/clock.ts";
 import { type RedisAdapter, sendingBy } from "./adapter.ts";
 import { tagFor } from "./slots.ts";
@@ -93,7 +93,7 @@ export function clustered(
     const doubt = () => void (adapter.isClosed?.() || refresh(key));
     const answer = send();
     const now = systemClock.now();
-    const answered = unlessAnswered(systemClock, now, SILENT_MS, doubt);
+    const answered = unlessReplied(systemClock, now, SILENT_MS, doubt);
     answer.then(answered, answered);
     return answer.catch((error) => {
       if (MISDIRECTED.test(String(error))) return refresh(key).then(send);

@@ -6,7 +6,7 @@ import {
   REMEMBER_MS,
   SOON_MS,
 } from "../../../core/backend/debouncer.ts";
-import { drawId } from "../../../core/backend/results.ts";
+import { generateId } from "../../../core/backend/results.ts";
 import { failing } from "../commands/failure.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { define, meaningOf, run, toNumber } from "../commands/script.ts";
@@ -123,7 +123,7 @@ let callCount = 0;
 export const debouncing: Feature = (redis) => ({
   debouncer: {
     join(key, waitMs) {
-      processId ??= drawId();
+      processId ??= generateId();
       const args = [String(waitMs), processId, String(++callCount)] as const;
       return run(redis, JOIN_BURST, [derivedKey(redis, key, "burst")], args)
         .catch(failing("debounce", key, redis));

@@ -15,7 +15,7 @@ import {
 import { LockBackendError } from "../../../core/common/errors.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import {
-  drewToken,
+  hasFencingToken,
   OWNER_LENGTH,
   permitsOf,
 } from "../../../core/common/owners.ts";
@@ -131,7 +131,7 @@ function toEntry(answer: readonly unknown[]): Entry {
     return ms >= 0 ? ms : undefined;
   };
   // A token is the time at which it was drawn, unless the clock was set back since.
-  const drawnMs = found !== undefined && drewToken(found) && fencingToken
+  const drawnMs = found !== undefined && hasFencingToken(found) && fencingToken
     ? since(fencingToken)
     : -1;
   const holders = found === SEVERAL

@@ -9,7 +9,7 @@
  * among themselves.
  */
 
-import { mayBeDouble } from "../clients/adapter.ts";
+import { mayBeTestDouble } from "../clients/adapter.ts";
 import type { Feature } from "../feature.ts";
 import { leftoversOf } from "../recovery/leftovers.ts";
 import {
@@ -23,7 +23,7 @@ import { tokenRaising } from "./fencing.ts";
 export const membership: Feature = (redis, backend) => {
   const fencing = tokenRaising(redis, backend);
   // A client that may be a test double gets no queue, so it has no watchers either.
-  if (mayBeDouble(redis)) return fencing;
+  if (mayBeTestDouble(redis)) return fencing;
   return {
     ...fencing,
     acquireInTurn,

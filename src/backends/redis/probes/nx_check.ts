@@ -6,7 +6,7 @@
  * second `SET … NX` once.
  */
 
-import { drawOwner } from "../../../core/common/owners.ts";
+import { generateOwner } from "../../../core/common/owners.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
 import { derivedKey } from "../commands/keys.ts";
@@ -40,8 +40,8 @@ async function attempt(
   isLast = false,
 ): Promise<Proof> {
   // The name looks like that of a derived key, so listings don't show it.
-  const trial = `${key}:{${drawOwner()}}:seen`;
-  const owner = drawOwner();
+  const trial = `${key}:{${generateOwner()}}:seen`;
+  const owner = generateOwner();
   const set = async (owner: string) => {
     const reply = await redis.setIfAbsent(trial, owner, "PX", TRIAL_MS);
     noteProgress(redis);
@@ -56,7 +56,7 @@ async function attempt(
   const isOurs = inText(first) === "OK" ||
     first === null && await holderOf(redis, trial) === owner;
   if (!isOurs) return { reply: first };
-  const second = await set(drawOwner());
+  const second = await set(generateOwner());
   const leftMs = await remove(redis, trial, owner);
   if (second !== null && second !== undefined) {
     // The key may have expired between the two SETs, or the server may have lost it.

@@ -15,7 +15,11 @@ import type { Claim, Hold } from "../../../core/backend/backend.ts";
 import { HOLD_UP_MS } from "../../../core/backend/clean_ups.ts";
 import { mapKeyOf } from "../../../core/common/map_key.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
-import { drewToken, hasInbox, permitsOf } from "../../../core/common/owners.ts";
+import {
+  hasFencingToken,
+  hasInbox,
+  permitsOf,
+} from "../../../core/common/owners.ts";
 import { systemClock, within } from "../../../core/util/clock.ts";
 import { perObject } from "../../../core/util/per_object.ts";
 import { CleanUps } from "../../shared/clean_up.ts";
@@ -261,7 +265,7 @@ async function find(
 function memberFor({ key, owner }: Hold): string {
   const lease = leaseIn(owner);
   if (lease === undefined || !hasInbox(owner)) return "";
-  const fencing = drewToken(owner);
+  const fencing = hasFencingToken(owner);
   return memberOf({ key, owner, ttlMs: lease.leaseMs, fencing });
 }
 

@@ -10,7 +10,7 @@ import { mapKeyOf } from "../../../core/common/map_key.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 import { perObject } from "../../../core/util/per_object.ts";
-import { mayBeDouble, type RedisAdapter } from "../clients/adapter.ts";
+import { mayBeTestDouble, type RedisAdapter } from "../clients/adapter.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { define, run } from "../commands/script.ts";
 import { SEVERAL } from "./queue.ts";
@@ -106,7 +106,7 @@ export class HoldNotes {
 
 /** Returns the notes of a client, or `undefined` if it may be a test double. */
 export const notesOf = perObject((redis: RedisAdapter) =>
-  mayBeDouble(redis) ? undefined : new HoldNotes(redis)
+  mayBeTestDouble(redis) ? undefined : new HoldNotes(redis)
 );
 
 function nameOf({ key, owner }: Hold): string {

@@ -22,7 +22,7 @@ import {
 export function toRelease(reply: unknown): Release {
   if (!Array.isArray(reply)) return { verdict: toVerdict(reply) };
   const verdict = toVerdict(reply[0]);
-  const next = reply[1] ? toAnswer(String(reply[1])) : undefined;
+  const next = reply[1] ? parseQueueReply(String(reply[1])) : undefined;
   const notifications: Notification[] = [];
   for (let i = 2; i < reply.length; i++) {
     const message = toMessage(String(reply[i]));
@@ -40,7 +40,7 @@ export function toRelease(reply: unknown): Release {
  * - `0 <left> <s> <µs> <ticket> <position> <flags>`: the lock is taken. Flag 1 means that another
  *   library holds it, and flag 2 that the request had been dropped from the queue.
  */
-export function toAnswer(text: string): QueueGrant | QueuePosition {
+export function parseQueueReply(text: string): QueueGrant | QueuePosition {
   const fields = text.split(" ");
   const leftMs = toLeftMs(fields[1]);
   const kind = meaningOf(fields[0], KINDS);

@@ -30,18 +30,18 @@ export function simpleLock(flaw: Flaw = {}): Library {
       return Promise.resolve(async ({ key, leaseMs, waitMs }, work) => {
         const owner = crypto.randomUUID();
         const deadline = performance.now() + waitMs;
-        let askedAt: number;
+        let sentAt: number;
         for (;;) {
-          askedAt = performance.now();
+          sentAt = performance.now();
           const reply = flaw.noExpiry
             ? await client.set(key, owner, "NX")
             : await client.set(key, owner, "PX", leaseMs, "NX");
           if (reply === "OK") break;
-          if (askedAt > deadline) throw new Error("Not acquired");
+          if (sentAt > deadline) throw new Error("Not acquired");
           await new Promise((done) => setTimeout(done, 20));
         }
         const isHeld = () =>
-          flaw.noClock === true || performance.now() < askedAt + leaseMs * 0.95;
+          flaw.noClock === true || performance.now() < sentAt + leaseMs * 0.95;
         try {
           await work({ isHeld });
         } finally {

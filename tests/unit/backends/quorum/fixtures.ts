@@ -68,7 +68,7 @@ export class Quorum {
 
   /** What was asked of each server since the last look. */
   asked(): string[] {
-    return this.servers.map(({ asked }) => asked.splice(0).join(" "));
+    return this.servers.map(({ calls }) => calls.splice(0).join(" "));
   }
 }
 

@@ -16,7 +16,7 @@ import type { RedisAdapter } from "../../../../src/backends/redis/clients/adapte
 import { toMessage } from "../../../../src/backends/redis/scripts/queue_replies.ts";
 import { everything } from "../../../../src/connect.ts";
 import { batchesOf } from "../../../../src/core/backend/batches.ts";
-import { drawOwner } from "../../../../src/core/common/owners.ts";
+import { generateOwner } from "../../../../src/core/common/owners.ts";
 import { testInFakeTime } from "../../../support/fake_time.ts";
 import { often, pick, spoil, spoilText } from "../../../support/spoil.ts";
 import { test } from "../../../support/test.ts";
@@ -211,7 +211,7 @@ const key = "lock:report";
 const hold = { key, owner: OWNER };
 const claim = { ...hold, ttlMs: 20_000 };
 const request = { ...claim, fencing: true };
-const plain = { ...claim, owner: drawOwner() };
+const plain = { ...claim, owner: generateOwner() };
 const POSITION = "0 5000 1797829945 725772 1797829945725772 3 1";
 const ID = "5752d993abb0e548f2112c3762a76749";
 

@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import type { RedisAdapter } from "../../../../src/backends/redis/clients/adapter.ts";
 import { command } from "../../../../src/backends/redis/clients/command.ts";
 import { extend, shorten } from "../../../../src/backends/redis/leases.ts";
-import { drawOwner } from "../../../../src/core/common/owners.ts";
+import { generateOwner } from "../../../../src/core/common/owners.ts";
 import { testInFakeTime } from "../../../support/fake_time.ts";
 import { test } from "../../../support/test.ts";
 
@@ -17,7 +17,7 @@ testInFakeTime(
         : Promise.reject(new Error("timed out"))
     );
     const cluster = { ...port, isCluster: true };
-    const owner = drawOwner(undefined, undefined, false, 2);
+    const owner = generateOwner(undefined, undefined, false, 2);
     assertEquals(await extend(cluster, [{ key: "k", owner, ttlMs: 9_000 }]), [
       "done",
     ]);

@@ -12,7 +12,7 @@ import type {
   QueueListener,
   ServerQueue,
 } from "../../../../src/core/backend/server_queue.ts";
-import { drawOwner } from "../../../../src/core/common/owners.ts";
+import { generateOwner } from "../../../../src/core/common/owners.ts";
 import { installFakeTime, testInFakeTime } from "../../../support/fake_time.ts";
 import { test } from "../../../support/test.ts";
 import { until } from "../../../support/until.ts";
@@ -187,7 +187,12 @@ testInFakeTime(
     const opening = queue.subscribe(noting(told));
     it.listener!.onReady();
     await opening;
-    const request = { key: "k", owner: drawOwner(), ttlMs: 1_000, ticket: 5 };
+    const request = {
+      key: "k",
+      owner: generateOwner(),
+      ttlMs: 1_000,
+      ticket: 5,
+    };
     const ask = () => queue.enqueue([{ ...request, fencing: false }]);
     await ask();
     assertEquals(it.channels.length, 1, "as after any cut");
@@ -219,7 +224,7 @@ testInFakeTime(
     const { onReady, onMessage } = it.listener!;
     onReady();
     await opening;
-    const owner = drawOwner();
+    const owner = generateOwner();
     const request = {
       key: "k",
       owner,
@@ -261,12 +266,12 @@ testInFakeTime(
     for (let cuts = 0; cuts < 6; cuts++) {
       it.listener!.onCut();
       it.listener!.onReady();
-      await queue.enqueue([{ ...request, owner: drawOwner() }]);
+      await queue.enqueue([{ ...request, owner: generateOwner() }]);
     }
     // By the name that it has now that it is back, it is new to the server.
-    const replaces = { ...request, owner: drawOwner() };
+    const replaces = { ...request, owner: generateOwner() };
     for (let times = 0; times < 6; times++) {
-      await queue.enqueue([{ ...request, owner: drawOwner(), replaces }]);
+      await queue.enqueue([{ ...request, owner: generateOwner(), replaces }]);
     }
     assertEquals(it.channels.length, 1);
     assert(queue.inbox !== undefined);
@@ -282,7 +287,7 @@ testInFakeTime(
   "requests that were dropped together count as one loss",
   async () => {
     const { it, queue } = await queueAnswering("0 30000 1 0 5 1 2");
-    const ask = () => queue.enqueue([requestOf(drawOwner())]);
+    const ask = () => queue.enqueue([requestOf(generateOwner())]);
     await queue.prepare("k");
     await Promise.all(Array.from({ length: 5 }, ask));
     assertEquals([it.channels.length, queue.isSubscribed], [1, true]);
@@ -295,7 +300,7 @@ testInFakeTime(
   async () => {
     const { it, queue } = await queueAnswering("0 30000 1 0 5 1 0");
     const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
-    const ask = () => queue.enqueue([{ ...request, owner: drawOwner() }]);
+    const ask = () => queue.enqueue([{ ...request, owner: generateOwner() }]);
     it.listener!.onCut();
     await until("it polls", () => queue.inbox === undefined);
     await ask();
@@ -316,15 +321,15 @@ testInFakeTime(
     // It was granted before, and a notification should have come.
     const { it, queue } = await queueAnswering("2 30000 -");
     const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
-    const replaces = { ...request, owner: drawOwner() };
-    await queue.enqueue([{ ...request, owner: drawOwner(), replaces }]);
+    const replaces = { ...request, owner: generateOwner() };
+    await queue.enqueue([{ ...request, owner: generateOwner(), replaces }]);
     // This one was heard, and led to the question.
-    const owner = drawOwner();
+    const owner = generateOwner();
     it.listener!.onMessage(`turn 1000 1 0 - ${owner}`);
     await queue.enqueue([{ ...request, owner }]);
     await new Promise((done) => setTimeout(done, 300));
     assertEquals(it.channels.length, 1, "both were notified");
-    await queue.enqueue([{ ...request, owner: drawOwner() }]);
+    await queue.enqueue([{ ...request, owner: generateOwner() }]);
     await until("it subscribes anew", () => it.channels.length === 2);
     queue.unsubscribe();
   },
@@ -419,12 +424,12 @@ for (const [server, queueFor] of Object.entries(granting)) {
     `the reply to a release on ${server} counts as the notification`,
     async () => {
       const { it, port } = listening();
-      const owner = drawOwner();
+      const owner = generateOwner();
       const queue = queueFor(port, owner);
       const opening = queue.subscribe(noting([]));
       it.listener!.onReady();
       await opening;
-      await queue.release({ key: "k", owner: drawOwner() }, undefined);
+      await queue.release({ key: "k", owner: generateOwner() }, undefined);
       await queue.enqueue([requestOf(owner)]);
       await afterOneIsMissed();
       queue.unsubscribe!();

@@ -6,7 +6,7 @@ import {
   leaseIn,
 } from "../../../../src/core/common/owner_lease.ts";
 import {
-  drawOwner,
+  generateOwner,
   labelOf,
   permitsOf,
   successorOf,
@@ -17,7 +17,7 @@ test("an owner carries its lease, and has the form of version 0.1", () => {
   const leases = [[1, false], [30_000, true], [268_435_455, false]] as const;
   for (const [leaseMs, autoExtend] of leases) {
     const lease = leaseDigits(leaseMs, autoExtend);
-    const owner = drawOwner("web-3", "f39c", true, 3, lease);
+    const owner = generateOwner("web-3", "f39c", true, 3, lease);
     assertMatch(owner, /^[0-9a-f]{32}@f39c#&3:web-3$/);
     assertEquals(leaseIn(owner), { leaseMs, autoExtend });
     assertEquals([labelOf(owner), permitsOf(owner)], ["web-3", 3]);
@@ -30,8 +30,8 @@ test("an owner carries its lease, and has the form of version 0.1", () => {
 test("no lease is read from an owner of version 0.1, or if it was too long to encode", () => {
   assertEquals(leaseDigits(268_435_456, true), "");
   const owners = [
-    drawOwner(),
-    drawOwner("a", undefined, false, 0, leaseDigits(2 ** 40, false)),
+    generateOwner(),
+    generateOwner("a", undefined, false, 0, leaseDigits(2 ** 40, false)),
     "5752d993abb0e548f2112c3762a76749@f39c4d5db88d1635#&3:worker 7",
     "1",
   ];
@@ -42,7 +42,7 @@ test("owners with a lease differ", () => {
   const lease = leaseDigits(30_000, true);
   const drawn = Array.from(
     { length: 1_000 },
-    () => drawOwner(undefined, undefined, false, 0, lease),
+    () => generateOwner(undefined, undefined, false, 0, lease),
   );
   assertEquals(new Set(drawn).size, drawn.length);
 });

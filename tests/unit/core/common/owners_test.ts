@@ -8,8 +8,8 @@ import {
   leaseIn,
 } from "../../../../src/core/common/owner_lease.ts";
 import {
-  drawOwner,
-  drewToken,
+  generateOwner,
+  hasFencingToken,
   isOurs,
   labelOf,
   permitsOf,
@@ -30,11 +30,11 @@ for (const byMs of [1_000, -1_000]) {
       return array;
     };
     try {
-      while (draws === 0) drawOwner();
-      drawOwner();
+      while (draws === 0) generateOwner();
+      generateOwner();
       assertEquals(draws, 1);
       wall += byMs;
-      drawOwner();
+      generateOwner();
       assertEquals(draws, 2);
     } finally {
       Date.now = now;
@@ -56,14 +56,14 @@ often("the fields of an owner can be read back", (random) => {
   const permits = pick([0, 1, 3, 1_000, Infinity], random);
   const ttlMs = pick([1, 20_000, 10 ** 9], random);
   const lease = leaseDigits(ttlMs, isFenced);
-  const owner = drawOwner(label, inbox, isFenced, permits, lease);
+  const owner = generateOwner(label, inbox, isFenced, permits, lease);
   assert(isOurs(owner));
   const told = lease === ""
     ? undefined
     : { leaseMs: ttlMs, autoExtend: isFenced };
   assertEquals(leaseIn(owner), told);
   assertEquals(
-    [labelOf(owner), drewToken(owner), permitsOf(owner)],
+    [labelOf(owner), hasFencingToken(owner), permitsOf(owner)],
     [label, isFenced, permits],
   );
 });
@@ -77,7 +77,7 @@ often(
     assert(["string", "undefined"].includes(typeof labelOf(owner)));
     assert(permitsOf(owner) >= 0, `${permitsOf(owner)} permits`);
     if (!isOurs(owner)) {
-      assertEquals([labelOf(owner), drewToken(owner), permitsOf(owner)], [
+      assertEquals([labelOf(owner), hasFencingToken(owner), permitsOf(owner)], [
         undefined,
         false,
         0,

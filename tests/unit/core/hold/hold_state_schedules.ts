@@ -18,6 +18,7 @@ import {
   type HoldEvent,
   newExtension,
 } from "../../../../src/core/hold/hold_events.ts";
+import { seededRandom } from "../../../support/random.ts";
 
 const STEPS = 12;
 const silence = new LockBackendError("k", "no answer");
@@ -31,16 +32,6 @@ export interface Outcome {
   readonly heldMs: number;
 }
 
-/** A small generator with a seed (mulberry32). */
-function randomFrom(seed: number): () => number {
-  return () => {
-    seed = (seed + 0x6d2b79f5) | 0;
-    let t = Math.imul(seed ^ (seed >>> 15), 1 | seed);
-    t = (t + Math.imul(t ^ (t >>> 7), 61 | t)) ^ t;
-    return ((t ^ (t >>> 14)) >>> 0) / 4_294_967_296;
-  };
-}
-
 /**
  * Runs the schedule of that number.
  *
@@ -48,7 +39,7 @@ function randomFrom(seed: number): () => number {
  * @throws {Error} A guarantee was broken.
  */
 export function runSchedule(seed: number, play: typeof step = step): Outcome {
-  const random = randomFrom(seed);
+  const random = seededRandom(seed);
   const upTo = (max: number) => random() * max;
   /** The true time in milliseconds. */
   let time = 0;
@@ -76,11 +67,11 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
     maxHoldMs: !isCalm && random() < 0.2 ? upTo(2_000) : Infinity,
     graceMs: !isCalm && random() < 0.3 ? upTo(ttlMs / 2) : 0,
   };
-  const asked = at();
+  const sentAt = at();
   time += upTo(30);
   server.endsAt = time + ttlMs;
   time += upTo(30);
-  const lock = newHoldState({ asked, ms: ttlMs }, ttlMs, terms);
+  const lock = newHoldState({ sentAt, ms: ttlMs }, ttlMs, terms);
   const wasForced = { at: Infinity };
   let losses = 0;
   let heldMs = 0;
@@ -106,12 +97,12 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
       case "extend":
         if (wasOver) fail("extended after its end");
         return extend(effect.extension);
-      case "ask":
+      case "inquire":
         return send(
           () => standing(),
-          (answer) =>
-            feed({ type: "answered", question: effect.question, answer }),
-          () => feed({ type: "question failed", error: silence }),
+          (standing) =>
+            feed({ type: "inquired", inquiry: effect.inquiry, standing }),
+          () => feed({ type: "inquiry failed", error: silence }),
         );
     }
   }
@@ -234,7 +225,9 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
     due.length = 0;
     const { length } = due;
     const mute: typeof step = (...args) =>
-      play(...args).filter(({ type }) => type !== "extend" && type !== "ask");
+      play(...args).filter(({ type }) =>
+        type !== "extend" && type !== "inquire"
+      );
     for (let i = 0; i < 60 && lock.state !== "lost"; i++) {
       time += 50;
       for (const effect of mute(lock, { type: "tick" }, at())) {

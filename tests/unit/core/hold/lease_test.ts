@@ -18,7 +18,7 @@ const table: readonly [
   state: LeaseState,
   leftMs: number,
 ][] = [
-  ["just asked for", 0, 0, "valid", 9_898],
+  ["just sentAt for", 0, 0, "valid", 9_898],
   ["a while ago", 3_000, 3_000, "valid", 6_898],
   ["just before its end", 9_897, 9_897, "valid", 1],
   ["at its end", 9_898, 9_898, "expired", 0],
@@ -36,9 +36,9 @@ const table: readonly [
 
 for (const [what, passedMs, passedByWallMs, state, leftMs] of table) {
   test(`a lease is ${state}: ${what}`, () => {
-    const asked = { now: 500, wall: Date.UTC(2030, 0, 1) };
-    const at = { now: 500 + passedMs, wall: asked.wall + passedByWallMs };
-    assertEquals(leaseStatus({ asked, ms: 10_000 }, at), { state, leftMs });
+    const sentAt = { now: 500, wall: Date.UTC(2030, 0, 1) };
+    const at = { now: 500 + passedMs, wall: sentAt.wall + passedByWallMs };
+    assertEquals(leaseStatus({ sentAt, ms: 10_000 }, at), { state, leftMs });
   });
 }
 

@@ -108,8 +108,8 @@ test("an old refusal does not count while the next request waits in the client",
 test("a command is not overtaken by those for another master", () => {
   const backlog = new Backlog();
   const [first, second, third] = [backlog.add(), backlog.add(), backlog.add()];
-  backlog.answer(first, 0, "slow");
-  backlog.answer(third, 0, "quick");
+  backlog.recordReply(first, 0, "slow");
+  backlog.recordReply(third, 0, "quick");
   assertEquals(backlog.has(second, 0, "slow"), true);
   // As after a failover.
   assertEquals(backlog.has(second, 0, "quick"), false);

@@ -12,8 +12,8 @@ import { pause } from "../../../../src/core/util/clock.ts";
 import { Overtime } from "../../../../src/core/wait/overtime.ts";
 import { driverOf } from "../../../../src/core/wait/queue_driver.ts";
 import { FakeClock } from "../../../support/fake_clock.ts";
-import { randomOf } from "../../../support/queue_world.ts";
 import { test } from "../../../support/test.ts";
+import { seededRandom } from "../../../support/random.ts";
 
 const SEED = 1;
 const ROUND_TRIP_MS = 40;
@@ -37,7 +37,7 @@ function distant(clock: FakeClock): Backend {
   const { onNotified } = driver;
   driver.onNotified = (it) =>
     void way().then(() => onNotified.call(driver, it));
-  driver.random = randomOf(SEED);
+  driver.random = seededRandom(SEED);
   return on;
 }
 
@@ -95,14 +95,14 @@ test("waiters give up on time again after the overload", async () => {
 });
 
 test(`few waiters get the same overtime, even if there is little room for it (seed ${SEED})`, () => {
-  const overtime = new Overtime(randomOf(SEED));
+  const overtime = new Overtime(seededRandom(SEED));
   overtime.roundTripMs = 100;
   for (const owner of ["a", "b"]) {
     overtime.noteGrant("k", { owner, state: "over", requests: {} } as never, 0);
   }
   const waiters = Array.from(
     { length: 1_000 },
-    () => ({ deadline: 0, waitMs: 200, answerMs: 4_000 }),
+    () => ({ deadline: 0, waitMs: 200, replyMs: 4_000 }),
   );
   overtime.allow({ key: "k", waiters } as never, 0);
   const deadlines = waiters.map(({ deadline }) => deadline);

@@ -5,10 +5,10 @@ import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { driverOf } from "../../../../src/core/wait/queue_driver.ts";
 import {
-  goesAlong,
   leaseOf,
   pauseMs,
   type QueueEntry,
+  shouldPollEarly,
 } from "../../../../src/core/wait/queue_entry.ts";
 import { FakeClock } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
@@ -22,8 +22,8 @@ test("a waiter polls often enough to find its grant before that expires", () => 
 });
 
 test("a request that the server had dropped trusts no notification, whatever its time is", () => {
-  const askedAt = { now: 1_000, wall: 1_000 };
-  const entry = { answered: { askedAt, serverTime: 5_000 } } as QueueEntry;
+  const sentAt = { now: 1_000, wall: 1_000 };
+  const entry = { lastReply: { sentAt, serverTime: 5_000 } } as QueueEntry;
   // It may be of a grant that has expired, before the clock of the server was set back.
   const notification = { leftMs: 800, serverTime: 5_020 };
   assert(leaseOf(entry, notification, 1_060));
@@ -62,11 +62,11 @@ test("a request that got no reply for a whole lease trusts no notification", asy
 test("a request without a reply is not repeated just because others ask", () => {
   const entry = {
     isNotifiable: true,
-    answered: {},
-    nextAskAt: 100,
+    lastReply: {},
+    nextPollAt: 100,
     requests: {},
   };
-  assertEquals(goesAlong(entry as never, 0), true);
+  assertEquals(shouldPollEarly(entry as never, 0), true);
   const requests = { pendingReply: Promise.resolve() };
-  assertEquals(goesAlong({ ...entry, requests } as never, 0), false);
+  assertEquals(shouldPollEarly({ ...entry, requests } as never, 0), false);
 });

@@ -38,7 +38,7 @@ function begin(changes: {
     step(queue, event, now, process);
   const join = (now: number, waiter: Partial<Waiter> = {}) => {
     const joined = {
-      ...{ ttlMs: TTL_MS, deadline: Infinity, answerMs: 1_000, localTurns: 16 },
+      ...{ ttlMs: TTL_MS, deadline: Infinity, replyMs: 1_000, localTurns: 16 },
       ...waiter,
     };
     return { waiter: joined, did: feed(now, { type: "join", waiter: joined }) };
@@ -48,12 +48,12 @@ function begin(changes: {
     const entry = queue.entry!;
     entry.requests.begin(at(now));
     return feed(now, {
-      ...{ type: "queued", entry, askedAt: at(now), serverTime },
+      ...{ type: "queued", entry, sentAt: at(now), serverTime },
       ...{ ticket: 7, position: 1, retryAfterMs: leftMs, isExternal: false },
     });
   };
   const granted = (now: number, entry = queue.entry!, asked = now) =>
-    feed(now, { type: "granted", entry, askedAt: at(asked), leftMs: TTL_MS });
+    feed(now, { type: "granted", entry, sentAt: at(asked), leftMs: TTL_MS });
   const notified = (now: number, leftMs = TTL_MS, serverTime = 5e6 + now) =>
     feed(now, {
       type: "notified",
@@ -77,11 +77,11 @@ function only<Type extends QueueEffect<Waiter>["type"]>(
 
 test("the first waiter of a quiet process makes a plain attempt, and then waits", () => {
   const { queue, join, feed } = begin({ isQuiet: () => true });
-  const { entry } = only(join(0).did, "ask");
+  const { entry } = only(join(0).did, "request");
   assert(entry.isPlain);
   const { owner } = entry;
   const refused = { type: "refused", entry, retryAfterMs: 9_000 } as const;
-  assertStrictEquals(only(feed(1, refused), "ask").entry, entry);
+  assertStrictEquals(only(feed(1, refused), "request").entry, entry);
   assert(!entry.isPlain);
   assert(entry.owner !== owner, "the backend may release it by that owner");
   assertStrictEquals(queue.entry, entry);
@@ -89,7 +89,7 @@ test("the first waiter of a quiet process makes a plain attempt, and then waits"
 
 test("a plain attempt without a reply is given up for a request of another owner", () => {
   const { queue, join, feed, granted } = begin({ isQuiet: () => true });
-  const { entry } = only(join(0).did, "ask");
+  const { entry } = only(join(0).did, "request");
   entry.requests.begin(at(0));
   const { owner } = entry;
   assertEquals(feed(1, { type: "resync" }), [], "its answer is to come");
@@ -97,7 +97,7 @@ test("a plain attempt without a reply is given up for a request of another owner
   assert(withdrawn.type === "withdraw" && withdrawn.entry === entry);
   assert(entry.isPlain, "it is in no queue");
   const request = queue.entry!;
-  assert(asked.type === "ask" && asked.entry === request);
+  assert(asked.type === "request" && asked.entry === request);
   assert(!request.isPlain && request.owner !== owner);
   feed(1_300, { type: "refused", entry, retryAfterMs: 9_000 });
   assertStrictEquals(queue.entry, request);
@@ -112,7 +112,7 @@ test("a grant goes to the first waiter, with its full lease", () => {
   assertEquals(second.did, []);
   const { lease, ...effect } = only(granted(2), "grant");
   assertStrictEquals(effect.waiter, waiter);
-  assertEquals([lease.ms, lease.askedAt.now], [TTL_MS, 2]);
+  assertEquals([lease.ms, lease.sentAt.now], [TTL_MS, 2]);
 });
 
 test("a queued waiter asks again at the end of the lease, or after 1.2 s", () => {
@@ -122,7 +122,7 @@ test("a queued waiter asks again at the end of the lease, or after 1.2 s", () =>
     assertEquals(queued(0, leftMs), []);
     assertEquals(queue.dueAt, dueAt);
     assertEquals(feed(dueAt - 1, { type: "tick" }), []);
-    only(feed(dueAt, { type: "tick" }), "ask");
+    only(feed(dueAt, { type: "tick" }), "request");
   }
 });
 
@@ -132,7 +132,7 @@ test("a notification counts from the last request", () => {
   queued(100);
   // Granted half a second after the question, and heard of another half later.
   const { lease } = only(notified(1_100, TTL_MS, 5e6 + 600), "grant");
-  assertEquals([lease.askedAt.now, lease.ms], [100, TTL_MS]);
+  assertEquals([lease.sentAt.now, lease.ms], [100, TTL_MS]);
 });
 
 test("a notification that may be out of date is verified by a request", () => {
@@ -147,7 +147,7 @@ test("a notification that may be out of date is verified by a request", () => {
     join(0);
     queued(100);
     const did = types(notified(now, leftMs, 5e6 + time));
-    assertEquals(did, ["ask"], why);
+    assertEquals(did, ["request"], why);
     assertEquals(queue.entry!.state, "wanted", why);
   }
 });
@@ -156,23 +156,23 @@ test("a reply that took longer than its lease grants nothing", () => {
   const { queue, join, feed } = begin();
   join(0, { ttlMs: 50 });
   const entry = queue.entry!;
-  const late = { type: "granted", entry, askedAt: at(0), leftMs: 50 } as const;
+  const late = { type: "granted", entry, sentAt: at(0), leftMs: 50 } as const;
   assertEquals(feed(60, late), []);
   assertEquals(queue.waiters.length, 1);
-  only(feed(160, { type: "tick" }), "ask");
+  only(feed(160, { type: "tick" }), "request");
 });
 
 test("a grant with little of its lease left is renewed first, but only once", () => {
   const { queue, join, feed } = begin();
   join(0);
   const entry = queue.entry!;
-  const granted = (askedAt: number) =>
-    ({ type: "granted", entry, askedAt: at(askedAt), leftMs: TTL_MS }) as const;
-  only(feed(9_000, granted(0)), "ask");
+  const granted = (sentAt: number) =>
+    ({ type: "granted", entry, sentAt: at(sentAt), leftMs: TTL_MS }) as const;
+  only(feed(9_000, granted(0)), "request");
   // Another old answer says no more than the first.
   assertEquals(feed(9_001, granted(1_200)), []);
   const { lease } = only(feed(15_000, granted(9_000)), "grant");
-  assertEquals(lease.askedAt.now, 9_000);
+  assertEquals(lease.sentAt.now, 9_000);
 });
 
 /** One holder, and another who waits for it here. */
@@ -181,7 +181,7 @@ function held(ttlMs = TTL_MS, waiter: Partial<Waiter> = {}) {
   it.join(0, { ttlMs });
   const entry = it.queue.entry!;
   entry.requests.begin(at(0));
-  const grant = { type: "granted", entry, askedAt: at(0), leftMs: ttlMs };
+  const grant = { type: "granted", entry, sentAt: at(0), leftMs: ttlMs };
   const { lease } = only(it.feed(0, grant as QueueEvent<Waiter>), "grant");
   it.join(1, { ttlMs, ...waiter });
   const release = (now: number, isLeaseKnown = true) =>
@@ -228,10 +228,10 @@ test("a former holder's release ends no later window", () => {
   join(0);
   const former = { ...queue.entry! } as QueueEntry;
   feed(0, {
-    ...{ type: "granted", entry: queue.entry!, askedAt: at(0), leftMs: TTL_MS },
+    ...{ type: "granted", entry: queue.entry!, sentAt: at(0), leftMs: TTL_MS },
   });
   join(1);
-  const lease = { entry: former, askedAt: at(0), ms: TTL_MS };
+  const lease = { entry: former, sentAt: at(0), ms: TTL_MS };
   only(feed(2, { type: "released", entry: former, lease }), "release");
   assert(queue.window !== undefined);
 });
@@ -240,12 +240,12 @@ test("a waiter behind a longer local hold joins the queue after 15 ms", () => {
   const { feed, queue } = held();
   assertEquals(queue.dueAt, 15);
   assertEquals(feed(14, { type: "tick" }), []);
-  only(feed(15, { type: "tick" }), "ask");
+  only(feed(15, { type: "tick" }), "request");
 });
 
 test("a detached lock is not passed to the next waiter", () => {
   const { feed, entry, release } = held();
-  only(feed(2, { type: "detached", entry }), "ask");
+  only(feed(2, { type: "detached", entry }), "request");
   only(release(3), "release");
 });
 
@@ -280,7 +280,7 @@ test("a waiter whose time is up gets the last refusal or error", () => {
   const other = begin();
   other.join(0, { deadline: 500 });
   const entry = other.queue.entry!;
-  other.feed(10, { type: "failed", entry, error, mayPass: true });
+  other.feed(10, { type: "failed", entry, error, isRetryable: true });
   const failed = only(other.feed(500, { type: "tick" }).slice(0, 1), "fail");
   assertStrictEquals(failed.error, error);
   assertEquals(waiter.deadline, 500);
@@ -305,8 +305,8 @@ test("a refusal counts also for an entry that was replaced meanwhile", () => {
     isNotifiable: false,
     isQuiet: () => true,
   });
-  const { waiter, did } = join(0, { deadline: 50, answerMs: 4_000 });
-  const { entry } = only(did, "ask");
+  const { waiter, did } = join(0, { deadline: 50, replyMs: 4_000 });
+  const { entry } = only(did, "request");
   assertEquals(feed(50, { type: "tick" }), []);
   // The subscription is ready, so that another owner is to be notified.
   process.isNotifiable = true;
@@ -327,9 +327,11 @@ test("a refusal counts also for an entry that was replaced meanwhile", () => {
 
 test("a refusal counts for nothing once the server has become unresponsive", () => {
   const { feed, join, queued } = begin();
-  join(0, { deadline: 6_000, answerMs: 0 });
+  join(0, { deadline: 6_000, replyMs: 0 });
   queued(0);
-  for (const now of [1_200, 2_400]) only(feed(now, { type: "tick" }), "ask");
+  for (const now of [1_200, 2_400]) {
+    only(feed(now, { type: "tick" }), "request");
+  }
   only(feed(6_000, { type: "tick" }).slice(0, 1), "fail");
 });
 
@@ -339,7 +341,7 @@ test("a permanent failure is reported to all waiters immediately", () => {
   join(0);
   join(0);
   const { entry } = queue;
-  const failed = { type: "failed", entry: entry!, error, mayPass: false };
+  const failed = { type: "failed", entry: entry!, error, isRetryable: false };
   const did = feed(5, failed as QueueEvent<Waiter>);
   assertEquals(types(did), ["fail", "fail"]);
   assertEquals(queue.entry, undefined);
@@ -350,8 +352,13 @@ test("failed requests don't delay the repeat of a request without a reply", () =
   const { queue, feed, join } = begin();
   join(0);
   for (let now = 0; now < 700; now += 100) {
-    feed(now, { type: "failed", entry: queue.entry!, error, mayPass: true });
-    only(feed(now + 100, { type: "tick" }), "ask");
+    feed(now, {
+      type: "failed",
+      entry: queue.entry!,
+      error,
+      isRetryable: true,
+    });
+    only(feed(now + 100, { type: "tick" }), "request");
   }
   assertEquals(queue.dueAt, 700 + 1_200);
 });
@@ -362,7 +369,7 @@ test("a request without a reply is repeated less and less often", () => {
   const asked: number[] = [];
   while (asked.length < 6) {
     const { dueAt } = queue;
-    only(feed(dueAt, { type: "tick" }), "ask");
+    only(feed(dueAt, { type: "tick" }), "request");
     asked.push(dueAt / 1_200);
   }
   assertEquals(asked, [1, 3, 7, 15, 31, 47]);
@@ -374,12 +381,12 @@ test("a process that can't be notified polls, and keeps its position", () => {
   const former = queue.entry!;
   queued(0);
   process.isNotifiable = false;
-  const { entry } = only(feed(10, { type: "resync" }), "ask");
+  const { entry } = only(feed(10, { type: "resync" }), "request");
   assertEquals([former.state, entry.ticket], ["over", 7]);
   assertStrictEquals(entry.replaces, former);
   const pauses = Array.from({ length: 9 }, () => {
     queued(1_000);
-    return Math.round(queue.entry!.nextAskAt - 1_000);
+    return Math.round(queue.entry!.nextPollAt - 1_000);
   });
   assertEquals(pauses, [33, 42, 55, 71, 93, 120, 120, 120, 120]);
 });
@@ -389,11 +396,14 @@ test("a request that has yet to replace another is not replaced itself", () => {
   join(0);
   queued(0);
   process.isNotifiable = false;
-  const { entry } = only(feed(10, { type: "resync" }), "ask");
+  const { entry } = only(feed(10, { type: "resync" }), "request");
   entry.requests.begin(at(0));
   process.isNotifiable = true;
-  assertStrictEquals(only(feed(20, { type: "resync" }), "ask").entry, entry);
-  const next = only(queued(30), "ask").entry;
+  assertStrictEquals(
+    only(feed(20, { type: "resync" }), "request").entry,
+    entry,
+  );
+  const next = only(queued(30), "request").entry;
   assertStrictEquals(next.replaces, entry);
   assertStrictEquals(queue.entry, next);
 });
@@ -404,14 +414,14 @@ test("a release does not enqueue a request that has yet to replace another", () 
   const { lease: { entry: held } } = only(granted(0), "grant");
   const { waiter } = join(1);
   join(1, { ttlMs: 500 });
-  only(feed(15, { type: "tick" }), "ask");
+  only(feed(15, { type: "tick" }), "request");
   queued(16);
-  const { entry } = only(feed(20, { type: "leave", waiter }), "ask");
+  const { entry } = only(feed(20, { type: "leave", waiter }), "request");
   entry.requests.begin(at(0));
   // The question had no answer, and the timer to repeat it is late.
-  const now = entry.nextAskAt;
+  const now = entry.nextPollAt;
   const did = feed(now, { type: "released", entry: held, lease: undefined });
-  assertEquals(types(did), ["release", "ask"]);
+  assertEquals(types(did), ["release", "request"]);
 });
 
 test("the request changes to the next waiter's ttl when the first leaves", () => {
@@ -419,7 +429,7 @@ test("the request changes to the next waiter's ttl when the first leaves", () =>
   const { waiter } = join(0);
   join(0, { ttlMs: 500 });
   queued(0);
-  only(feed(1, { type: "leave", waiter }), "ask");
+  only(feed(1, { type: "leave", waiter }), "request");
   assertEquals([queue.entry!.ttlMs, queue.entry!.ticket], [500, 7]);
 });
 
@@ -427,7 +437,7 @@ test("a lock that another library holds is polled more often", () => {
   const { queue, feed, join } = begin();
   join(0);
   feed(0, {
-    ...{ type: "queued", entry: queue.entry!, askedAt: at(0), serverTime: 1 },
+    ...{ type: "queued", entry: queue.entry!, sentAt: at(0), serverTime: 1 },
     ...{ ticket: 7, position: 1, retryAfterMs: undefined, isExternal: true },
   });
   assertEquals(queue.dueAt, 150);
@@ -450,14 +460,14 @@ test("no plain attempt is made while the lease of a holder in this process lasts
     const { join, granted } = begin({ isQuiet: () => true });
     join(0);
     granted(0);
-    return only(join(now).did, "ask").entry.isPlain;
+    return only(join(now).did, "request").entry.isPlain;
   };
   assertEquals([30, TTL_MS].map(isPlainAt), [false, true]);
 });
 
 test("a waiter gives up on time, even if a tick has come before the first reply", () => {
   const { queue, join, feed } = begin({ isQuiet: () => true });
-  const { entry } = only(join(0, { deadline: 200 }).did, "ask");
+  const { entry } = only(join(0, { deadline: 200 }).did, "request");
   assertEquals(feed(100, { type: "tick" }), []);
   feed(120, { type: "refused", entry, retryAfterMs: 9_000 });
   assertEquals(queue.dueAt, 200);

@@ -5,13 +5,13 @@ import { assertEquals } from "@std/assert";
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
 import { Leftovers } from "../../../../../src/backends/redis/recovery/leftovers.ts";
 import { leaseDigits } from "../../../../../src/core/common/owner_lease.ts";
-import { drawOwner } from "../../../../../src/core/common/owners.ts";
+import { generateOwner } from "../../../../../src/core/common/owners.ts";
 import { settle } from "../../../../support/fake_clock.ts";
 import { testInFakeTime } from "../../../../support/fake_time.ts";
 import { test } from "../../../../support/test.ts";
 
 const ownerFor = (ttl: number) =>
-  drawOwner(undefined, undefined, false, 0, leaseDigits(ttl * 1_000, true));
+  generateOwner(undefined, undefined, false, 0, leaseDigits(ttl * 1_000, true));
 
 /** A server that has missed all releases. Each command waits for `before`. */
 function forgetful(

@@ -17,14 +17,14 @@ const RUNTIMES = join(ROOT, "tools", "runtimes");
 const windows = process.platform === "win32";
 
 /** What the tests, the examples and the tools import: gives their node_modules. */
-export async function bringPackages() {
+export async function installPackages() {
   const folder = join(ROOT, "tests");
   await install(folder, "the npm packages");
   return join(folder, "node_modules");
 }
 
 /** What builds the npm packages: gives the compiler's script. */
-export async function bringCompiler() {
+export async function installCompiler() {
   const script = join(ROOT, "node_modules", "typescript", "bin", "tsc");
   // Without scripts: one of them is the build, which asks for this.
   if (!existsSync(script)) {
@@ -34,12 +34,12 @@ export async function bringCompiler() {
 }
 
 /** The runtime of Cloudflare Workers. */
-export async function bringWorkerd() {
+export async function installWorkerd() {
   await install(join(ROOT, "tools", "workerd"), "Cloudflare's runtime");
 }
 
 /** What only the demo needs. */
-export async function bringDemoPackages() {
+export async function installDemoPackages() {
   await install(
     join(ROOT, "tools", "demo", "packages"),
     "a client and a compiler",
@@ -47,14 +47,14 @@ export async function bringDemoPackages() {
 }
 
 /** What only the benchmark needs: the peers, and a bundler. */
-export async function bringBenchPackages() {
+export async function installBenchPackages() {
   const folder = join(ROOT, "tools", "bench");
   await install(folder, "the benchmark's packages");
   return join(folder, "node_modules");
 }
 
 /** Deno, 2.9 or newer: before, its node:test lacks what the suites use. */
-export async function bringDeno() {
+export async function installDeno() {
   const found = await onPath("deno", [2, 9]);
   if (found) return found;
   await install(RUNTIMES, "Deno and Bun");
@@ -71,12 +71,12 @@ export async function bringDeno() {
  * Fills Deno's own cache of the npm packages. One import of any of them fetches
  * them all, which every process that finds the cache empty would do again.
  */
-export async function bringDenoPackages() {
-  await run(await bringDeno(), ["cache", "--frozen", "examples/cache.ts"]);
+export async function installDenoPackages() {
+  await run(await installDeno(), ["cache", "--frozen", "examples/cache.ts"]);
 }
 
 /** Bun, 1.4 or newer: before, clients do not reconnect well under it. */
-export async function bringBun() {
+export async function installBun() {
   const found = await onPath("bun", [1, 4]);
   if (found) return found;
   await install(RUNTIMES, "Deno and Bun");
@@ -91,7 +91,7 @@ export async function bringBun() {
 }
 
 /** A Redis-compatible server. */
-export async function bringRedis() {
+export async function installRedis() {
   const found = server();
   if (found) return found;
   // The tools alone: they hold the server, and start no service.
@@ -110,7 +110,7 @@ export async function bringRedis() {
 }
 
 /** Chromium, for the tests of the page. */
-export async function bringBrowser() {
+export async function installBrowser() {
   const found = browser();
   if (found) return found;
   if (which("apt-get")) await installByApt("chromium");
@@ -129,7 +129,7 @@ function browser() {
 }
 
 /** The programs of a PostgreSQL server: gives their folder. */
-export async function bringPostgres() {
+export async function installPostgres() {
   const found = postgresFolder();
   if (found) return found;
   if (which("apt-get")) {
@@ -155,7 +155,7 @@ export async function bringPostgres() {
 }
 
 /** Installs PgBouncer, for the tests of a pooler in transaction mode. */
-export async function bringPgBouncer() {
+export async function installPgBouncer() {
   if (findPgBouncer()) return;
   if (which("apt-get")) {
     await installByApt("pgbouncer");

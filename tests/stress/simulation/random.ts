@@ -1,31 +1,31 @@
 /** The random choices of a schedule. */
-import { randomBy } from "../../support/overlap.ts";
+import { seededRandom } from "../../support/random.ts";
 
 /** Choices that follow from a seed. */
-export class Dice {
+export class Random {
   /** A number from 0 to below 1. */
-  readonly random: () => number;
+  readonly next: () => number;
 
   readonly #features: Map<string, boolean>;
 
   constructor(seed: number, features: Map<string, boolean> = new Map()) {
     this.#features = features;
-    this.random = randomBy(seed);
+    this.next = seededRandom(seed);
   }
 
-  /** Other dice, whose choices do not depend on the later ones of these. */
-  fork(): Dice {
-    return new Dice(Math.floor(this.random() * 2 ** 31), this.#features);
+  /** Returns another generator, whose choices do not depend on the later ones of this one. */
+  fork(): Random {
+    return new Random(Math.floor(this.next() * 2 ** 31), this.#features);
   }
 
   /** `true` with that probability. */
   chance(probability: number): boolean {
-    return this.random() < probability;
+    return this.next() < probability;
   }
 
   /** One of `all`. */
   pick<T>(all: readonly T[]): T {
-    return all[Math.floor(this.random() * all.length)];
+    return all[Math.floor(this.next() * all.length)];
   }
 
   /**
@@ -52,6 +52,6 @@ export class Dice {
 
   /** A time from `least` to `most`. Each order of magnitude is as likely as the others. */
   span(least: number, most: number): number {
-    return least * (most / least) ** this.random();
+    return least * (most / least) ** this.next();
   }
 }

@@ -47,22 +47,22 @@ interface Pending extends Question {
   readonly resolve: (answer: Answer) => void;
 }
 
-const mastersOf = perObject(() => new Map<unknown, ReplicaQuestions>());
+const mastersOf = perObject(() => new Map<unknown, ReplicaQueries>());
 
 /** Queues a request for the replicas of `backend`, and resolves to its reply. */
-export function askReplicas(
+export function queryReplicas(
   backend: Backend,
   question: Question,
 ): Promise<Answer> {
   const masters = mastersOf(backend);
   const master = backend.masterOf?.(question.claims[0].key);
-  const questions = masters.get(master) ?? new ReplicaQuestions(backend);
+  const questions = masters.get(master) ?? new ReplicaQueries(backend);
   masters.set(master, questions);
   return questions.ask(question);
 }
 
 /** The requests for the replicas of one server. */
-class ReplicaQuestions {
+class ReplicaQueries {
   readonly #backend: Backend;
   readonly #isCluster: boolean;
   /** The requests that have not been sent yet, in their order of arrival. */
