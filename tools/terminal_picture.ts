@@ -35,7 +35,7 @@ try {
     const shell = `echo up; ${then}`;
     const args = ["run", "-v", key, "--label", label, "--", "sh", "-c", shell];
     const cli = lockCli(args, { env, isOpen: true });
-    await cli.says(/up|waiting/);
+    await cli.waitForOutput(/up|waiting/);
     return cli;
   };
   await using _ = await hold("deploy", "ci@web-3 pid 4711: deploy.sh", "cat");

@@ -9,7 +9,7 @@ export const EXIT = {
   /** The server can't be reached. */
   unavailable: 69,
   /** The output, such as the token of a lock, can't be written. */
-  unwritten: 74,
+  writeFailed: 74,
   /** The lock is taken. */
   taken: 75,
   /** The lock was lost while the command ran. */
@@ -32,7 +32,7 @@ export class Failure extends Error {
 }
 
 /** Ends the program because of wrong usage. */
-export function misused(message: string): never {
+export function failUsage(message: string): never {
   throw new Failure(EXIT.usage, message);
 }
 

@@ -2,32 +2,32 @@
 import { basename } from "node:path";
 
 import { completionFor } from "./arguments/completion.ts";
-import { EXIT, Failure, misused } from "./failure.ts";
+import { EXIT, Failure, failUsage } from "./failure.ts";
 import { helpOf } from "./arguments/help.ts";
-import { labelFor, LONGEST_LABEL, type Wanted } from "./lock/hold.ts";
+import { labelFor, type LockRequest, LONGEST_LABEL } from "./lock/hold.ts";
 import { passesDescriptors } from "./child/inherited.ts";
 import { forget } from "./commands/forget.ts";
-import { free, ls, show } from "./commands/look.ts";
+import { free, ls, show } from "./commands/inspect.ts";
 import { after } from "./timers.ts";
 import { acquire, extend, release } from "./commands/manual.ts";
 import {
+  type ParsedArguments,
   putNameFirst,
   readArguments,
-  type Said,
   similarOption,
 } from "./arguments/options.ts";
 import process from "./process.ts";
 import { programOf } from "./child/processes.ts";
 import { report } from "./terminal/report.ts";
-import { type Errand, run } from "./commands/run.ts";
-import { type Place, readPlaces } from "./servers/places.ts";
+import { run, type RunOptions } from "./commands/run.ts";
+import { type Address, readAddresses } from "./servers/addresses.ts";
 import { connectTo } from "./servers/servers.ts";
 import {
   flush,
+  outputError,
   print,
   stderr,
   stdout,
-  whyUnwritten,
 } from "./terminal/streams.ts";
 import {
   ALL_OPTIONS,
@@ -48,9 +48,9 @@ export async function main(args: readonly string[]): Promise<number> {
   try {
     const exitCode = await dispatch(args);
     await flush(stdout);
-    const why = whyUnwritten();
+    const why = outputError();
     if (why === undefined) return exitCode;
-    throw new Failure(EXIT.unwritten, `cannot write to stdout (${why})`);
+    throw new Failure(EXIT.writeFailed, `cannot write to stdout (${why})`);
   } catch (error) {
     if (!(error instanceof Failure)) throw error;
     const { exitCode, message } = error;
@@ -82,49 +82,49 @@ async function dispatch(all: readonly string[]): Promise<number> {
   }
   if (name.startsWith("-")) {
     const advice = similarOption(name, ALL_OPTIONS) ?? "see lock-cli --help";
-    return misused(`unknown option "${redact(name)}"; ${advice}`);
+    return failUsage(`unknown option "${redact(name)}"; ${advice}`);
   }
   if (!isSubcommand(name)) {
-    return misused(
-      `unknown command "${redact(name)}"; ${insteadOf(name, args)}`,
+    return failUsage(
+      `unknown command "${redact(name)}"; ${suggestCommand(name, args)}`,
     );
   }
   const subcommand = SUBCOMMANDS[name];
-  const said = readArguments(name, subcommand, args);
-  if (said.has("help")) {
+  const parsed = readArguments(name, subcommand, args);
+  if (parsed.has("help")) {
     print(helpOf(name));
     return 0;
   }
   if (name === "completion") {
-    const script = completionFor(said.operands[0]);
-    if (script === undefined) misused("the shell must be bash or zsh");
+    const script = completionFor(parsed.operands[0]);
+    if (script === undefined) failUsage("the shell must be bash or zsh");
     print(script);
     return 0;
   }
-  if (takesCommand(subcommand)) return await run(readErrand(name, said));
-  if (name === "acquire") return await acquire(readAcquire(said));
-  const ttlMs = name === "extend" ? readTtl(said, name) : 0;
-  const everyMs = said.duration("every") ?? 1_000;
-  if (everyMs < 100) misused("--every must be at least 100ms");
-  const places = placesOf(said);
-  const limitMs = said.duration("limit") ?? Infinity;
-  if (limitMs === 0) misused("--limit must be greater than 0");
-  const begunAt = performance.now();
+  if (takesCommand(subcommand)) return await run(readRunOptions(name, parsed));
+  if (name === "acquire") return await acquire(readAcquire(parsed));
+  const ttlMs = name === "extend" ? readTtl(parsed, name) : 0;
+  const everyMs = parsed.duration("every") ?? 1_000;
+  if (everyMs < 100) failUsage("--every must be at least 100ms");
+  const addresses = addressesOf(parsed);
+  const limitMs = parsed.duration("limit") ?? Infinity;
+  if (limitMs === 0) failUsage("--limit must be greater than 0");
+  const startedAt = performance.now();
   const servers = await Promise.race([
-    connectTo(places, said.text("cacert")),
+    connectTo(addresses, parsed.text("cacert")),
     after(limitMs),
   ]);
   if (servers === undefined) {
     throw new Failure(EXIT.unavailable, "no server replied within --limit");
   }
-  const [operand = "*", token] = said.operands;
+  const [operand = "*", token] = parsed.operands;
   const view = {
-    json: said.has("json"),
-    all: said.has("all"),
-    waiting: said.has("waiting"),
-    quiet: said.has("quiet"),
-    yes: said.has("yes"),
-    limitMs: limitMs - (performance.now() - begunAt),
+    json: parsed.has("json"),
+    all: parsed.has("all"),
+    waiting: parsed.has("waiting"),
+    quiet: parsed.has("quiet"),
+    yes: parsed.has("yes"),
+    limitMs: limitMs - (performance.now() - startedAt),
   };
   const handlers: Record<string, () => Promise<number>> = {
     ls: () => ls(servers, operand, view),
@@ -139,7 +139,7 @@ async function dispatch(all: readonly string[]): Promise<number> {
 }
 
 /** What to call instead of the unknown command `name`. */
-function insteadOf(name: string, args: readonly string[]): string {
+function suggestCommand(name: string, args: readonly string[]): string {
   const names = Object.keys(SUBCOMMANDS);
   const hasCommand = args.some((one) => one === "--" || one === "-c");
   const similar = names.find((one) =>
@@ -152,10 +152,10 @@ function insteadOf(name: string, args: readonly string[]): string {
   return `the commands are ${names.join(", ")}`;
 }
 
-function placesOf(said: Said): Place[] {
-  return readPlaces(
+function addressesOf(parsed: ParsedArguments): Address[] {
+  return readAddresses(
     ["server", "redis"].flatMap((name) =>
-      (said.all(name) ?? []).map((url) => ({ option: `--${name}`, url }))
+      (parsed.all(name) ?? []).map((url) => ({ option: `--${name}`, url }))
     ),
   );
 }
@@ -165,58 +165,66 @@ function isSubcommand(name = ""): boolean {
 }
 
 /** Reads `--ttl`. Commands that don't renew the lock have no default. */
-function readTtl(said: Said, name: string, defaultMs?: number): number {
-  const ttlMs = said.duration("ttl") ?? defaultMs ??
-    misused(`${name} needs --ttl TIME, because the lock is not renewed`);
-  return ttlMs >= 100 ? ttlMs : misused("--ttl must be at least 100ms");
+function readTtl(
+  parsed: ParsedArguments,
+  name: string,
+  defaultMs?: number,
+): number {
+  const ttlMs = parsed.duration("ttl") ?? defaultMs ??
+    failUsage(`${name} needs --ttl TIME, because the lock is not renewed`);
+  return ttlMs >= 100 ? ttlMs : failUsage("--ttl must be at least 100ms");
 }
 
 /** Reads the common options of `run`, `once` and `acquire`. */
-function readWanted(said: Said, name: string): Omit<Wanted, "ttlMs" | "label"> {
+function readLockRequest(
+  parsed: ParsedArguments,
+  name: string,
+): Omit<LockRequest, "ttlMs" | "label"> {
   // For `once`, a taken lock means that another host does the work.
   const isOnce = name === "once";
-  const code = said.text("conflict-exit-code") ?? `${isOnce ? 0 : EXIT.taken}`;
+  const code = parsed.text("conflict-exit-code") ??
+    `${isOnce ? 0 : EXIT.taken}`;
   if (!/^\d+$/.test(code) || Number(code) > 255) {
-    misused("--conflict-exit-code must be a number from 0 to 255");
+    failUsage("--conflict-exit-code must be a number from 0 to 255");
   }
-  const wait = said.duration("wait");
-  if (wait !== undefined && said.has("no-wait")) {
-    misused("--wait and --no-wait cannot be used together");
+  const wait = parsed.duration("wait");
+  if (wait !== undefined && parsed.has("no-wait")) {
+    failUsage("--wait and --no-wait cannot be used together");
   }
-  const places = placesOf(said);
-  const keys = said.operands;
+  const addresses = addressesOf(parsed);
+  const keys = parsed.operands;
   return {
-    places,
-    cacert: said.text("cacert"),
+    addresses,
+    cacert: parsed.text("cacert"),
     keys,
-    ...readSharing(said, keys.length > 1 || places.length > 1),
-    waitMs: wait ?? (isOnce || said.has("no-wait") ? 0 : Infinity),
+    ...readSharing(parsed, keys.length > 1 || addresses.length > 1),
+    waitMs: wait ?? (isOnce || parsed.has("no-wait") ? 0 : Infinity),
     isRenewed: name !== "acquire",
-    takenCode: Number(code),
-    json: said.has("json"),
-    verbose: said.has("verbose"),
-    quiet: said.has("quiet"),
+    conflictExitCode: Number(code),
+    json: parsed.has("json"),
+    verbose: parsed.has("verbose"),
+    quiet: parsed.has("quiet"),
   };
 }
 
 /** Reads `--permits` and `--shared`. */
 function readSharing(
-  said: Said,
+  parsed: ParsedArguments,
   hasOneHolder: boolean,
-): Pick<Wanted, "permits" | "isShared"> {
-  const permits = said.text("permits");
-  const isShared = said.has("shared");
+): Pick<LockRequest, "permits" | "isShared"> {
+  const permits = parsed.text("permits");
+  const isShared = parsed.has("shared");
   if (permits !== undefined && !/^[1-9]\d{0,8}$/.test(permits)) {
-    misused(
+    failUsage(
       `--permits must be a positive integer, got "${redact(permits)}"`,
     );
   }
   if (permits !== undefined && isShared) {
-    misused("--permits and --shared cannot be used together");
+    failUsage("--permits and --shared cannot be used together");
   }
   if ((permits !== undefined || isShared) && hasOneHolder) {
     const option = isShared ? "--shared" : "--permits";
-    misused(`${option} works only with one KEY on one server`);
+    failUsage(`${option} works only with one KEY on one server`);
   }
   return {
     permits: permits === undefined ? undefined : Number(permits),
@@ -224,44 +232,44 @@ function readSharing(
   };
 }
 
-function readLabel(said: Said): string | undefined {
-  const label = said.text("label");
+function readLabel(parsed: ParsedArguments): string | undefined {
+  const label = parsed.text("label");
   return label === undefined || label.length <= LONGEST_LABEL
     ? label
-    : misused(`--label must be at most ${LONGEST_LABEL} characters`);
+    : failUsage(`--label must be at most ${LONGEST_LABEL} characters`);
 }
 
-function readAcquire(said: Said): Wanted {
+function readAcquire(parsed: ParsedArguments): LockRequest {
   return {
-    ttlMs: readTtl(said, "acquire"),
+    ttlMs: readTtl(parsed, "acquire"),
     // The process id of the calling script, as this program ends at once.
-    label: readLabel(said) ??
+    label: readLabel(parsed) ??
       labelFor(process.ppid, programOf(process.ppid)),
-    ...readWanted(said, "acquire"),
+    ...readLockRequest(parsed, "acquire"),
   };
 }
 
 /** Reads the options of `run` and `once`. */
-function readErrand(name: string, said: Said): Errand {
-  const ttlMs = readTtl(said, name, DEFAULT_TTL_MS);
+function readRunOptions(name: string, parsed: ParsedArguments): RunOptions {
+  const ttlMs = readTtl(parsed, name, DEFAULT_TTL_MS);
   const longestMs = Math.floor(ttlMs / 3);
-  const graceMs = said.duration("grace") ??
+  const graceMs = parsed.duration("grace") ??
     Math.min(DEFAULT_GRACE_MS, longestMs);
   if (graceMs > longestMs) {
-    misused("--grace must be at most a third of --ttl");
+    failUsage("--grace must be at most a third of --ttl");
   }
-  const onLost = said.text("on-lost") ?? "stop";
+  const onLost = parsed.text("on-lost") ?? "stop";
   if (onLost !== "stop" && onLost !== "ignore") {
-    misused("--on-lost must be stop or ignore");
+    failUsage("--on-lost must be stop or ignore");
   }
-  const keepMs = said.duration("keep");
+  const keepMs = parsed.duration("keep");
   if (name === "once" && !keepMs) {
-    misused("once needs --keep TIME: how long to keep other hosts out");
+    failUsage("once needs --keep TIME: how long to keep other hosts out");
   }
-  const { command } = said;
+  const { command } = parsed;
   const path = command.slice(1).find((word) => /^\/dev\/fd\/\d+$/.test(word));
   if (path !== undefined && !passesDescriptors) {
-    misused(
+    failUsage(
       `cannot pass "${path}" to the command on this system; use a regular file, or run lock-cli with Deno`,
     );
   }
@@ -270,10 +278,10 @@ function readErrand(name: string, said: Said): Errand {
     ttlMs,
     graceMs,
     onLost,
-    label: readLabel(said) ?? labelFor(process.pid, basename(command[0])),
-    isSingleChild: said.has("single-child"),
+    label: readLabel(parsed) ?? labelFor(process.pid, basename(command[0])),
+    isSingleChild: parsed.has("single-child"),
     keepMs,
-    keepFailed: said.has("keep-failed"),
-    ...readWanted(said, name),
+    keepFailed: parsed.has("keep-failed"),
+    ...readLockRequest(parsed, name),
   };
 }

@@ -1,5 +1,5 @@
 /** Timers that still work after the process has been suspended. */
-import { FURTHEST_MS } from "./terminal/text.ts";
+import { LONGEST_TIMER_MS } from "./terminal/text.ts";
 
 /** A timer that is later than this shows that the program did not run. */
 const LATE_MS = 100;
@@ -9,7 +9,7 @@ const AFTER_LATE_MS = 2_000;
 /** Resolves after `ms`; never if that is `Infinity`. */
 export function after(ms: number): Promise<void> {
   return new Promise((done) => {
-    if (ms < Infinity) setTimeout(done, Math.min(ms, FURTHEST_MS));
+    if (ms < Infinity) setTimeout(done, Math.min(ms, LONGEST_TIMER_MS));
   });
 }
 
@@ -19,7 +19,7 @@ export function after(ms: number): Promise<void> {
  */
 export function within<T>(
   ms: number,
-  answer: Promise<T>,
+  promise: Promise<T>,
 ): Promise<T | undefined> {
   const dueAt = performance.now() + ms;
   return new Promise((resolve, reject) => {
@@ -28,6 +28,6 @@ export function within<T>(
       if (performance.now() - dueAt <= LATE_MS) giveUp();
       else timer = setTimeout(giveUp, Math.min(ms, AFTER_LATE_MS));
     }, ms);
-    answer.then(resolve, reject).finally(() => clearTimeout(timer));
+    promise.then(resolve, reject).finally(() => clearTimeout(timer));
   });
 }

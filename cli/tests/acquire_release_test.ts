@@ -9,7 +9,7 @@ import { launch, PROGRAM, testFew } from "./support/cli.ts";
 import { onServer } from "./support/on_server.ts";
 import { word } from "./support/terminal.ts";
 
-const { env, redis, ask, start, hold } = onServer();
+const { env, redis, invoke, start, hold } = onServer();
 
 function toFullDisk(...args: string[]) {
   // Without /dev/full: open for reading only.
@@ -20,21 +20,21 @@ function toFullDisk(...args: string[]) {
 
 testFew([
   ["acquire prints a token that extends and releases the lock", async () => {
-    const { code, stdout, stderr } = await ask(
+    const { code, stdout, stderr } = await invoke(
       ...["acquire", "step", "--ttl", "10m"],
     );
     assertEquals([code, stderr], [0, ""]);
     assertMatch(stdout, /^[0-9a-f]{32}[\w-]+\n$/);
     const token = stdout.trim();
-    assertEquals((await ask("run", "-n", "step", "--", "true")).code, 75);
+    assertEquals((await invoke("run", "-n", "step", "--", "true")).code, 75);
     const silent = { code: 0, stdout: "", stderr: "" };
     assertEquals(
-      await ask("extend", "step", token, "--ttl", "1h"),
+      await invoke("extend", "step", token, "--ttl", "1h"),
       silent,
     );
     const left = Number(await redis("PTTL", "step"));
     assert(left > 3_000_000 && left <= 3_600_000, `${left} ms`);
-    assertEquals(await ask("release", "step", token), silent);
+    assertEquals(await invoke("release", "step", token), silent);
     assertEquals(await redis("EXISTS", "step"), 0);
   }],
 
@@ -46,7 +46,7 @@ testFew([
   }],
 
   ["other output that can't be written is a failure, too", async () => {
-    await ask("acquire", "shown", "--ttl", "1h");
+    await invoke("acquire", "shown", "--ttl", "1h");
     for (const name of ["ls", "watch"]) {
       await using cli = toFullDisk(name, "shown");
       assertEquals(await cli.exited, 74, cli.stderr);
@@ -55,7 +55,7 @@ testFew([
   }],
 
   ["a shorter lease that arrives again shortens no later one", async () => {
-    const { stdout } = await ask("acquire", "again", "--ttl", "10m");
+    const { stdout } = await invoke("acquire", "again", "--ttl", "10m");
     const extend = ["extend", "again", stdout.trim(), "--ttl"];
     const port = Number(new URL(env.REDIS_URL).port);
     let sent = "";
@@ -66,57 +66,59 @@ testFew([
     }).listen(0, "127.0.0.1");
     await once(recorder, "listening");
     const url = `redis://127.0.0.1:${(recorder.address() as AddressInfo).port}`;
-    assertEquals((await ask(...extend, "1m", "--server", url)).code, 0);
+    assertEquals((await invoke(...extend, "1m", "--server", url)).code, 0);
     recorder.close();
     assert(Number(await redis("PTTL", "again")) <= 60_000);
-    assertEquals((await ask(...extend, "1h")).code, 0);
+    assertEquals((await invoke(...extend, "1h")).code, 0);
     const copy = createConnection(port, "127.0.0.1").end(sent).resume();
     await once(copy, "close");
     assert(Number(await redis("PTTL", "again")) > 3_000_000);
   }],
 
   ["a token of before is told that the lock is lost", async () => {
-    const first = (await ask("acquire", "late", "--ttl", "10m")).stdout.trim();
+    const first = (await invoke("acquire", "late", "--ttl", "10m")).stdout
+      .trim();
     await redis("DEL", "late");
-    const gone = await ask("release", "late", first);
+    const gone = await invoke("release", "late", first);
     assertEquals([gone.code, gone.stdout], [76, ""]);
     assertMatch(gone.stderr, /^lock-cli: "late" is not held by that token: .*/);
-    const next = (await ask("acquire", "late", "--ttl", "10m")).stdout.trim();
+    const next = (await invoke("acquire", "late", "--ttl", "10m")).stdout
+      .trim();
     for (const args of [["release"], ["extend", "--ttl", "1m"]]) {
-      const { code, stderr } = await ask(...args, "late", first);
+      const { code, stderr } = await invoke(...args, "late", first);
       assertEquals(code, 76);
       assertMatch(stderr, /someone else holds the lock\n$/);
     }
-    assertEquals((await ask("release", "late", next)).code, 0);
+    assertEquals((await invoke("release", "late", next)).code, 0);
   }],
 
   ["acquire waits in the queue, and has the whole ttl then", async () => {
     await using holder = await hold("queue");
-    const refused = await ask("acquire", "-n", "queue", "--ttl", "1m");
+    const refused = await invoke("acquire", "-n", "queue", "--ttl", "1m");
     assertEquals(refused.code, 75);
     await using waiter = start("acquire", "-v", "queue", "--ttl", "1m");
-    await waiter.says(/position 1/);
+    await waiter.waitForOutput(/position 1/);
     assertEquals(await holder.end(), 0);
     assertEquals(await waiter.exited, 0);
     assert(Number(await redis("PTTL", "queue")) > 30_000);
     const { label } = JSON.parse(
-      (await ask("show", "--json", "queue")).stdout,
+      (await invoke("show", "--json", "queue")).stdout,
     );
     assertMatch(label, new RegExp(` pid ${process.pid}: .`));
   }],
 
   ["with --json there are token, fencing token and expiry", async () => {
-    const { stdout } = await ask("acquire", "--json", "told", "--ttl", "1m");
+    const { stdout } = await invoke("acquire", "--json", "told", "--ttl", "1m");
     const { key, token, fencingToken, expiresAtMs } = JSON.parse(stdout);
     assertEquals(key, "told");
     assert(Number.isSafeInteger(fencingToken));
     assert(expiresAtMs > Date.now() && expiresAtMs <= Date.now() + 60_000);
-    const released = await ask("release", "--json", "told", token);
+    const released = await invoke("release", "--json", "told", token);
     assertEquals(JSON.parse(released.stdout), { key, released: true });
   }],
 
   ["a ttl has to be given, and a token to be one", async () => {
-    const calls: [args: string[], says: RegExp][] = [
+    const calls: [args: string[], expected: RegExp][] = [
       [["acquire", "k"], /acquire needs --ttl TIME, because/],
       [["extend", "k", "0".repeat(32)], /extend needs --ttl TIME/],
       [
@@ -127,10 +129,10 @@ testFew([
       [["extend", "k"], /extend needs a TOKEN\n$/],
       [["release", "k", "hello"], /invalid token/],
     ];
-    for (const [args, says] of calls) {
-      const { code, stdout, stderr } = await ask(...args);
+    for (const [args, expected] of calls) {
+      const { code, stdout, stderr } = await invoke(...args);
       assertEquals([code, stdout], [64, ""]);
-      assertMatch(stderr, says);
+      assertMatch(stderr, expected);
     }
   }],
 

@@ -6,7 +6,7 @@ import process from "node:process";
 
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { GUARD } from "../src/child/guard.ts";
+import { WATCHDOG } from "../src/child/watchdog.ts";
 import {
   countsAsStopped,
   hasEnded,
@@ -14,8 +14,8 @@ import {
   listProcesses,
 } from "../src/child/processes.ts";
 import {
+  hasWatchdog,
   isAlive,
-  isGuarded,
   launch,
   scratchFile,
   testFew,
@@ -42,7 +42,7 @@ async function killAbove(key: string, shell: string): Promise<void> {
     args,
     `exec 3>${pipe}; ${shell}`,
   );
-  await until("it is guarded", () => isGuarded(cli.pid));
+  await until("the watchdog runs", () => hasWatchdog(cli.pid));
   cli.kill("SIGKILL");
   await until("no process is left", () => !isAlive(reader.pid));
 }
@@ -58,14 +58,14 @@ if (process.platform !== "linux") {
           `exec 3<&0; timeout 99 sh -c '${stubborn}' <&3 & trap "exit 1" TERM`;
         const shell = `${worker}; echo up $$; wait`;
         await using cli = await holdOn(env, ["run", "both"], shell);
-        await cli.says(/ready/);
+        await cli.waitForOutput(/ready/);
         cli.kill("SIGSTOP");
         await until("it is stopped", () => isStopped(cli.pid));
         process.kill(cli.command, "SIGTERM");
         await until("the command has ended", () => !isAlive(cli.command));
         cli.kill("SIGTERM");
         cli.kill("SIGCONT");
-        await cli.says(/"both" is held until all processes/);
+        await cli.waitForOutput(/"both" is held until all processes/);
         assertEquals(await redis("EXISTS", "both"), 1);
         cli.write("\n");
         assertEquals(await cli.exited, 1);
@@ -122,7 +122,7 @@ if (process.platform !== "linux") {
       const args = ["run", "--ttl", "10s", "--grace", "2s", "late"];
       await using cli = await holdOn(env, args, worker);
       await redis("DEL", "late");
-      await cli.says(/^late \d+$/m);
+      await cli.waitForOutput(/^late \d+$/m);
       assertEquals(await cli.exited, 76);
       assertEquals(isAlive(Number(/late (\d+)/.exec(cli.stdout)![1])), false);
     }],
@@ -132,7 +132,7 @@ test("under bash, the guard does not take TMOUT for the end of its input", async
   await using command = launch("sleep", ["0.5"]);
   const args = [
     "-c",
-    GUARD,
+    WATCHDOG,
     "guard",
     "0",
     `${command.pid}`,

@@ -9,7 +9,7 @@ import { pgKind } from "../../tests/support/postgres_clients.ts";
 import { startPostgres } from "../../tests/support/postgres_server.ts";
 import { startRedis } from "../../tests/support/redis_server.ts";
 import { after, before, test } from "../../tests/support/test.ts";
-import { asked, testFew } from "./support/cli.ts";
+import { callShared, testFew } from "./support/cli.ts";
 
 const resources = new Closing();
 const servers: Record<string, { url: string; on: LockTarget }> = {};
@@ -25,7 +25,7 @@ after(() => resources[Symbol.asyncDispose]());
 
 for (const name of ["Redis", "PostgreSQL"]) {
   const cli = (...args: string[]) =>
-    asked(args, { env: { LOCK_SERVER: servers[name].url } });
+    callShared(args, { env: { LOCK_SERVER: servers[name].url } });
   const compute = (key: string, value: number) =>
     once(servers[name].on, key, () => value, { keep: 3_600 });
 
@@ -85,9 +85,12 @@ test("forget finds no result on a quorum", async () => {
   await using second = await startRedis();
   await using third = await startRedis();
   const LOCK_SERVER = [servers.Redis.url, second.url, third.url].join();
-  assertEquals(await asked(["forget", "voted"], { env: { LOCK_SERVER } }), {
-    code: 1,
-    stdout: '"voted" has no stored result\n',
-    stderr: "",
-  });
+  assertEquals(
+    await callShared(["forget", "voted"], { env: { LOCK_SERVER } }),
+    {
+      code: 1,
+      stdout: '"voted" has no stored result\n',
+      stderr: "",
+    },
+  );
 });

@@ -24,12 +24,12 @@ import {
 } from "../src/terminal/text.ts";
 import { waitingLine } from "../src/lock/waiting.ts";
 import {
-  asked,
+  callShared,
   launch,
   lockCli,
   PROGRAM,
-  ran,
   ROOT,
+  runToExit,
   scratchFile,
   testFew,
 } from "./support/cli.ts";
@@ -183,7 +183,7 @@ test("a key is shown as it is, but for what could move the cursor", () => {
 
 testFew([
   ["a time of a thousand years is a typing error", async () => {
-    const { code, stderr } = await asked(
+    const { code, stderr } = await callShared(
       ["run", "--ttl", "99999999999d", "key", "--", "true"],
     );
     assertEquals(code, 64);
@@ -194,8 +194,8 @@ testFew([
   ["each page of help fits a screen", async () => {
     const pages = [["--help"], ...names.map((name) => [name, "--help"])];
     pages.push(["--server", "x", "--help"]);
-    const answers = await Promise.all(pages.map((args) => asked(args)));
-    for (const [i, { code, stdout, stderr }] of answers.entries()) {
+    const outcomes = await Promise.all(pages.map((args) => callShared(args)));
+    for (const [i, { code, stdout, stderr }] of outcomes.entries()) {
       assertEquals([code, stderr], [0, ""], pages[i].join(" "));
       const lines = stdout.split("\n");
       assertEquals(lines.pop(), "", "it ends with a line");
@@ -203,13 +203,13 @@ testFew([
       assert(lines.length < 24, `${pages[i][0]}: ${lines.length} lines`);
       for (const line of lines) assert(line.length <= 80, line);
     }
-    for (const name of names) assertStringIncludes(answers[0].stdout, name);
-    const { code, stdout, stderr } = await ran([]);
-    assertEquals([code, stdout, stderr], [64, "", answers[0].stdout]);
+    for (const name of names) assertStringIncludes(outcomes[0].stdout, name);
+    const { code, stdout, stderr } = await runToExit([]);
+    assertEquals([code, stdout, stderr], [64, "", outcomes[0].stdout]);
   }],
 
   ["the version is that of the package", async () => {
-    const { stdout } = await ran(["--version"]);
+    const { stdout } = await runToExit(["--version"]);
     for (const file of ["deno.json", "package.json"]) {
       const { version } = JSON.parse(
         readFileSync(`${ROOT}/cli/${file}`, "utf8"),
@@ -219,7 +219,7 @@ testFew([
   }],
 
   ["a wrong call is 64 and one line that says what is wrong", async () => {
-    const calls: [args: string[], says: RegExp][] = [
+    const calls: [args: string[], expected: RegExp][] = [
       [["walk"], /unknown command "walk"; the commands are run, once/],
       [
         ["k", "--", "a b"],
@@ -294,18 +294,22 @@ testFew([
       [["watch", "--every", "1ms"], /at least 100ms/],
       [["completion", "fish"], /bash or zsh/],
     ];
-    await Promise.all(calls.map(async ([args, says]) => {
-      const { code, stdout, stderr } = await asked(args);
+    await Promise.all(calls.map(async ([args, expected]) => {
+      const { code, stdout, stderr } = await callShared(args);
       assertEquals([code, stdout], [64, ""], args.join(" "));
       assertMatch(stderr, /^lock-cli: [^\n]+\n$/);
-      assertMatch(stderr, says);
+      assertMatch(stderr, expected);
     }));
   }],
 
   ["options may come before the command", async () => {
     for (const name of ["--server", "--redis"]) {
       const own = ["--json", name, server.url];
-      const { code, stdout, stderr } = await asked([...own, "ls", "nothing"]);
+      const { code, stdout, stderr } = await callShared([
+        ...own,
+        "ls",
+        "nothing",
+      ]);
       assertEquals([code, stdout, stderr], [0, "[]\n", ""]);
     }
   }],
@@ -317,26 +321,26 @@ testFew([
       chmodSync(path, mode);
       return path;
     };
-    const programs: [program: string, code: number, says: RegExp][] = [
+    const programs: [program: string, code: number, expected: RegExp][] = [
       ["ls -la", 127, /command not found; use -c/],
       [write("a", "#!/no/python", 0o755), 127, /"\/no\/python" does not exist/],
       [write("b", "#!/bin/sh\r\n", 0o755), 127, /Windows line endings/],
       [write("c", "#!/bin/sh\n", 0o644), 126, /not executable \(see chmod/],
       [ROOT, 126, /it is not a file/],
     ];
-    for (const [program, code, says] of programs) {
+    for (const [program, code, expected] of programs) {
       const env = { REDIS_URL: server.url };
-      const outcome = await asked(["run", "why", "--", program], { env });
+      const outcome = await callShared(["run", "why", "--", program], { env });
       assertEquals([outcome.code, outcome.stdout], [code, ""]);
       assertMatch(outcome.stderr, /^lock-cli: cannot run "[^\n]+\n$/);
-      assertMatch(outcome.stderr, says);
+      assertMatch(outcome.stderr, expected);
     }
   }],
 
   ["-c gives a line to the shell", async () => {
     const args = ["run", "line", "-c", 'echo "$LOCK_KEY" | cat; exit 4'];
     const env = { REDIS_URL: server.url };
-    const { code, stdout, stderr } = await ran(args, { env });
+    const { code, stdout, stderr } = await runToExit(args, { env });
     assertEquals([code, stdout, stderr], [4, "line\n", ""]);
   }],
 
@@ -348,7 +352,7 @@ testFew([
         isOpen: true,
       },
     );
-    await holder.says(/up/);
+    await holder.waitForOutput(/up/);
     const offers = [
       [["o"], ["once"]],
       [["run", "--on"], ["--on-lost"]],
@@ -361,7 +365,7 @@ testFew([
       [["completion", "z"], ["zsh"]],
       [["show", "--cacert", `${ROOT}/cli/deno.j`], [`${ROOT}/cli/deno.json`]],
     ];
-    const { stdout } = await asked(["completion", "bash"]);
+    const { stdout } = await callShared(["completion", "bash"]);
     for (const [words, offer] of offers) {
       assertEquals(await offered(stdout, words), offer, words.join(" "));
     }
@@ -395,7 +399,7 @@ testFew([
 
   ["zsh is told the same by the same lines", async () => {
     const [bash, zsh] = await Promise.all(
-      ["bash", "zsh"].map((shell) => asked(["completion", shell])),
+      ["bash", "zsh"].map((shell) => callShared(["completion", shell])),
     );
     const common = /^_lock_cli_choose\(\) \{[\s\S]*?^\}$/m;
     assertEquals(common.exec(zsh.stdout)?.[0], common.exec(bash.stdout)?.[0]);

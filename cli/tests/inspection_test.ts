@@ -21,11 +21,11 @@ import {
 } from "../../tests/support/redis_server.ts";
 import { after, before, test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { locksOf, tableOf } from "../src/commands/look.ts";
+import { locksOf, tableOf } from "../src/commands/inspect.ts";
 import { showHolder } from "../src/terminal/report.ts";
 import {
-  asked,
   binary,
+  callShared,
   type Cli,
   isAlive,
   launch,
@@ -82,11 +82,11 @@ async function run(key: string, label: string): Promise<Cli> {
   const own = ["--label", label, "--ttl", "6s"];
   const args = ["run", key, ...own, "--", "sh", "-c", "echo up; cat"];
   const cli = lockCli(args, { env, isOpen: true });
-  await cli.says(/up/);
+  await cli.waitForOutput(/up/);
   return cli;
 }
 
-const look = (...args: string[]) => asked(args, { env });
+const invoke = (...args: string[]) => callShared(args, { env });
 
 test("ls takes as long as there are answers, unless there is a limit", async () => {
   const { setTimeout } = globalThis;
@@ -138,7 +138,7 @@ testFew([
     await using _ = await hold("a:2", "web-2");
     await using _1 = await hold("a:1", "web-1");
     await using _2 = await wait("a:1", "web-3");
-    const { code, stdout, stderr } = await look("ls", "a:*");
+    const { code, stdout, stderr } = await invoke("ls", "a:*");
     assertEquals([code, stderr], [0, ""]);
     const time = "(\\d+ms|\\d+s)";
     assertMatch(
@@ -149,12 +149,12 @@ testFew([
           `a:2  web-2 +${time} +${time} +0\n$`,
       ),
     );
-    assertEquals((await look("ls", "-q", "a:*")).stdout, "a:1\na:2\n");
+    assertEquals((await invoke("ls", "-q", "a:*")).stdout, "a:1\na:2\n");
     const queued = async () =>
-      (await look("ls", "-q", "--waiting", "a:*")).stdout === "a:1\n";
+      (await invoke("ls", "-q", "--waiting", "a:*")).stdout === "a:1\n";
     await until("it has waited for more than a second", queued);
     const [first, second] = JSON.parse(
-      (await look("ls", "--json", "a:*")).stdout,
+      (await invoke("ls", "--json", "a:*")).stdout,
     );
     assertEquals([first.key, first.label, first.waiting], [
       "a:1",
@@ -164,7 +164,7 @@ testFew([
     assertEquals(first.line[0].label, "web-3");
     assertEquals([second.key, second.held], ["a:2", true]);
     assert(second.heldMs > 0 && second.remainingMs > 0);
-    assertEquals(await look("ls", "b:*"), {
+    assertEquals(await invoke("ls", "b:*"), {
       code: 0,
       stdout: "",
       stderr: "",
@@ -179,27 +179,27 @@ testFew([
       const shown = "see redis://***@localhost";
       await using _ = await hold(key, label);
       await using _1 = await wait(key, label);
-      assertEquals((await look("ls", "-q", "crawl:*")).stdout, `${key}\n`);
-      const told = [];
+      assertEquals((await invoke("ls", "-q", "crawl:*")).stdout, `${key}\n`);
+      const entries = [];
       for (const args of [["ls", "crawl:*"], ["show", key]]) {
-        const { code, stdout } = await look(...args);
+        const { code, stdout } = await invoke(...args);
         assertEquals(code, 0);
         assertStringIncludes(stdout, key);
         assertStringIncludes(stdout, shown);
-        const json = await look(...args, "--json");
-        told.push(...[JSON.parse(json.stdout)].flat());
+        const json = await invoke(...args, "--json");
+        entries.push(...[JSON.parse(json.stdout)].flat());
         assertEquals(`${stdout}${json.stdout}`.includes("hunter2"), false);
       }
-      for (const info of told) {
+      for (const info of entries) {
         assertEquals([info.key, info.label], [key, shown]);
         assertEquals(info.line[0].label, shown);
       }
-      const taken = await look("run", "-n", key, "--", "true");
+      const taken = await invoke("run", "-n", key, "--", "true");
       assertStringIncludes(
         taken.stderr,
         `lock-cli: "${key}" is taken: held by ${shown} for `,
       );
-      const json = await look("run", "-n", "--json", key, "--", "true");
+      const json = await invoke("run", "-n", "--json", key, "--", "true");
       const { event, ...rest } = JSON.parse(json.stderr);
       assertEquals([event, rest.key, rest.label], ["taken", key, shown]);
     },
@@ -209,14 +209,14 @@ testFew([
     await server.command("SET", "c:cache", "a value", "PX", 60_000);
     await server.command("SET", "c:\x1b[2J", "for good");
     await server.command("LPUSH", "c:list", "no string");
-    assertEquals((await look("ls", "c:*")).stdout, "");
-    const { stdout } = await look("ls", "--all", "c:*");
+    assertEquals((await invoke("ls", "c:*")).stdout, "");
+    const { stdout } = await invoke("ls", "--all", "c:*");
     assertMatch(
       stdout,
       /^KEY +HOLDER.*\nc:\?\[2J +another program +no expiry +0\nc:cache +another program +\d+s +0\n$/,
     );
     const [, cache] = JSON.parse(
-      (await look("ls", "-a", "--json", "c:*")).stdout,
+      (await invoke("ls", "-a", "--json", "c:*")).stdout,
     );
     assertEquals([cache.key, cache.isForeign], ["c:cache", true]);
   }],
@@ -227,7 +227,7 @@ testFew([
       {
         await using _ = await hold("shown", "web-1");
         await using _1 = await wait("shown", "web-2");
-        const { code, stdout, stderr } = await look("show", "shown");
+        const { code, stdout, stderr } = await invoke("show", "shown");
         const token = await server.command("GET", "{shown}:fence");
         assertEquals([code, stderr], [0, ""]);
         assertMatch(
@@ -241,12 +241,12 @@ testFew([
           ),
         );
         const info = JSON.parse(
-          (await look("show", "shown", "--json")).stdout,
+          (await invoke("show", "shown", "--json")).stdout,
         );
         assertEquals([info.label, info.waiting], ["web-1", 1]);
         assertEquals(`${info.fencingToken}`, token);
       }
-      const { code, stdout } = await look("show", "nothing");
+      const { code, stdout } = await invoke("show", "nothing");
       assertEquals([code, stdout], [
         1,
         "key            nothing\nholder         nobody\nqueue          nobody\n",
@@ -256,7 +256,7 @@ testFew([
 
   ["show tells for how long a result is remembered", async () => {
     await once(other.client, "result", () => 7, { keep: 60 });
-    const { code, stdout } = await look("show", "result");
+    const { code, stdout } = await invoke("show", "result");
     assertEquals(code, 1);
     assertMatch(
       stdout,
@@ -269,9 +269,9 @@ testFew([
     const hint =
       'lock-cli: did you mean "lock:customer:17"? That lock is held\n';
     for (const args of [["show"], ["free", "-y"]]) {
-      const { code, stderr } = await look(...args, "customer:17");
+      const { code, stderr } = await invoke(...args, "customer:17");
       assertEquals([code, stderr], [1, hint]);
-      const json = await look(...args, "--json", "customer:17");
+      const json = await invoke(...args, "--json", "customer:17");
       assertEquals(JSON.parse(json.stderr).key, "lock:customer:17");
     }
   }],
@@ -279,7 +279,7 @@ testFew([
   ["free keeps the data of a lock that may be meant", async () => {
     await using _ = await hold("lock:customer:18", "web-1");
     await server.command("SET", "customer:18", "Ann");
-    const { code, stderr } = await look("free", "-y", "customer:18");
+    const { code, stderr } = await invoke("free", "-y", "customer:18");
     assertEquals(code, 69);
     assertMatch(
       stderr,
@@ -290,7 +290,7 @@ testFew([
 
   ["show says of what is no lock that it is none", async () => {
     await server.command("LPUSH", "list", "x");
-    const { code, stderr } = await look("show", "list");
+    const { code, stderr } = await invoke("show", "list");
     assertEquals(code, 69);
     const data = '"list" or one of "{list}:*" holds data that is not a lock';
     assertStringIncludes(stderr, data);
@@ -299,7 +299,7 @@ testFew([
   ["so do run and once", async () => {
     await server.command("LPUSH", "a list", "x");
     for (const args of [["run", "-n"], ["run"], ["once", "--keep", "1h"]]) {
-      const { code, stdout, stderr } = await look(
+      const { code, stdout, stderr } = await invoke(
         ...args,
         "a list",
         "--",
@@ -315,15 +315,15 @@ testFew([
 
   ["free frees with --yes alone where nobody can be asked", async () => {
     await using cli = await run("freed", "web-1");
-    const unasked = await look("free", "freed");
-    assertEquals([unasked.code, unasked.stdout], [64, ""]);
-    assertStringIncludes(unasked.stderr, "--yes");
+    const unconfirmed = await invoke("free", "freed");
+    assertEquals([unconfirmed.code, unconfirmed.stdout], [64, ""]);
+    assertStringIncludes(unconfirmed.stderr, "--yes");
     assertEquals(await server.command("EXISTS", "freed"), 1);
-    const { code, stdout } = await look("free", "freed", "--yes");
+    const { code, stdout } = await invoke("free", "freed", "--yes");
     assertEquals(code, 0);
     assertMatch(stdout, /^freed "freed", which was held by web-1 for \S+\n$/);
     assertEquals(await cli.exited, 76);
-    const again = await look("free", "freed", "--yes", "--json");
+    const again = await invoke("free", "freed", "--yes", "--json");
     assertEquals([again.code, again.stdout], [
       1,
       '{"key":"freed","freed":false}\n',
@@ -334,8 +334,8 @@ testFew([
     await using holder = await run("next", "web-1");
     const args = ["run", "-v", "next", "--label", "web-2", "--", "true"];
     await using waiter = lockCli(args, { env });
-    await waiter.says(/waiting/);
-    await look("free", "-y", "next");
+    await waiter.waitForOutput(/waiting/);
+    await invoke("free", "-y", "next");
     assertEquals(await waiter.exited, 0, waiter.stderr);
     assertEquals(await holder.exited, 76);
   }],
@@ -346,21 +346,23 @@ testFew([
     await using json = lockCli([...args, "--json"], { env });
     {
       const lock = await hold("w:1", "web-1");
-      await plain.says(/w:1 held by web-1 for \S+, 0 waiting\n/);
+      await plain.waitForOutput(/w:1 held by web-1 for \S+, 0 waiting\n/);
       await using _1 = await wait("w:1", "web-2");
-      await plain.says(
+      await plain.waitForOutput(
         /w:1 held by web-1 for \S+( \S+)?, 1 waiting: web-2\n/,
       );
-      await json.says(/"line"/);
+      await json.waitForOutput(/"line"/);
       await server.command("DEL", "w:1", "{w:1}:line");
-      await plain.says(/w:1 free\n/);
-      await json.says(/"free"/);
+      await plain.waitForOutput(/w:1 free\n/);
+      await json.waitForOutput(/"free"/);
       assertEquals(await lock.release(), false);
     }
     plain.kill("SIGINT");
     assertEquals(await plain.exited, 0);
-    const told = json.stdout.trim().split("\n").map((line) => JSON.parse(line));
-    assertEquals([told[0].event, told[0].label], ["held", "web-1"]);
+    const entries = json.stdout.trim().split("\n").map((line) =>
+      JSON.parse(line)
+    );
+    assertEquals([entries[0].event, entries[0].label], ["held", "web-1"]);
     assertEquals(plain.stderr, "");
   }],
 
@@ -370,12 +372,12 @@ testFew([
     await using lock = await hold("left:1", "web-1");
     {
       await using _ = await wait("left:1", "web-2");
-      await watching.says(/1 waiting/);
+      await watching.waitForOutput(/1 waiting/);
     }
-    await watching.says(/0 waiting|free/);
+    await watching.waitForOutput(/0 waiting|free/);
     assert(!watching.stdout.includes("free"), watching.stdout);
     await lock.release();
-    await watching.says(/left:1 free/);
+    await watching.waitForOutput(/left:1 free/);
   }],
 
   ["watch names no number of waiters on a quorum", async () => {
@@ -388,7 +390,7 @@ testFew([
     }
     const REDIS_URL = [server, second, third].map(({ url }) => url).join();
     await using watching = lockCli(["watch", "voted"], { env: { REDIS_URL } });
-    await watching.says(/held by .*\n/);
+    await watching.waitForOutput(/held by .*\n/);
     assert(!watching.stdout.includes("waiting"), watching.stdout);
   }],
 
@@ -404,7 +406,7 @@ testFew([
     await using watching = launch("sh", ["-c", shell, pipe, ...program], {
       env: { REDIS_URL: own.url },
     });
-    await watching.says(/./);
+    await watching.waitForOutput(/./);
     watching.kill("SIGTERM");
     await until("it has ended", () => !isAlive(watching.pid));
     assertEquals([await watching.exited, watching.stderr], [143, ""]);
@@ -474,17 +476,17 @@ else {
 
     ["free asks at a terminal, and takes no for an answer", async () => {
       await using holder = await run("asked", "web-1");
-      for (const answer of ["n", "", "y"]) {
+      for (const input of ["n", "", "y"]) {
         await using terminal = openTerminal(`exec ${program} free asked`, {
           env,
         });
         await terminal.shows(
           /"asked" is held by web-1 for .*Free it\? \[y\/N\]/,
         );
-        terminal.type(`${answer}\n`);
-        assertEquals(await terminal.exited, answer === "y" ? 0 : 1);
+        terminal.type(`${input}\n`);
+        assertEquals(await terminal.exited, input === "y" ? 0 : 1);
         const isHeld = await server.command("EXISTS", "asked") === 1;
-        assertEquals(isHeld, answer !== "y");
+        assertEquals(isHeld, input !== "y");
       }
       assertEquals(await holder.exited, 76);
     }],

@@ -14,7 +14,7 @@ import { FakeClock } from "../../tests/support/fake_clock.ts";
 import { FakeTimers } from "../../tests/support/fake_timers.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { keep, whenReady } from "../src/commands/keep.ts";
+import { keep, retryUntilReady } from "../src/commands/keep.ts";
 import {
   acquireOnce,
   RunByAnother,
@@ -174,12 +174,12 @@ test("a server has its 10 s after a silent connection was given up", async () =>
     toFake: ["setTimeout", "clearTimeout", "performance"],
   });
   try {
-    const begunAt = clock.now;
+    const startedAt = clock.now;
     let isDone = false;
     // As extend(): it gives up after 5 s, and the next waits behind it for the connection.
-    void whenReady(async () => {
-      if (clock.now - begunAt > 19_000) return void (isDone = true);
-      await after(clock.now - begunAt < 10_000 ? 5_000 : 0);
+    void retryUntilReady(async () => {
+      if (clock.now - startedAt > 19_000) return void (isDone = true);
+      await after(clock.now - startedAt < 10_000 ? 5_000 : 0);
       throw new LockBackendError("k", "No answer");
     });
     await clock.tickAsync(20_000);

@@ -9,16 +9,16 @@ import { until } from "../../tests/support/until.ts";
 import { scratchFile, testFew } from "./support/cli.ts";
 import { holdOn, onServer } from "./support/on_server.ts";
 
-const { env, redis, ask, call, start, queued } = onServer();
+const { env, redis, invoke, call, start, queued } = onServer();
 
-const once = (...args: (string | number)[]) => ask("once", ...args);
+const once = (...args: (string | number)[]) => invoke("once", ...args);
 const left = async (key: string) => Number(await redis("PTTL", key));
 
 testFew([
   ["of two hosts one runs it, and the other says nothing", async () => {
-    const book = scratchFile("once");
-    const args = ["--keep", "1h", "--", "sh", "-c", `echo x >> ${book}`];
-    const begunAt = Date.now();
+    const logFile = scratchFile("once");
+    const args = ["--keep", "1h", "--", "sh", "-c", `echo x >> ${logFile}`];
+    const startedAt = Date.now();
     const both = await Promise.all([
       call("once", "job", ...args),
       call("once", "job", ...args),
@@ -26,12 +26,12 @@ testFew([
     both.push(await call("once", "job", ...args));
     const silent = { code: 0, stdout: "", stderr: "" };
     assertEquals(both, [silent, silent, silent]);
-    assertEquals(readFileSync(book, "utf8"), "x\n");
+    assertEquals(readFileSync(logFile, "utf8"), "x\n");
     // From the start, not from the end; and nobody is left to renew it.
     const leftMs = await left("job");
     const mostMs = 3_600_000;
     assert(leftMs <= mostMs, `${leftMs} ms`);
-    assert(leftMs > mostMs - (Date.now() - begunAt) - 1_000, `${leftMs} ms`);
+    assert(leftMs > mostMs - (Date.now() - startedAt) - 1_000, `${leftMs} ms`);
   }],
 
   ["a key that never expires is not taken for a run", async () => {
@@ -56,12 +56,12 @@ testFew([
     assertEquals(code, 75);
     assertMatch(stderr, /^lock-cli: "tell" is taken: held by web-1 for /m);
     assertMatch(
-      (await ask("show", "tell")).stdout,
+      (await invoke("show", "tell")).stdout,
       /^remaining .*, unless renewed$/m,
     );
     const json = await once("tell", ...keep, "--json", "--", "true");
-    const told = JSON.parse(json.stderr);
-    assertEquals([told.event, told.label], ["taken", "web-1"]);
+    const report = JSON.parse(json.stderr);
+    assertEquals([report.event, report.label], ["taken", "web-1"]);
   }],
 
   ["a start at the end of --keep waits for it, and runs", async () => {
@@ -72,8 +72,8 @@ testFew([
     assertEquals(code, 0);
     const leftMs = await left("hourly");
     assert(leftMs > 0, "it is kept again");
-    const said = stderr.trim().split("\n").map((line) => JSON.parse(line));
-    const { waitedMs } = said.find(({ event }) => event === "acquired");
+    const events = stderr.trim().split("\n").map((line) => JSON.parse(line));
+    const { waitedMs } = events.find(({ event }) => event === "acquired");
     // As if it had begun in time, or each run would be later than the last one.
     assert(leftMs <= 4_000 - waitedMs + 5, `${leftMs} ms after ${waitedMs}`);
   }],
@@ -146,19 +146,19 @@ testFew([
       assertEquals([await second.exited, second.stdout], [exitCode, ""]);
       return second.stderr;
     };
-    const said = await Promise.all([wait(0), wait(3)]);
+    const outputs = await Promise.all([wait(0), wait(3)]);
     const line =
       'lock-cli: "ends with 3" was run by another host, and exited ' +
       "with 3\n";
-    assertEquals(said, ["", line]);
+    assertEquals(outputs, ["", line]);
   }],
 
   ["it is let go when its time is over, and no sooner", async () => {
-    const begunAt = performance.now();
+    const startedAt = performance.now();
     await once("short", "--keep", "2s", "--", "true");
     const { code } = await call("run", "-w", "15s", "short", "--", "true");
     assertEquals(code, 0);
-    const tookMs = performance.now() - begunAt;
+    const tookMs = performance.now() - startedAt;
     assert(tookMs > 1_900, `after ${tookMs} ms`);
   }],
 
@@ -187,9 +187,9 @@ testFew([
       const { code } = await once("fail", "--keep", "1h", "--", "false");
       assertEquals(code, 1);
       assertEquals(await redis("EXISTS", "fail"), 0);
-      const book = scratchFile("retried");
-      await once("fail", "--keep", "1h", "--", "touch", book);
-      assert(existsSync(book));
+      const logFile = scratchFile("retried");
+      await once("fail", "--keep", "1h", "--", "touch", logFile);
+      assert(existsSync(logFile));
       assert(await left("fail") > 3_500_000);
     },
   ],
@@ -232,7 +232,8 @@ testFew([
         ["once", key, ...keep, ...more],
         "echo up $$; read x; exit $x",
       );
-    const asks = "may expire before --keep is over: the server is unavailable";
+    const warning =
+      "may expire before --keep is over: the server is unavailable";
     await using own = await startRedis();
     const away = await hold("away", own.url);
     await own.kill();
@@ -244,7 +245,7 @@ testFew([
     away.write("0\n");
     assertEquals(await away.exited, 76, away.stderr);
     nobody.close();
-    assertEquals(away.stderr, `lock-cli: "away" ${asks}\n`);
+    assertEquals(away.stderr, `lock-cli: "away" ${warning}\n`);
     const freed = await hold("freed", env.REDIS_URL, "--ttl", "10m");
     await redis("DEL", "freed");
     freed.write("0\n");
@@ -259,12 +260,12 @@ testFew([
     assertEquals(await failed.exited, 5, failed.stderr);
     assertEquals(failed.stderr, `lock-cli: "failed" ${lost}\n`);
     // What was said as it happened is not said again.
-    const told = await hold("told", env.REDIS_URL, "--ttl", "900ms");
+    const notified = await hold("told", env.REDIS_URL, "--ttl", "900ms");
     await redis("DEL", "told");
-    await told.says(/the command continues\n/);
-    told.write("0\n");
-    assertEquals(await told.exited, 76, told.stderr);
-    assertEquals(told.stderr.split("\n").length, 2, told.stderr);
+    await notified.waitForOutput(/the command continues\n/);
+    notified.write("0\n");
+    assertEquals(await notified.exited, 76, notified.stderr);
+    assertEquals(notified.stderr.split("\n").length, 2, notified.stderr);
   }],
 
   ["once wants to know for how long", async () => {

@@ -4,7 +4,7 @@ import process from "node:process";
 import { assert, assertEquals, assertNotMatch } from "@std/assert";
 
 import { Failure } from "../src/failure.ts";
-import { readPlaces, type RedisPlace } from "../src/servers/places.ts";
+import { readAddresses, type RedisAddress } from "../src/servers/addresses.ts";
 import { readDuration, showDuration } from "../src/terminal/text.ts";
 import { often, pick, spoilText } from "../../tests/support/spoil.ts";
 
@@ -23,7 +23,7 @@ often(
     process.env.SPOILT_URL = url;
     try {
       const given = { option: "--server", url: "env:SPOILT_URL" };
-      const [place] = readPlaces([given]) as RedisPlace[];
+      const [place] = readAddresses([given]) as RedisAddress[];
       const { name, host, port = 0, path, db } = place;
       assert((host ?? path ?? "") !== "", "neither host nor path");
       assert(port >= 0 && port < 65_536 && db >= 0);

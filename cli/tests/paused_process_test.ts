@@ -85,7 +85,7 @@ test("after Ctrl-Z and a sleep, the command doesn't continue before the server h
   on.inquire = () => new Promise(() => {});
   let isResumed = false;
   const suspension = handleSuspension(lock, "stop");
-  suspension.begin({
+  suspension.attach({
     suspend: () => Promise.resolve(clock.suspend(3_600_000)),
     resume: () => void (isResumed = true),
   } as Command);
@@ -98,13 +98,13 @@ test("after Ctrl-Z and a sleep, the command doesn't continue before the server h
 
 test("an answer counts that came while the program was suspended", async () => {
   const loss = new LockLostError("k", "deleted");
-  const answer = new Promise((_, reject) =>
+  const reply = new Promise((_, reject) =>
     setTimeout(() => {
       stall(700);
       setTimeout(() => reject(loss), 0);
     }, 0)
   );
-  assertEquals(await lossOf(answer, 500), loss);
+  assertEquals(await lossOf(reply, 500), loss);
 });
 
 test("without an answer, a program that was suspended still goes on", async () => {

@@ -4,54 +4,54 @@ import { assertEquals, assertMatch } from "@std/assert";
 import { testFew } from "./support/cli.ts";
 import { onServer } from "./support/on_server.ts";
 
-const { env, ask, start, hold } = onServer();
+const { env, invoke, start, hold } = onServer();
 
 testFew([
   ["--permits lets as many run, and the next as one ends", async () => {
     const args = ["--permits", "2", "three"];
     await using first = await hold("--label", "web-1", ...args);
     await using second = await hold("--label", "web-2", ...args);
-    const { code, stderr } = await ask("run", "-n", ...args, "--", "true");
+    const { code, stderr } = await invoke("run", "-n", ...args, "--", "true");
     assertEquals(code, 75);
     assertMatch(stderr, /"three" is taken: held by web-\d and 1 other/);
-    const { stdout } = await ask("show", "three");
+    const { stdout } = await invoke("show", "three");
     assertMatch(
       stdout,
       /^holders {8}2\n {2}1 +web-\d for \w+, \d+s left\n/m,
     );
     await using third = start("run", "-v", ...args, "--", "true");
-    await third.says(/waiting for "three", position 1/);
+    await third.waitForOutput(/waiting for "three", position 1/);
     assertEquals(await second.end(), 0);
     assertEquals(await third.exited, 0);
     assertEquals(await first.end(), 0);
-    assertEquals((await ask("show", "three")).code, 1);
+    assertEquals((await invoke("show", "three")).code, 1);
   }],
 
   ["--shared keeps out who does not share, and nobody else", async () => {
     await using reader = await hold("--shared", "file");
     await using other = await hold("-s", "file");
-    assertEquals((await ask("run", "-n", "file", "--", "true")).code, 75);
+    assertEquals((await invoke("run", "-n", "file", "--", "true")).code, 75);
     assertEquals([await reader.end(), await other.end()], [0, 0]);
     await using _ = await hold("file");
-    assertEquals((await ask("run", "-ns", "file", "--", "true")).code, 75);
+    assertEquals((await invoke("run", "-ns", "file", "--", "true")).code, 75);
   }],
 
   ["a token is that of one of several holders", async () => {
     const args = ["acquire", "slots", "--permits", "2", "--ttl", "1m"];
-    const first = (await ask(...args, "--label", "a b")).stdout.trim();
-    const second = (await ask(...args, "--label", "c")).stdout.trim();
-    assertEquals((await ask(...args, "-n")).code, 75);
-    const extended = await ask("extend", "slots", first, "--ttl", "1h");
+    const first = (await invoke(...args, "--label", "a b")).stdout.trim();
+    const second = (await invoke(...args, "--label", "c")).stdout.trim();
+    assertEquals((await invoke(...args, "-n")).code, 75);
+    const extended = await invoke("extend", "slots", first, "--ttl", "1h");
     assertEquals(extended, { code: 0, stdout: "", stderr: "" });
-    assertEquals((await ask("release", "slots", second)).code, 0);
-    assertEquals((await ask("release", "slots", second)).code, 76);
-    const { stdout } = await ask("show", "slots");
+    assertEquals((await invoke("release", "slots", second)).code, 0);
+    assertEquals((await invoke("release", "slots", second)).code, 76);
+    const { stdout } = await invoke("show", "slots");
     assertMatch(stdout, /^holder {9}a b\n(.*\n)*remaining {6}59m /m);
   }],
 
   ["they are for one key, on one server, and not for both", async () => {
     const quorum = [1, 2, 3].flatMap(() => ["--redis", env.REDIS_URL]);
-    const calls: [args: string[], says: RegExp][] = [
+    const calls: [args: string[], expected: RegExp][] = [
       [["--permits", "0", "k"], /a positive integer, got "0"/],
       [["--permits", "2", "-s", "k"], /cannot be used together/],
       [
@@ -63,10 +63,10 @@ testFew([
         /--shared works only with one KEY on one server/,
       ],
     ];
-    for (const [args, says] of calls) {
-      const { code, stderr } = await ask("run", ...args, "--", "true");
+    for (const [args, expected] of calls) {
+      const { code, stderr } = await invoke("run", ...args, "--", "true");
       assertEquals(code, 64);
-      assertMatch(stderr, says);
+      assertMatch(stderr, expected);
     }
   }],
 ]);

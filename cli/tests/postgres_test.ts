@@ -24,11 +24,17 @@ import { freePort } from "../../tests/support/ports.ts";
 import { after, before } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { certificateFor } from "./support/certificate.ts";
-import { asked, lockCli, ran, scratchFile, testFew } from "./support/cli.ts";
+import {
+  callShared,
+  lockCli,
+  runToExit,
+  scratchFile,
+  testFew,
+} from "./support/cli.ts";
 import { holdOn } from "./support/on_server.ts";
 
 const env = { LOCK_SERVER: "", REDIS_URL: "redis://no.such.host.invalid" };
-const ask = (...args: string[]) => asked(args, { env });
+const invoke = (...args: string[]) => callShared(args, { env });
 
 const CERTIFICATE = scratchFile("certificate");
 
@@ -85,22 +91,22 @@ testFew([
         const [{ pid }] = await query("SELECT pg_backend_pid() AS pid");
         const advice = "an open transaction keeps the lock; to roll it back, " +
           `run SELECT pg_terminate_backend(${pid});`;
-        const free = await ask("free", "guarded", "--yes");
+        const free = await invoke("free", "guarded", "--yes");
         assertEquals(
           [free.code, free.stdout],
           [75, `ended the lease of "guarded", but ${advice}\n`],
         );
-        const show = await ask("show", "guarded");
+        const show = await invoke("show", "guarded");
         assertEquals(show.code, 0);
         assertMatch(show.stdout, /^holder +web-3$/m);
         assertStringIncludes(show.stdout, advice);
-        const ls = await ask("ls", "guard*");
+        const ls = await invoke("ls", "guard*");
         assertMatch(ls.stdout, /^guarded +web-3 .* in transaction /m);
-        const { stdout } = await ask("free", "guarded", "--yes", "--json");
+        const { stdout } = await invoke("free", "guarded", "--yes", "--json");
         const { freed, guardPid } = JSON.parse(stdout);
         assertEquals([freed, guardPid], [false, pid]);
       });
-      assertEquals((await ask("show", "guarded")).code, 1);
+      assertEquals((await invoke("show", "guarded")).code, 1);
     },
   ],
 
@@ -108,30 +114,30 @@ testFew([
     const { port } = server;
     await using holder = await holdOn(env, ["run", "a", "--label", "web-1"]);
     await using next = lockCli(["run", "-v", "a", "--", "true"], { env });
-    await next.says(/waiting for "a", position 1/);
+    await next.waitForOutput(/waiting for "a", position 1/);
     assertStringIncludes(next.stderr, `using 127.0.0.1:${port}/lock\n`);
-    const refused = await ask("run", "-n", "a", "--", "true");
+    const refused = await invoke("run", "-n", "a", "--", "true");
     assertEquals(refused.code, 75);
     assertMatch(refused.stderr, /^lock-cli: "a" is taken: held by web-1 for /);
-    const { stdout } = await ask("show", "a", "--json");
+    const { stdout } = await invoke("show", "a", "--json");
     const { label, waiting } = JSON.parse(stdout);
     assertEquals([label, waiting], ["web-1", 1]);
     await using other = await holdOn(env, ["run", "ab"]);
-    assertEquals((await ask("ls", "-q", "a*")).stdout, "a\nab\n");
-    assertEquals((await ask("ls", "-q", "--waiting", "a*")).stdout, "a\n");
+    assertEquals((await invoke("ls", "-q", "a*")).stdout, "a\nab\n");
+    assertEquals((await invoke("ls", "-q", "--waiting", "a*")).stdout, "a\n");
     await using watching = lockCli(["watch", "a"], { env });
-    await watching.says(/a held by web-1 for \d+m?s, 1 waiting: /);
-    assertEquals((await ask("free", "a", "--yes")).code, 0);
+    await watching.waitForOutput(/a held by web-1 for \d+m?s, 1 waiting: /);
+    assertEquals((await invoke("free", "a", "--yes")).code, 0);
     assertEquals(await next.exited, 0, next.stderr);
     assertEquals(await holder.end(), 76, holder.stderr);
-    await watching.says(/a free/);
+    await watching.waitForOutput(/a free/);
     assertEquals(await other.end(), 0);
   }],
 
   ["a key without the keyPrefix of the URL is warned of", async () => {
     const LOCK_SERVER = `${server.url}?keyPrefix=app:`;
     const run = (key: string) =>
-      ran(["run", "-n", key, "--", "true"], { env: { LOCK_SERVER } });
+      runToExit(["run", "-n", key, "--", "true"], { env: { LOCK_SERVER } });
     await using db = await pgKind.open(server.url);
     const on = postgres(db.client, { keyPrefix: "app:" });
     await withLock(on, "key", async () => {
@@ -148,7 +154,7 @@ testFew([
     const settings = { wal_writer_delay: "10s" };
     await using own = await startPostgres({ settings });
     const say = (...args: string[]) =>
-      ran(args, { env: { LOCK_SERVER: own.url } });
+      runToExit(args, { env: { LOCK_SERVER: own.url } });
     const { stdout: token } = await say("acquire", "a", "--ttl", "1h");
     const isBack = async (key: string) => {
       await own.restart();
@@ -180,12 +186,12 @@ testFew([
       await until("its release has failed", () => proxy.refused > 0);
       proxy.refuse(false);
       assertEquals(await ended, 0, holder.stderr);
-      assertEquals((await ask("show", "cut")).code, 1);
+      assertEquals((await invoke("show", "cut")).code, 1);
 
       void proxy.dropRepliesAfter("dreamer_lock.acquire");
       const args = ["acquire", "cut", "--ttl", "1h", "-n"];
-      assertEquals((await ran(args, { env: { LOCK_SERVER } })).code, 69);
-      assertEquals((await ask("show", "cut")).code, 1);
+      assertEquals((await runToExit(args, { env: { LOCK_SERVER } })).code, 69);
+      assertEquals((await invoke("show", "cut")).code, 1);
     },
   ],
 
@@ -201,7 +207,7 @@ testFew([
         await using holder = await holdOn({ LOCK_SERVER }, args, shell);
         proxy.freeze();
         assertEquals(await holder.end(), 3, holder.stderr);
-        const next = await ask(...once, "--wait", "1s", "--", "true");
+        const next = await invoke(...once, "--wait", "1s", "--", "true");
         assertEquals(next.code, 3, next.stderr);
       },
     ] as const
@@ -213,11 +219,11 @@ testFew([
     const once = ["once", "slow", "--keep", "50s", "--ttl", "2m"];
     await using holder = await holdOn({ LOCK_SERVER }, once);
     // So ends each answer with one row.
-    const letGo = proxy.keepBack("SELECT 1");
+    const deliver = proxy.keepBack("SELECT 1");
     proxy.refuse(true);
     const ended = holder.end();
     await new Promise((go) => setTimeout(go, 5_000));
-    letGo();
+    deliver();
     assertEquals([await ended, holder.stderr, proxy.refused], [0, "", 0]);
   }],
 
@@ -233,13 +239,13 @@ testFew([
     await using watching = lockCli(["watch", "watched", "--every", "100ms"], {
       env: { ...moved, PGPORT: `${wire.port}` },
     });
-    await watching.says(/watched held/);
+    await watching.waitForOutput(/watched held/);
     wire.refuse(true);
     wire.cut();
     await until("it has failed", () => wire.refused > 0);
     wire.refuse(false);
     assertEquals(await holder.end(), 0);
-    await watching.says(/watched free/);
+    await watching.waitForOutput(/watched free/);
   }],
 
   ["watch replaces a connection that is silent", async () => {
@@ -248,10 +254,10 @@ testFew([
     await using watching = lockCli(["watch", "muted", "--every", "100ms"], {
       env: { LOCK_SERVER: `postgres://lock@127.0.0.1:${wire.port}/lock` },
     });
-    await watching.says(/muted held/);
+    await watching.waitForOutput(/muted held/);
     wire.freeze();
     assertEquals(await holder.end(), 0);
-    await watching.says(/muted free/);
+    await watching.waitForOutput(/muted free/);
   }],
 
   ...["1h", "1ms"].map((keep) =>
@@ -268,7 +274,7 @@ testFew([
         "--",
         "false",
       ], { env });
-      await other.says(/waiting for/);
+      await other.waitForOutput(/waiting for/);
       wire.refuse(true);
       wire.cut();
       let hasEnded = false;
@@ -283,10 +289,10 @@ testFew([
   ["a waiter that is interrupted leaves the queue", async () => {
     await using holder = await holdOn(env, ["run", "left"]);
     await using waiter = lockCli(["run", "-v", "left", "--", "true"], { env });
-    await waiter.says(/position 1/);
+    await waiter.waitForOutput(/position 1/);
     waiter.kill("SIGINT");
     assertEquals(await waiter.exited, 130);
-    const { stdout } = await ask("show", "left", "--json");
+    const { stdout } = await invoke("show", "left", "--json");
     assertEquals(JSON.parse(stdout).waiting, 0);
     assertEquals(await holder.end(), 0);
   }],
@@ -295,24 +301,24 @@ testFew([
     for (const sharing of [["--permits", "2"], ["--shared"]]) {
       const key = `steps${sharing[0]}`;
       const acquire = ["acquire", key, "--ttl", "1m", ...sharing];
-      const tokens = [await ask(...acquire), await ask(...acquire)]
+      const tokens = [await invoke(...acquire), await invoke(...acquire)]
         .map(({ stdout }) => stdout.trim());
-      assertEquals((await ask("run", "-n", key, "--", "true")).code, 75);
-      const { stdout } = await ask("show", key);
+      assertEquals((await invoke("run", "-n", key, "--", "true")).code, 75);
+      const { stdout } = await invoke("show", key);
       assertMatch(stdout, /^ {2}2 .* for \w+, \d+s left$/m);
       const [token] = tokens;
-      assertEquals((await ask("extend", key, token, "--ttl", "1h")).code, 0);
+      assertEquals((await invoke("extend", key, token, "--ttl", "1h")).code, 0);
       for (const token of tokens) {
-        assertEquals((await ask("release", key, token)).code, 0);
+        assertEquals((await invoke("release", key, token)).code, 0);
       }
-      assertEquals((await ask("release", key, token)).code, 76);
+      assertEquals((await invoke("release", key, token)).code, 76);
     }
   }],
 
   ["once runs it on one host, and tells the others how it ended", async () => {
     const once = ["once", "job", "--keep", "1m", "--keep-failed"];
     const run = (code: number, ...args: string[]) =>
-      ask(...once, ...args, "--", "sh", "-c", `exit ${code}`);
+      invoke(...once, ...args, "--", "sh", "-c", `exit ${code}`);
     assertEquals((await run(3)).code, 3);
     assertEquals((await run(0, "-E", "75")).code, 75);
     assertEquals((await run(0, "--wait", "10s")).code, 3);
@@ -322,7 +328,7 @@ testFew([
     // As under cron, which does not set $USER.
     const LOCK_SERVER = `postgres://127.0.0.1:${server.port}/postgres`;
     const args = ["show", "k"];
-    const { code, stderr } = await ran(args, {
+    const { code, stderr } = await runToExit(args, {
       env: { LOCK_SERVER, USER: "" },
     });
     assertEquals([code, stderr], [1, ""]);
@@ -334,7 +340,7 @@ testFew([
     await admin.query("CREATE ROLE busy LOGIN CONNECTION LIMIT 0");
     const LOCK_SERVER = server.url.replace("lock@", "busy@");
     const run = (...args: string[]) =>
-      asked(["run", ...args, "k", "--", "true"], { env: { LOCK_SERVER } });
+      callShared(["run", ...args, "k", "--", "true"], { env: { LOCK_SERVER } });
     const refused = await run("--no-wait");
     assertEquals(refused.code, 69);
     assertStringIncludes(refused.stderr, "too many connections (53300)");
@@ -365,7 +371,7 @@ testFew([
     const { port } = pooler.address() as AddressInfo;
     const LOCK_SERVER = `postgres://lock@127.0.0.1:${port}/lock`;
     const args = ["run", "--wait", "30s", "pooled", "--", "true"];
-    const { code, stderr } = await asked(args, { env: { LOCK_SERVER } });
+    const { code, stderr } = await callShared(args, { env: { LOCK_SERVER } });
     for (const socket of sockets) socket.destroy();
     await new Promise((done) => pooler.close(done));
     assertEquals(code, 0, stderr);
@@ -380,7 +386,7 @@ testFew([
     const { port } = pooler.address() as { port: number };
     const LOCK_SERVER = `postgres://lock@127.0.0.1:${port}/lock`;
     const args = ["run", "pooled", "--", "true"];
-    const { code, stderr } = await ran(args, { env: { LOCK_SERVER } });
+    const { code, stderr } = await runToExit(args, { env: { LOCK_SERVER } });
     pooler.close();
     assertEquals(code, 69, stderr);
     assertStringIncludes(stderr, "no such user");
@@ -396,7 +402,7 @@ testFew([
     const LOCK_SERVER = `postgres://lock@127.0.0.1:${wire.port}/shut`;
     const logins = () => wire.seen.split("\0shut\0").length;
     const run = (...args: string[]) =>
-      asked(["run", ...args, "k", "--", "true"], { env: { LOCK_SERVER } });
+      callShared(["run", ...args, "k", "--", "true"], { env: { LOCK_SERVER } });
     const refused = await run("--no-wait");
     assertEquals(refused.code, 69);
     assertStringIncludes(refused.stderr, "not accepting connections (55000)");
@@ -437,10 +443,10 @@ testFew([
       ["channel_binding=prefer&channel_binding=require", {}, 69, "not trusted"],
     ];
     const wrong = [];
-    for (const [parameters, variables, code, says] of calls) {
+    for (const [parameters, variables, code, expected] of calls) {
       const env = { ...variables, LOCK_SERVER: `${url}?${parameters}` };
-      const outcome = await asked(["show", "k"], { env });
-      if (outcome.code !== code || !outcome.stderr.includes(says)) {
+      const outcome = await callShared(["show", "k"], { env });
+      if (outcome.code !== code || !outcome.stderr.includes(expected)) {
         wrong.push([env, outcome.code, outcome.stderr]);
       }
     }
@@ -458,7 +464,7 @@ testFew([
     await new Promise<void>((done) => withoutTls.listen(0, "127.0.0.1", done));
     const { port: plain } = withoutTls.address() as { port: number };
     const password = encodeURIComponent("s3same/ @");
-    const calls: [url: string, code: number, says: string][] = [
+    const calls: [url: string, code: number, expected: string][] = [
       [`lock@127.0.0.1:${none}/x`, 69, `:${none}/x: connection refused`],
       [`closed:hunter2@${here}/lock`, 69, "user name or password (28P01)"],
       [
@@ -497,12 +503,14 @@ testFew([
       [`/lock?host=127.0.0.1&port=${port}&user=lock&password=hunter2`, 1, ""],
       [`lock:hunter2@/lock?host=127.0.0.1&port=${port}`, 1, ""],
     ];
-    for (const [rest, code, says] of calls) {
+    for (const [rest, code, expected] of calls) {
       const url = `postgres://${rest}`;
-      const outcome = await asked(["show", "k"], { env: { LOCK_SERVER: url } });
+      const outcome = await callShared(["show", "k"], {
+        env: { LOCK_SERVER: url },
+      });
       assertEquals(outcome.code, code, `${rest}: ${outcome.stderr}`);
-      assertStringIncludes(outcome.stderr, says);
-      const { stderr } = await ask("show", "k", url);
+      assertStringIncludes(outcome.stderr, expected);
+      const { stderr } = await invoke("show", "k", url);
       for (const text of [outcome.stderr, stderr]) {
         assertEquals(/hunter2|s3same/.test(text), false, text);
       }
@@ -510,15 +518,15 @@ testFew([
     withoutTls.close();
     const tls = server.url.replace("127.0.0.1", "localhost");
     const args = ["show", "k", "--server", tls, "--cacert", CERTIFICATE];
-    assertEquals(await ask(...args), await ask("show", "k"));
+    assertEquals(await invoke(...args), await invoke("show", "k"));
     const off = `${tls}?sslmode=disable`;
-    const both = await ask("ls", "--server", off, "--cacert", CERTIFICATE);
+    const both = await invoke("ls", "--server", off, "--cacert", CERTIFICATE);
     assertStringIncludes(both.stderr, "remove one of them");
     const hosted =
       `${tls}?sslmode=require&channel_binding=require&sslrootcert=${CERTIFICATE}`;
-    assertEquals((await ask("show", "k", "--server", hosted)).code, 1);
+    assertEquals((await invoke("show", "k", "--server", hosted)).code, 1);
     const three = [1, 2, 3].flatMap(() => ["--server", server.url]);
-    const quorum = await ask("ls", ...three);
+    const quorum = await invoke("ls", ...three);
     assertEquals(quorum.code, 64);
     assertStringIncludes(quorum.stderr, "a quorum needs Redis servers");
   }],

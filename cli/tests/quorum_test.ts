@@ -10,7 +10,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
-import { stateOf } from "../src/commands/look.ts";
+import { stateOf } from "../src/commands/inspect.ts";
 import { acquireOnce } from "../src/commands/once.ts";
 
 const JOB = { key: "k", keepMs: 60_000 };

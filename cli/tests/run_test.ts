@@ -24,13 +24,13 @@ import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import {
   type Cli,
+  hasWatchdog,
   isAlive,
-  isGuarded,
   launch,
   lockCli,
   PROGRAM,
-  ran,
   ROOT,
+  runToExit,
   scratchFile,
   testFew,
 } from "./support/cli.ts";
@@ -42,7 +42,7 @@ import {
   word,
 } from "./support/terminal.ts";
 
-const { env, redis, ask, call, start, hold, queued } = onServer();
+const { env, redis, invoke, call, start, hold, queued } = onServer();
 
 /** Prints its process, and runs until a signal ends it. */
 const WAITER = "echo up $$; while :; do sleep 0.2; done";
@@ -55,7 +55,10 @@ testFew([
   ["run passes stdin, stdout, stderr and the exit code through", async () => {
     const shell = "read x; echo out $x; echo err $x >&2; exit 7";
     const args = ["run", "through", "--", "sh", "-c", shell];
-    const { code, stdout, stderr } = await ran(args, { env, stdin: "in\n" });
+    const { code, stdout, stderr } = await runToExit(args, {
+      env,
+      stdin: "in\n",
+    });
     assertEquals([code, stdout, stderr], [7, "out in\n", "err in\n"]);
     await isGone("through");
   }],
@@ -83,7 +86,7 @@ testFew([
     const tokens = JSON.parse(cli.stdout.split("\n")[1]);
     assertEquals(Object.keys(tokens), ["a:1", "b:2"]);
     assert(Object.values(tokens).every(Number.isSafeInteger));
-    const { code, stderr } = await ask("run", "-n", "b:2", "--", "true");
+    const { code, stderr } = await invoke("run", "-n", "b:2", "--", "true");
     assertEquals(code, 75);
     assertStringIncludes(stderr, `"b:2" is taken`);
     assertEquals(await cli.end(), 0);
@@ -97,42 +100,53 @@ testFew([
       ["run", "rest:a", "rest:b"],
       "echo up $$; read x",
     );
-    await ask("free", "--yes", "rest:b");
+    await invoke("free", "--yes", "rest:b");
     assertEquals(await cli.exited, 76);
     assertEquals(await redis("EXISTS", "rest:a"), 0);
   }],
 
   ["taken is 75 and names holder, since when, and the queue", async () => {
     await using _ = await hold("taken", "--label", "web-3");
-    const said =
+    const takenMessage =
       /^lock-cli: "taken" is taken: held by web-3 for \S+( \S+)?, since [\d :-]+(?:; (.*))?\n$/;
-    const first = await ask("run", "-n", "taken", "--", "true");
+    const first = await invoke("run", "-n", "taken", "--", "true");
     assertEquals([first.code, first.stdout], [75, ""]);
-    assertEquals(said.exec(first.stderr)?.[2], undefined, first.stderr);
+    assertEquals(takenMessage.exec(first.stderr)?.[2], undefined, first.stderr);
     await using waiter = start("run", "taken", "--", "true");
     await queued("taken", 1);
     // After a timeout, the position in the queue is reported.
     const args = ["--wait", "300ms", "-E", 9, "taken", "--", "true"];
-    const second = await ask("run", ...args);
+    const second = await invoke("run", ...args);
     assertEquals([second.code, second.stdout], [9, ""]);
     const reached = "position in the queue: 2";
-    assertEquals(said.exec(second.stderr)?.[2], reached, second.stderr);
+    assertEquals(takenMessage.exec(second.stderr)?.[2], reached, second.stderr);
     assertEquals(waiter.stderr, "", "who waits on a pipe is silent");
-    const third = await ask("run", "-n", "taken", "--", "true");
-    assertEquals(said.exec(third.stderr)?.[2], "1 waiting", third.stderr);
-    const { stderr } = await ask("run", "-n", "--json", "taken", "--", "true");
-    const { heldMs, ...told } = JSON.parse(stderr);
-    assertEquals([told.event, told.key, told.label], [
+    const third = await invoke("run", "-n", "taken", "--", "true");
+    assertEquals(
+      takenMessage.exec(third.stderr)?.[2],
+      "1 waiting",
+      third.stderr,
+    );
+    const { stderr } = await invoke(
+      "run",
+      "-n",
+      "--json",
+      "taken",
+      "--",
+      "true",
+    );
+    const { heldMs, ...fields } = JSON.parse(stderr);
+    assertEquals([fields.event, fields.key, fields.label], [
       "taken",
       "taken",
       "web-3",
     ]);
-    assert(heldMs > 0 && told.place === 2, stderr);
+    assert(heldMs > 0 && fields.place === 2, stderr);
   }],
 
   ["a key that never expires is called so", async () => {
     await redis("SET", "setting", "of the user");
-    const { code, stderr } = await ask("run", "-n", "setting", "--", "true");
+    const { code, stderr } = await invoke("run", "-n", "setting", "--", "true");
     assertEquals(code, 75);
     assertMatch(stderr, /held by another program; it has no expiry, so it may/);
   }],
@@ -140,22 +154,22 @@ testFew([
   ["a label of several lines can't pretend to be a message", async () => {
     const label = "nice\nlock-cli: \x1b[2Jred";
     await using _ = await hold("sly", "--label", label);
-    const { stderr } = await ask("run", "-n", "sly", "--", "true");
+    const { stderr } = await invoke("run", "-n", "sly", "--", "true");
     assertStringIncludes(stderr, "held by nice?lock-cli: ?[2Jred for");
   }],
 
   [
     "two shells take turns, and who waits is told of nothing but its turn",
     async () => {
-      const book = scratchFile("turns");
-      const shell = `echo in >> ${book}; sleep 0.1; echo out >> ${book}`;
+      const logFile = scratchFile("turns");
+      const shell = `echo in >> ${logFile}; sleep 0.1; echo out >> ${logFile}`;
       const both = [1, 2, 3].map(() =>
         call("run", "turns", "--", "sh", "-c", shell)
       );
       for (const { code, stdout, stderr } of await Promise.all(both)) {
         assertEquals([code, stdout, stderr], [0, "", ""]);
       }
-      assertEquals(readFileSync(book, "utf8"), "in\nout\n".repeat(3));
+      assertEquals(readFileSync(logFile, "utf8"), "in\nout\n".repeat(3));
       await isGone("turns");
     },
   ],
@@ -165,9 +179,9 @@ testFew([
     async () => {
       await using holder = await hold("given");
       await using waiter = start("run", "-v", "given", "--", "sleep", 9);
-      await waiter.says(/waiting for "given", position 1/);
+      await waiter.waitForOutput(/waiting for "given", position 1/);
       holder.kill("SIGTERM");
-      await waiter.says(/acquired "given"/);
+      await waiter.waitForOutput(/acquired "given"/);
       const left = Number(await redis("PTTL", "given"));
       assert(left > 15_000, `only ${left} ms`);
     },
@@ -184,7 +198,7 @@ testFew([
       leftBefore = left;
       return renewals === 4;
     });
-    const { code } = await ask("run", "-n", "renewed", "--", "true");
+    const { code } = await invoke("run", "-n", "renewed", "--", "true");
     assertEquals(code, 75);
     assertEquals(holder.stderr, "");
   }],
@@ -192,15 +206,15 @@ testFew([
   [
     "signals go to the whole group, and the exit code tells of them",
     async () => {
-      const book = scratchFile("signals");
-      const inner = `trap "echo inner >> ${book}; exit" TERM; echo ready; ` +
+      const logFile = scratchFile("signals");
+      const inner = `trap "echo inner >> ${logFile}; exit" TERM; echo ready; ` +
         "while :; do sleep 0.2; done";
       const outer = ["sh", "-c", `sh -c '${inner}' & wait`];
       await using cli = start("run", "group", "--", ...outer);
-      await cli.says(/ready/);
+      await cli.waitForOutput(/ready/);
       cli.kill("SIGTERM");
       assertEquals(await cli.exited, 143);
-      await until("the inner one heard it", () => existsSync(book));
+      await until("the inner one heard it", () => existsSync(logFile));
       await isGone("group");
       for (const signal of ["HUP", "INT", "QUIT", "USR1", "USR2"]) {
         const shell = `trap "exit 42" ${signal}; ${WAITER}`;
@@ -212,13 +226,13 @@ testFew([
   ],
 
   ["a command that is no more is no command: 127, or 126", async () => {
-    const none = await ask("run", "none", "--", "no-such-thing");
+    const none = await invoke("run", "none", "--", "no-such-thing");
     assertEquals(none.code, 127);
     assertStringIncludes(
       none.stderr,
       'cannot run "no-such-thing": command not found',
     );
-    const file = await ask("run", "none", "--", "/etc/passwd");
+    const file = await invoke("run", "none", "--", "/etc/passwd");
     assertEquals(file.code, 126, file.stderr);
     await isGone("none");
   }],
@@ -246,7 +260,7 @@ testFew([
           ["x".repeat(300), 127, "command not found"],
         ] as const
       ) {
-        const outcome = await ask("run", "refused", "--", program);
+        const outcome = await invoke("run", "refused", "--", program);
         const stderr = `lock-cli: cannot run "${program}": ${why}\n`;
         assertEquals(outcome, { code, stdout: "", stderr });
         await isGone("refused");
@@ -258,7 +272,7 @@ testFew([
 
   ["with --json a failure is a line of JSON as well", async () => {
     const nowhere = ["--redis", "unix:///no/such.sock"];
-    const calls: [args: string[], exitCode: number, says: RegExp][] = [
+    const calls: [args: string[], exitCode: number, expected: RegExp][] = [
       [["run", "k", "--json", ...nowhere, "--", "true"], 69, /cannot connect/],
       [["show", "k", "--json", ...nowhere], 69, /cannot connect/],
       [["run", "--json", "failed", "--", "no-such-thing"], 127, /not found/],
@@ -270,17 +284,17 @@ testFew([
         /put -- or -c before/,
       ],
     ];
-    for (const [args, exitCode, says] of calls) {
-      const { code, stdout, stderr } = await ask(...args);
+    for (const [args, exitCode, expected] of calls) {
+      const { code, stdout, stderr } = await invoke(...args);
       assertEquals([code, stdout], [exitCode, ""], stderr);
       const lines = stderr.trim().split("\n").map((line) => JSON.parse(line));
-      const { message, ...told } = lines.at(-1);
-      assertEquals(told, { event: "failed", exitCode });
-      assertMatch(message, says);
+      const { message, ...fields } = lines.at(-1);
+      assertEquals(fields, { event: "failed", exitCode });
+      assertMatch(message, expected);
     }
     // That is the command's.
     const theirs = ["run", "k", ...nowhere, "--", "echo", "--json"];
-    const { stderr } = await ask(...theirs);
+    const { stderr } = await invoke(...theirs);
     assertMatch(stderr, /^lock-cli: cannot connect/);
   }],
 
@@ -306,7 +320,7 @@ testFew([
       }" & wait; wait`;
       const args = ["run", "--grace", "400ms", "forced"];
       await using cli = await holdOn(env, args, shell);
-      const { code } = await ask("free", "--yes", "forced");
+      const { code } = await invoke("free", "--yes", "forced");
       assertEquals(code, 0);
       assertEquals(await cli.exited, 76);
       assertMatch(
@@ -330,8 +344,8 @@ testFew([
   ["--on-lost ignore lets the command go on, and says so", async () => {
     const args = ["run", "--on-lost", "ignore", "--ttl", "900ms", "ignored"];
     await using cli = await holdOn(env, args, "echo up $$; read x; exit 5");
-    await ask("free", "--yes", "ignored");
-    await cli.says(
+    await invoke("free", "--yes", "ignored");
+    await cli.waitForOutput(
       /"ignored" was lost, because [^;]+; the command continues\n/,
     );
     assertEquals(await cli.end(), 5);
@@ -342,9 +356,9 @@ testFew([
     async () => {
       const tryBy = async (how: "freeze" | "kill") => {
         await using own = await startRedis();
-        const book = scratchFile(`lease-${how}`);
+        const logFile = scratchFile(`lease-${how}`);
         const shell = `echo up $$; ` +
-          `while :; do date +%s%N >> ${book}; sleep 0.02; done`;
+          `while :; do date +%s%N >> ${logFile}; sleep 0.02; done`;
         const args = ["run", "--ttl", "10s", "--grace", "3s", "lease"];
         await using cli = await holdOn({ REDIS_URL: own.url }, args, shell);
         const leftMs = Number(await own.command("PTTL", "lease"));
@@ -355,7 +369,7 @@ testFew([
           /^lock-cli: "lease" could not be renewed: stopping the command\n$/;
         assertMatch(cli.stderr, text);
         assertEquals(isAlive(cli.command), false);
-        const beats = readFileSync(book, "utf8").split("\n");
+        const beats = readFileSync(logFile, "utf8").split("\n");
         const lastMs = Number(beats.at(-2)) / 1e6;
         assert(lastMs < expiresAt, `${lastMs - expiresAt} ms too late`);
         // Not for fear at the first silence, either.
@@ -388,27 +402,27 @@ testFew([
       const args = ["run", "--ttl", "2s", "--grace", "300ms", "killed"];
       const stubborn = `trap '' TERM; ${WAITER}`;
       await using cli = await holdOn(env, args, stubborn);
-      await until("it is guarded", () => isGuarded(cli.pid));
+      await until("the watchdog runs", () => hasWatchdog(cli.pid));
       cli.kill("SIGKILL");
-      const begunAt = Date.now();
+      const startedAt = Date.now();
       await until("the command is gone", () => !isAlive(cli.command));
       // It is not known to be gone any sooner than the lease is.
       const next = await call("run", "-w", "8s", "killed", "--", "true");
       assertEquals(next.code, 0);
-      assert(Date.now() - begunAt > 500, "before the lease was over");
+      assert(Date.now() - startedAt > 500, "before the lease was over");
     },
   ],
 
   ["kill -9 leaves the command its grace", async () => {
-    const book = scratchFile("tidied");
+    const logFile = scratchFile("tidied");
     // Whichever of the processes is looked at last, it has ended at once.
-    const shell = `trap 'sleep 0.5; touch ${book}; exit' TERM; ` +
+    const shell = `trap 'sleep 0.5; touch ${logFile}; exit' TERM; ` +
       "for i in 1 2 3 4 5 6 7 8 9; do sleep 60 & done; echo up $$; wait";
     await using cli = await holdOn(env, ["run", "tidy"], shell);
-    await until("it is guarded", () => isGuarded(cli.pid));
+    await until("the watchdog runs", () => hasWatchdog(cli.pid));
     cli.kill("SIGKILL");
     await until("the command is gone", () => !isAlive(cli.command));
-    assert(existsSync(book));
+    assert(existsSync(logFile));
   }],
 
   ["after kill -9 no shell goes on to its next command", async () => {
@@ -416,9 +430,9 @@ testFew([
     const shell =
       "for i in $(seq 60); do (sleep 60; echo next) & done; echo up $$; wait";
     await using cli = await holdOn(env, ["run", "steps"], shell);
-    await until("it is guarded", () => isGuarded(cli.pid));
+    await until("the watchdog runs", () => hasWatchdog(cli.pid));
     cli.kill("SIGKILL");
-    await until("no guard is left", () => !isGuarded(cli.pid));
+    await until("no watchdog is left", () => !hasWatchdog(cli.pid));
     assertEquals(cli.stdout.match(/next/g), null);
   }],
 
@@ -427,8 +441,8 @@ testFew([
     const shell = "echo up $$; exec /bin/sleep 60";
     const args = ["run", "bare", "--", "/bin/sh", "-c", shell];
     await using cli = lockCli(args, { env: bare });
-    await cli.says(/^up \d+$/m);
-    await until("it is guarded", () => isGuarded(cli.pid));
+    await cli.waitForOutput(/^up \d+$/m);
+    await until("the watchdog runs", () => hasWatchdog(cli.pid));
     cli.kill("SIGKILL");
     const command = Number(cli.stdout.slice(3));
     await until("the command is gone", () => !isAlive(command));
@@ -450,7 +464,7 @@ testFew([
       const events = (cli: Cli) =>
         cli.stderr.trim().split("\n").map((line) => JSON.parse(line))
           .filter(({ event }) => event !== "acquired")
-          .map(({ keys: _, ...told }) => told);
+          .map(({ keys: _, ...fields }) => fields);
       const begin = (...args: (string | number)[]) =>
         holdOn(env, ["run", ...args], "echo up $$; read x; exit 3");
       const lost = { event: "lost", reason: "deleted" };
@@ -479,7 +493,7 @@ testFew([
     for (const name of ["BUS", "SYS", "VTALRM", "PROF"] as const) {
       const number = constants.signals[`SIG${name}`];
       const shell = ["sh", "-c", `ulimit -c 0; kill -${number} $$`];
-      const { code } = await ask("run", name, "--", ...shell);
+      const { code } = await invoke("run", name, "--", ...shell);
       assertEquals(code, 128 + number, name);
     }
   }],
@@ -507,7 +521,7 @@ testFew([
   ["nothing is left running once a command has ended", async () => {
     const cli = start("run", "tidy", "--", "sh", "-c", "echo up $$");
     assertEquals(await cli.exited, 0);
-    await until("no guard is left", () => !isGuarded(cli.pid));
+    await until("no watchdog is left", () => !hasWatchdog(cli.pid));
   }],
 ]);
 
@@ -607,7 +621,7 @@ else {
           { env },
         );
         const pids = await bothUp(terminal);
-        await ask("free", "--yes", "nest");
+        await invoke("free", "--yes", "nest");
         await terminal.shows(/"nest" was lost/);
         await terminal.exited;
         assertEquals(pids.map(isAlive), [false, false]);
@@ -627,7 +641,7 @@ else {
         );
         const pids = await bothUp(terminal);
         const cli = Number(/cli (\d+)\r/.exec(terminal.raw)![1]);
-        await until("it is guarded", () => isGuarded(cli));
+        await until("the watchdog runs", () => hasWatchdog(cli));
         process.kill(cli, "SIGKILL");
         await until("both are gone", () => !pids.some(isAlive));
       },

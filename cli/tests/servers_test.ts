@@ -25,7 +25,13 @@ import { until } from "../../tests/support/until.ts";
 import { hasPassword } from "../src/servers/secrets.ts";
 import { certificateFor } from "./support/certificate.ts";
 import type { Outcome } from "./support/caller.ts";
-import { asked, lockCli, ran, scratchFile, testFew } from "./support/cli.ts";
+import {
+  callShared,
+  lockCli,
+  runToExit,
+  scratchFile,
+  testFew,
+} from "./support/cli.ts";
 
 const PASSWORD = "s3same/ @:öffne";
 const QUOTED = encodeURIComponent(PASSWORD);
@@ -57,9 +63,9 @@ after(async () => {
 
 /** Every command comes to a server by the same way. */
 const at = (url: string, ...args: string[]) =>
-  asked(["show", "key", ...args], { env: { REDIS_URL: url } });
+  callShared(["show", "key", ...args], { env: { REDIS_URL: url } });
 const run = (url: string, ...args: string[]) =>
-  asked(["run", "-n", "key", ...args, "--", "true"], {
+  callShared(["run", "-n", "key", ...args, "--", "true"], {
     env: { REDIS_URL: url },
   });
 const silent = { code: 0, stdout: "", stderr: "" };
@@ -208,7 +214,7 @@ testFew([
     );
     const few = `redis://few:few@${here}`;
     const args = ["run", "-n", "few", "--server", few, "--", "true"];
-    assertEquals(await ran(args, {}), silent);
+    assertEquals(await runToExit(args, {}), silent);
     assertMatch(
       await refusal(at(few)),
       new RegExp(`^${here}: .*"key" and "\\{key\\}:\\*"`),
@@ -231,7 +237,7 @@ testFew([
           isOpen: true,
         },
       );
-      await cli.says(/up/);
+      await cli.waitForOutput(/up/);
       const list = execFileSync("ps", [
         "-ww",
         "-o",
@@ -255,7 +261,7 @@ testFew([
         "--",
         "true",
       ];
-      assertEquals(await ran(named, { env }), silent);
+      assertEquals(await runToExit(named, { env }), silent);
     },
   ],
 
@@ -269,9 +275,10 @@ testFew([
       ]
     ) {
       await using cli = lockCli(args, { env: { REDIS_URL }, isOpen: true });
-      await cli.says(/up/);
+      await cli.waitForOutput(/up/);
       assertEquals(await open.command("EXISTS", "three"), 0);
-      const ls = (url: string) => asked(["ls", "-q", "three", "--redis", url]);
+      const ls = (url: string) =>
+        callShared(["ls", "-q", "three", "--redis", url]);
       assertEquals((await ls(`unix://${SOCKET}?db=3`)).stdout, "three\n");
       assertEquals((await ls(SOCKET)).stdout, "");
       cli.kill("SIGTERM");
@@ -290,7 +297,7 @@ testFew([
     symlinkSync(SOCKET, path);
     const url = `unix://${path.replace(" ", "%20")}`;
     for (const redis of [url, path]) {
-      const { code, stderr } = await asked(["ls", "--redis", redis]);
+      const { code, stderr } = await callShared(["ls", "--redis", redis]);
       assertEquals([code, stderr], [0, ""], redis);
     }
   }],
@@ -302,7 +309,7 @@ testFew([
       assertStringIncludes(stderr, "REDIS_URL is set but empty");
     }
     const args = ["ls", "--redis", "env:EMPTY"];
-    const { code, stderr } = await asked(args, { env: { EMPTY: "" } });
+    const { code, stderr } = await callShared(args, { env: { EMPTY: "" } });
     assertEquals([code, stderr], [
       64,
       "lock-cli: --redis: the variable EMPTY is empty\n",
@@ -314,7 +321,7 @@ testFew([
     for (const quoted of [`"${url}"`, `'${url}'`, `${url}\n`]) {
       assertEquals(await at(quoted), free, quoted);
       const args = ["show", "key", "--server", "env:QUOTED"];
-      assertEquals(await asked(args, { env: { QUOTED: quoted } }), free);
+      assertEquals(await callShared(args, { env: { QUOTED: quoted } }), free);
     }
     assertStringIncludes((await at('""')).stderr, "set but empty");
   }],
@@ -322,7 +329,7 @@ testFew([
   ["-v names the server, without its password", async () => {
     const url = `redis://:${QUOTED}@127.0.0.1:${closed.port}/4`;
     const args = ["run", "-v", "k", "--", "true"];
-    const { stderr } = await asked(args, { env: { REDIS_URL: url } });
+    const { stderr } = await callShared(args, { env: { REDIS_URL: url } });
     assertStringIncludes(stderr, `using 127.0.0.1:${closed.port}/4\n`);
     assertNoSecret(stderr);
   }],
@@ -349,11 +356,11 @@ testFew([
           "redis://user:password@host:6379/0, rediss:// for TLS, ",
       );
       assertNoSecret(stderr);
-      const given = await asked(["ls", "--redis", url]);
+      const given = await callShared(["ls", "--redis", url]);
       assertEquals(given.code, 64);
       assertNoSecret(given.stderr);
     }
-    const missing = await asked(["ls", "--redis", "env:NO_SUCH_VARIABLE"]);
+    const missing = await callShared(["ls", "--redis", "env:NO_SUCH_VARIABLE"]);
     assertEquals(missing.code, 64);
     const url = "redis://:hunter2 hun/ter2@localhost";
     for (
@@ -367,7 +374,7 @@ testFew([
         ["show", "x", "postgres://localhost/db?sslpassword=hunter2"],
       ]
     ) {
-      const misplaced = await asked(args);
+      const misplaced = await callShared(args);
       assertEquals(misplaced.code, 64, misplaced.stderr);
       assertNoSecret(misplaced.stderr);
       assert(!misplaced.stderr.includes("hun/ter2"), misplaced.stderr);
@@ -410,8 +417,8 @@ testFew([
         const byParameter = `redis://localhost:${port}?${parameter}`;
         assertEquals(await at(byParameter, "--cacert", cacert), free);
       }
-      const told = await refusal(at(url.replace("rediss", "redis")));
-      assertStringIncludes(told, "need rediss:// for TLS");
+      const message = await refusal(at(url.replace("rediss", "redis")));
+      assertStringIncludes(message, "need rediss:// for TLS");
       for (const file of ["/no/such.pem", "/dev/null"]) {
         assertEquals((await at(url, "--cacert", file)).code, 64);
       }
@@ -473,9 +480,9 @@ testFew([
       else {
         const where = `127.0.0.1:${cluster.masters[i].port}`;
         const what = "part of a Redis Cluster, which is not supported";
-        const told = await refusal(at(url));
-        assertStringIncludes(told, where);
-        assertStringIncludes(told, what);
+        const message = await refusal(at(url));
+        assertStringIncludes(message, where);
+        assertStringIncludes(message, what);
       }
     }
   }],
@@ -491,7 +498,7 @@ testFew([
     }
     await first.command("SET", "q:turn", "holder", "PX", 60_000);
     const env = { REDIS_URL: [slow.url, second.url, third.url].join(" ") };
-    const { code, stderr } = await asked(["free", "q", "--yes"], { env });
+    const { code, stderr } = await callShared(["free", "q", "--yes"], { env });
     assertEquals(code, 0, stderr);
     assertEquals(await first.command("EXISTS", "q:turn"), 0);
   }],
@@ -506,7 +513,7 @@ testFew([
       const on = (url: string) => ({
         env: { REDIS_URL: [first.url, second.url, url].join(" ") },
       });
-      const { stdout } = await asked(
+      const { stdout } = await callShared(
         ["acquire", "q", "--ttl", "1h"],
         on(third.url),
       );
@@ -515,7 +522,7 @@ testFew([
         () => third.command("EXISTS", "q").then(Boolean),
       );
       slow.delayReplies(50);
-      const { code, stderr } = await ran(
+      const { code, stderr } = await runToExit(
         ["release", "q", stdout.trim()],
         on(slow.url),
       );
@@ -531,10 +538,12 @@ testFew([
       silent.hold(true);
       const gone = `127.0.0.1:${await freePort()}`;
       const REDIS_URL = [open.url, silent.url, `redis://${gone}`].join(" ");
-      const said = await refusal(ran(["show", "key"], { env: { REDIS_URL } }));
-      assertStringIncludes(said, `${gone}: connection refused`);
+      const message = await refusal(
+        runToExit(["show", "key"], { env: { REDIS_URL } }),
+      );
+      assertStringIncludes(message, `${gone}: connection refused`);
       assertStringIncludes(
-        said,
+        message,
         `:${silent.port}: the server did not reply in time`,
       );
     },
@@ -550,12 +559,12 @@ testFew([
       for (const dead of [false, true]) {
         if (dead) await servers[2].kill();
         await using cli = lockCli(args, { isOpen: true });
-        await cli.says(/up \d+/);
+        await cli.waitForOutput(/up \d+/);
         // What only one server knows: the answer of the others is waited for.
         await servers[1].command("SET", "{q}:fence", 1);
         await servers[0].command("SET", "q:turn", "x", "PX", 60_000);
         const env = { REDIS_URL: urls.join(dead ? " " : ",") };
-        const { code, stderr } = await asked(
+        const { code, stderr } = await callShared(
           ["run", "-n", "q", "--", "true"],
           {
             env,
@@ -563,9 +572,9 @@ testFew([
         );
         assertEquals(code, 75, stderr);
         assertStringIncludes(stderr, "held by web-1 for ");
-        const shown = await asked(["show", "q", ...flags, "--json"]);
+        const shown = await callShared(["show", "q", ...flags, "--json"]);
         assertEquals(JSON.parse(shown.stdout).label, "web-1", shown.stderr);
-        const listed = await asked(["ls", "-q", "q*", ...flags]);
+        const listed = await callShared(["ls", "-q", "q*", ...flags]);
         assertEquals([listed.stdout, listed.stderr], ["q\n", ""]);
         await servers[0].command("DEL", "q:turn");
         cli.kill("SIGTERM");
@@ -573,7 +582,7 @@ testFew([
         assertEquals(await servers[0].command("EXISTS", "q"), 0);
       }
       await servers[1].kill();
-      const { code, stderr } = await asked(args);
+      const { code, stderr } = await callShared(args);
       assertEquals(code, 69);
       assertStringIncludes(
         stderr,
@@ -583,11 +592,17 @@ testFew([
         stderr,
         `127.0.0.1:${servers[1].port}: connection`,
       );
-      const two = await asked(["ls", "--redis", urls[0], "--redis", urls[1]]);
+      const two = await callShared([
+        "ls",
+        "--redis",
+        urls[0],
+        "--redis",
+        urls[1],
+      ]);
       assertEquals(two.code, 64);
       assertStringIncludes(two.stderr, "two servers cannot form a quorum");
       const env = { REDIS_URL: [...urls.slice(0, 2), urls[0]].join(" ") };
-      const twice = await asked(["run", "q", "--", "true"], { env });
+      const twice = await callShared(["run", "q", "--", "true"], { env });
       assertEquals(twice.code, 64);
       assertStringIncludes(
         twice.stderr,
@@ -604,7 +619,7 @@ testFew([
     await own.command("SET", "seen", "another", "PX", 60_000);
     const often = ["watch", "*", "--all", "--every", "100ms"];
     await using watching = lockCli(often, { env });
-    await watching.says(/seen/);
+    await watching.waitForOutput(/seen/);
     own.freeze();
     await using connecting = lockCli(["run", "key", "--", "true"], { env });
     await new Promise((done) => setTimeout(done, 2_000));
@@ -623,8 +638,8 @@ testFew([
       lockCli(["run", "-v", "--wait", time, "gone", "--", "true"], options);
     await using brief = wait("3s");
     await using long = wait("1h");
-    await brief.says(/waiting for "gone"/);
-    await long.says(/waiting for "gone"/);
+    await brief.waitForOutput(/waiting for "gone"/);
+    await long.waitForOutput(/waiting for "gone"/);
     await own.kill();
     assert([69, 75].includes(await brief.exited), brief.stderr);
     long.kill("SIGTERM");

@@ -37,7 +37,7 @@ function hold(shell: string, ...args: string[]): Promise<Holder> {
 /** Lets the job exit, and returns the signals that it has received. */
 async function finishJob(cli: Holder): Promise<string[]> {
   process.kill(cli.command, "SIGWINCH");
-  await cli.says(/job exits/);
+  await cli.waitForOutput(/job exits/);
   return cli.stdout.match(/(?<=job got )\w+/g) ?? [];
 }
 
@@ -50,7 +50,7 @@ testFew([
       await using cli = await hold(WRAPPER, ...args, `only:${args[0]}`);
       for (const name of ["USR1", "TERM"] as const) {
         cli.kill(`SIG${name}`);
-        await cli.says(new RegExp(`wrapper got ${name}`));
+        await cli.waitForOutput(new RegExp(`wrapper got ${name}`));
       }
       assertEquals(await finishJob(cli), []);
       assertEquals(await cli.exited, 0);
@@ -60,15 +60,15 @@ testFew([
   ["the remaining processes get the signal, and keep the lock", async () => {
     await using cli = await hold(WRAPPER, "run", "rest");
     cli.kill("SIGTERM");
-    await cli.says(/wrapper got TERM/);
+    await cli.waitForOutput(/wrapper got TERM/);
     assertEquals(cli.stdout.includes("job got"), false);
     // This ends the wrapper. The job must still get SIGTERM, and not this signal.
     cli.kill("SIGUSR2");
-    await cli.says(/job got TERM/);
-    await cli.says(/"rest" is held until all processes/);
+    await cli.waitForOutput(/job got TERM/);
+    await cli.waitForOutput(/"rest" is held until all processes/);
     assertEquals(await redis("EXISTS", "rest"), 1);
     cli.kill("SIGUSR1");
-    await cli.says(/job got USR1/);
+    await cli.waitForOutput(/job got USR1/);
     assertEquals(await finishJob(cli), ["TERM", "USR1"]);
     assertEquals(await cli.exited, 7);
     assertEquals(await redis("EXISTS", "rest"), 0);
@@ -77,7 +77,7 @@ testFew([
   ["they also get another signal that has killed the command", async () => {
     await using cli = await hold(`sh ${JOB} & wait`, "run", "killed");
     cli.kill("SIGUSR1");
-    await cli.says(/job got USR1/);
+    await cli.waitForOutput(/job got USR1/);
     assertEquals(await finishJob(cli), ["USR1"]);
   }],
 
@@ -86,7 +86,7 @@ testFew([
       sh ${JOB} & wait; wait`;
     await using cli = await hold(shell, "run", "--ttl", "9s", "lost");
     cli.kill("SIGTERM");
-    await cli.says(/wrapper got TERM/);
+    await cli.waitForOutput(/wrapper got TERM/);
     await redis("DEL", "lost");
     assertEquals(await cli.exited, 76);
     assertEquals(cli.stdout.match(/job got \w+/g), ["job got TERM"]);

@@ -4,7 +4,7 @@ import { assertEquals, assertMatch } from "@std/assert";
 import { inspectLock, LockBackendError, redlock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
-import { whenReady } from "../src/commands/keep.ts";
+import { retryUntilReady } from "../src/commands/keep.ts";
 import { reasonOf, unavailable } from "../src/servers/unavailable.ts";
 
 const errorWith = (message: string, fields: object) =>
@@ -110,7 +110,7 @@ test("a database that is being swapped is asked again", async () => {
     new LockBackendError("k", "failed", errorWith("", { code, routine }), code)
   );
   let count = 0;
-  await whenReady(() => Promise.reject(errors[count++]));
+  await retryUntilReady(() => Promise.reject(errors[count++]));
   assertEquals(count, 3);
 });
 

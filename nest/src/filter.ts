@@ -128,7 +128,7 @@ export class LockNotAcquiredFilter {
       return;
     }
     const code = ERRORS[this.#status].toUpperCase();
-    const answer = { status: "error", message, code, retryAfterMs };
+    const payload = { status: "error", message, code, retryAfterMs };
     if (type === "graphql") {
       // The drivers pass on the extensions of any error.
       const extensions = { code, retryAfterMs };
@@ -137,40 +137,40 @@ export class LockNotAcquiredFilter {
     if (type === "rpc") {
       const isGrpc = isMetadata(host.switchToRpc?.().getContext());
       return throwError(() =>
-        isGrpc ? { code: GRPC_ABORTED, message } : answer
+        isGrpc ? { code: GRPC_ABORTED, message } : payload
       );
     }
     if (type === "ws") {
       const ws = host.switchToWs?.();
       const cause = { pattern: ws?.getPattern?.() };
-      emit(ws?.getClient() as Client, { ...answer, cause });
+      emit(ws?.getClient() as Client, { ...payload, cause });
     }
     // If this returns nothing, NestJS handles the error of any other type.
   }
 
   #respond(response: Response, message: string, retryAfterMs: number): void {
-    const ofNode = response.raw ?? response;
-    if (ofNode.headersSent) {
-      ofNode.end();
+    const raw = response.raw ?? response;
+    if (raw.headersSent) {
+      raw.end();
       return;
     }
     const statusCode = this.#status;
     const body = { statusCode, message, error: ERRORS[statusCode] };
     const after = String(Math.ceil(retryAfterMs / 1_000));
     if (response.status === undefined) {
-      ofNode.writeHead(statusCode, {
+      raw.writeHead(statusCode, {
         "Retry-After": after,
         "Content-Type": JSON_TYPE,
       });
-      ofNode.end(JSON.stringify(body));
+      raw.end(JSON.stringify(body));
       return;
     }
-    const answer = response.status(statusCode).header("Retry-After", after);
+    const reply = response.status(statusCode).header("Retry-After", after);
     // Fastify sends no object under another type, which the route may have set.
     if (response.getHeader?.("Content-Type") !== undefined) {
-      answer.header("Content-Type", JSON_TYPE);
+      reply.header("Content-Type", JSON_TYPE);
     }
-    answer.send(body);
+    reply.send(body);
   }
 }
 Catch(LockNotAcquiredError)(LockNotAcquiredFilter);

@@ -2,7 +2,7 @@
 
 import { Inject } from "@nestjs/common";
 
-import { addInjected, addOtherwiseKnown, type Place } from "./missing.ts";
+import { addInjected, addRequested, type InjectionSite } from "./missing.ts";
 
 /** The name of a lock that is registered without one. */
 export const ROOT = "root";
@@ -27,7 +27,7 @@ export const ROOT = "root";
  * ```
  */
 export function getLockToken(name: string = ROOT): string {
-  addOtherwiseKnown(name);
+  addRequested(name);
   return tokenOf(name);
 }
 
@@ -57,9 +57,9 @@ export function InjectLock(
   name: string = ROOT,
 ): ParameterDecorator & PropertyDecorator {
   const token = tokenOf(name);
-  const inject = Inject(token) as (...place: Place) => void;
-  return (...place: unknown[]) => {
-    const [target, key, index] = place as unknown as Place;
+  const inject = Inject(token) as (...site: InjectionSite) => void;
+  return (...site: unknown[]) => {
+    const [target, key, index] = site as unknown as InjectionSite;
     addInjected(name, token, [target, key, index]);
     inject(target, key, index);
   };

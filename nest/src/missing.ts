@@ -5,7 +5,7 @@ import { type DynamicModule, Scope } from "@nestjs/common";
 import { metadata } from "./metadata.ts";
 
 /** A use of `InjectLock()`: the arguments of the decorator. */
-export type Place = readonly [
+export type InjectionSite = readonly [
   target: object,
   key: string | symbol | undefined,
   index: number | undefined,
@@ -13,13 +13,13 @@ export type Place = readonly [
 
 interface Injected {
   readonly token: string;
-  readonly places: Place[];
+  readonly sites: InjectionSite[];
 }
 
 /** The names of all locks that were registered in this process. */
 const registered = new Set<string>();
 /** Names whose token was requested: the application may provide something for it. */
-const otherwiseKnown = new Set<string>();
+const requested = new Set<string>();
 const injected = new Map<string, Injected>();
 
 /** Remembers that the lock `name` was registered. */
@@ -28,15 +28,19 @@ export function addRegistered(name: string): void {
 }
 
 /** Does not report the lock `name` as missing, as the application may provide it. */
-export function addOtherwiseKnown(name: string): void {
-  otherwiseKnown.add(name);
+export function addRequested(name: string): void {
+  requested.add(name);
 }
 
 /** Remembers that `place` injects the lock `name` by `token`. */
-export function addInjected(name: string, token: string, place: Place): void {
+export function addInjected(
+  name: string,
+  token: string,
+  site: InjectionSite,
+): void {
   const known = injected.get(name);
-  if (known === undefined) injected.set(name, { token, places: [place] });
-  else known.places.push(place);
+  if (known === undefined) injected.set(name, { token, sites: [site] });
+  else known.sites.push(site);
 }
 
 /** The message for a lock that is not registered. */
@@ -57,18 +61,18 @@ export const missingLocks: DynamicModule = {
   global: true,
   // Read when an application starts, after all decorators were called.
   get providers() {
-    return missing().map(([name, { token, places }]) => ({
+    return missing().map(([name, { token, sites }]) => ({
       provide: token,
       // Created for each place that injects it, so not at all without one.
       scope: Scope.TRANSIENT,
       // With this token NestJS injects the object that is being created.
       inject: [{ token: "INQUIRER", optional: true }],
-      useFactory: (asking?: object) => {
-        const here = places.filter(([target]) =>
-          asking instanceof classOf(target)
+      useFactory: (consumer?: object) => {
+        const here = sites.filter(([target]) =>
+          consumer instanceof classOf(target)
         );
         if (here.length > 0 && here.every(isOptional)) return undefined;
-        const who = asking?.constructor.name ?? "a provider";
+        const who = consumer?.constructor.name ?? "a provider";
         throw new Error(`Cannot create ${who}: ${unknownLock(name)}`);
       },
     }));
@@ -79,9 +83,9 @@ export const missingLocks: DynamicModule = {
 };
 
 function missing(): [string, Injected][] {
-  return [...injected].filter(([name, { places }]) =>
-    !registered.has(name) && !otherwiseKnown.has(name) &&
-    !places.every(isOptional)
+  return [...injected].filter(([name, { sites }]) =>
+    !registered.has(name) && !requested.has(name) &&
+    !sites.every(isOptional)
   );
 }
 
@@ -93,7 +97,7 @@ function classOf(target: object): CallableFunction {
 }
 
 /** Whether the place has `@Optional()`, so that `undefined` may be injected. */
-function isOptional([target, key, index]: Place): boolean {
+function isOptional([target, key, index]: InjectionSite): boolean {
   const indexesOf = (key: string, of: object) =>
     metadata.getMetadata(key, of) as unknown[] | undefined;
   return index === undefined

@@ -7,7 +7,7 @@ import type {
 
 import { withHeldLock } from "./held_lock.ts";
 import { InjectLock } from "./inject.ts";
-import { callDue, cronOptionsOf, NotBegun } from "./schedule.ts";
+import { callDue, cronOptionsOf, NotStarted } from "./schedule.ts";
 import { isRefusal, isShuttingDown, LeftToOthers } from "./shutdown.ts";
 import { lastTick } from "./tick.ts";
 
@@ -103,7 +103,7 @@ export function OncePerTick(
           const methods = this as Record<string | symbol, unknown>;
           await callDue(this, methods[method] as ScheduledMethod, args, signal);
         } catch (error) {
-          if (error instanceof LeftToOthers || error instanceof NotBegun) {
+          if (error instanceof LeftToOthers || error instanceof NotStarted) {
             throw error;
           }
           // Not thrown, as every other instance would run the method and fail, too.
@@ -119,7 +119,7 @@ export function OncePerTick(
         } catch (error) {
           // This instance shuts down, and another one runs the method.
           if (isRefusal(error)) break;
-          if (!(error instanceof NotBegun)) throw error;
+          if (!(error instanceof NotStarted)) throw error;
           if (attempt === MOST_ATTEMPTS) throw error.cause;
         }
       }

@@ -22,7 +22,7 @@ export function cronOptionsOf(method: object): CronOptions | undefined {
 let due: { readonly method: object; readonly tick: AbortSignal } | undefined;
 
 /** The method of a tick has not begun, as the server failed or the tick was lost. */
-export class NotBegun extends Error {}
+export class NotStarted extends Error {}
 
 /** Calls `method` of `object` so that {@linkcode isDue} knows about it. */
 export function callDue<T>(

@@ -14,7 +14,7 @@ export interface Joined {
 /** The one listener of a signal, as Node warns of more than ten, and whom it aborts. */
 interface Listener {
   readonly followers: Set<AbortController>;
-  readonly tell: () => void;
+  readonly onAbort: () => void;
 }
 
 const listeners = new WeakMap<AbortSignal, Listener>();
@@ -27,14 +27,14 @@ export function join(own: AbortSignal, given: AbortSignal | undefined): Joined {
   }
   const either = new AbortController();
   own.addEventListener("abort", () => either.abort(own.reason));
-  const { followers, tell } = listeners.get(given) ?? listenerFor(given);
-  if (followers.size === 0) given.addEventListener("abort", tell);
+  const { followers, onAbort } = listeners.get(given) ?? listenerFor(given);
+  if (followers.size === 0) given.addEventListener("abort", onAbort);
   followers.add(either);
   return {
     signal: either.signal,
     end() {
       followers.delete(either);
-      if (followers.size === 0) given.removeEventListener("abort", tell);
+      if (followers.size === 0) given.removeEventListener("abort", onAbort);
     },
   };
 }
@@ -62,7 +62,7 @@ export function joinLocks(own: AbortSignal, given: AbortSignal): Joined {
 
 function listenerFor(signal: AbortSignal): Listener {
   const followers = new Set<AbortController>();
-  const tell = () => followers.forEach((one) => one.abort(signal.reason));
-  listeners.set(signal, { followers, tell });
-  return { followers, tell };
+  const onAbort = () => followers.forEach((one) => one.abort(signal.reason));
+  listeners.set(signal, { followers, onAbort });
+  return { followers, onAbort };
 }

@@ -106,7 +106,7 @@ function hostOf(type: string, context: unknown, client?: unknown) {
 
 const TAKEN = new LockedError("LOCKED", ["user:7"], "app:lock-user:7", 400);
 const MESSAGE = "Operation in progress, please try again later";
-const ANSWER = {
+const PAYLOAD = {
   status: "error",
   message: MESSAGE,
   code: "LOCKED",
@@ -138,13 +138,13 @@ test("LockNotAcquiredFilter throws an error with a code for GraphQL", () => {
 
 test("LockNotAcquiredFilter answers a microservice as RpcException does", async () => {
   const filter = new LockNotAcquiredFilter();
-  const answerTo = (context: unknown) =>
+  const errorFor = (context: unknown) =>
     lastValueFrom(filter.catch(TAKEN, hostOf("rpc", context)) as Observable<0>)
-      .catch((answer) => answer);
-  assertEquals(await answerTo({ getArgs: () => [] }), ANSWER);
+      .catch((payload) => payload);
+  assertEquals(await errorFor({ getArgs: () => [] }), PAYLOAD);
   // The metadata of gRPC, whose codes are numbers.
   const metadata = { getMap: () => ({}) };
-  assertEquals(await answerTo(metadata), { code: 10, message: MESSAGE });
+  assertEquals(await errorFor(metadata), { code: 10, message: MESSAGE });
 });
 
 test("LockNotAcquiredFilter sends an exception to WebSockets and Socket.IO", () => {
@@ -155,7 +155,7 @@ test("LockNotAcquiredFilter sends an exception to WebSockets and Socket.IO", () 
   filter.catch(TAKEN, hostOf("ws", {}, { emit, send }));
   const local = () => sent.push("an event that only this process sees");
   filter.catch(TAKEN, hostOf("ws", {}, { readyState: 1, emit: local, send }));
-  const data = { ...ANSWER, cause: { pattern: "withdraw" } };
+  const data = { ...PAYLOAD, cause: { pattern: "withdraw" } };
   assertEquals(sent, [{ event: "exception", data }, {
     event: "exception",
     data,

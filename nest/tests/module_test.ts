@@ -370,7 +370,7 @@ test("a lock of one's own kind need not be one that closes", async () => {
 });
 
 /** The message with which the application does not start. */
-async function whyNot(
+async function startupError(
   imports: DynamicModule[],
   providers: (new (lock: DistributedLock) => MyService)[] = [],
 ): Promise<string> {
@@ -388,7 +388,7 @@ test("injecting a lock that nobody registered is an error that names all", async
   class Unlucky extends MyService {}
   Injectable()(Unlucky);
   InjectLock("nosuch")(Unlucky, undefined, 0);
-  const message = await whyNot(imports, [Unlucky]);
+  const message = await startupError(imports, [Unlucky]);
   const start = 'Cannot create Unlucky: no lock named "nosuch" is registered; ';
   assertStringIncludes(message, `${start}the registered locks are `);
   assertStringIncludes(message.slice(start.length), "other");
@@ -443,7 +443,7 @@ test("a module of one's own may provide a lock to all others by its token", asyn
 test("an heir of nobody is an error at start that names both", async () => {
   const { inherit, register } = DistributedLockModule;
   assertStringIncludes(
-    await whyNot([
+    await startupError([
       register({ ...GOOD, name: "redis" }),
       inherit({ name: "redis2", inheritFrom: "redis1" }),
     ]),
@@ -457,13 +457,13 @@ test("what a factory throws is the error at start, with heirs and without", asyn
     name: "redis",
     useFactory: () => Promise.reject(new Error("no such secret")),
   });
-  assertEquals(await whyNot([failing]), "no such secret");
+  assertEquals(await startupError([failing]), "no such secret");
   const heir = DistributedLockModule.inherit({
     name: "heir",
     inheritFrom: "redis",
   });
-  assertEquals(await whyNot([failing, heir]), "no such secret");
-  assertEquals(await whyNot([heir, failing]), "no such secret");
+  assertEquals(await startupError([failing, heir]), "no such secret");
+  assertEquals(await startupError([heir, failing]), "no such secret");
 });
 
 test("a registration that makes no sense is refused, and named", async () => {
@@ -493,7 +493,9 @@ test("a registration that makes no sense is refused, and named", async () => {
   );
   assertThrows(() => inherit({ name: "root" }), TypeError, "from itself");
   assertStringIncludes(
-    await whyNot([registerAsync({ useFactory: () => bad({ config: {} }) })]),
+    await startupError([
+      registerAsync({ useFactory: () => bad({ config: {} }) }),
+    ]),
     'Cannot provide the lock "root": adapter must be a function',
   );
 });

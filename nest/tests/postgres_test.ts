@@ -69,12 +69,12 @@ test("WithLock() and OncePerTick() work on postgres(pool)", async () => {
 test("a pool alone is refused, with what to pass instead", async () => {
   const pool = { query() {}, connect() {}, totalCount: 0 };
   const sql = Object.assign(() => {}, { unsafe() {}, begin() {} });
-  const told = "wrap a PostgreSQL client in postgres(client)";
+  const advice = "wrap a PostgreSQL client in postgres(client)";
   for (const client of [pool, sql, "postgres://ann:hunter2@localhost/app"]) {
     const make = () => redisMutexLockAdapter({ client });
-    const { message } = assertThrows(make, TypeError, told);
+    const { message } = assertThrows(make, TypeError, advice);
     assertEquals(message.includes("hunter2"), false);
     const on = client as unknown as LockTarget;
-    await assertRejects(() => inspectLock(on, "k"), TypeError, told);
+    await assertRejects(() => inspectLock(on, "k"), TypeError, advice);
   }
 });

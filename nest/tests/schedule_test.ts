@@ -322,21 +322,21 @@ test("a job that waits for its lock does not begin once its tick is lost", async
 });
 
 test("a job under WithLock() is told that its tick is lost", async () => {
-  let isTold = false;
-  class Told {
+  let wasNotified = false;
+  class Notified {
     async job(lock?: HeldLock): Promise<void> {
-      assertEquals(await server.command("DEL", tickOf(Told)), 1);
+      assertEquals(await server.command("DEL", tickOf(Notified)), 1);
       await until("it is told", () => lock!.signal.aborted);
-      isTold = true;
+      wasNotified = true;
     }
   }
-  HeldLock()(Told.prototype, "job", 0);
-  const locked = WithLock<Told["job"]>("redis", "report");
-  decorate(Told, "job", OncePerTick("redis", later("job")), locked);
-  const errors = await onTwo(Told, (_, due) => due("job", 0), {
+  HeldLock()(Notified.prototype, "job", 0);
+  const locked = WithLock<Notified["job"]>("redis", "report");
+  decorate(Notified, "job", OncePerTick("redis", later("job")), locked);
+  const errors = await onTwo(Notified, (_, due) => due("job", 0), {
     lockTimeout: 3_000,
   });
-  assert(isTold);
+  assert(wasNotified);
   assertEquals(errors.map((text) => text.split(":")[0]), ["LockLostError"]);
 });
 

@@ -1,7 +1,7 @@
 /** Parses the options and operands of a subcommand, using the table in `subcommands.ts`. */
 import { parseArgs } from "node:util";
 
-import { misused } from "../failure.ts";
+import { failUsage } from "../failure.ts";
 import { ALL_OPTIONS, type Subcommand, takesCommand } from "./subcommands.ts";
 import { isTypo, readDuration, redact, toLine } from "../terminal/text.ts";
 
@@ -10,7 +10,7 @@ const LONGEST_MS = 3_652 * 86_400_000;
 const USE_FREE = ". To release someone else's lock, use `lock-cli free KEY`.";
 
 /** The parsed arguments. */
-export interface Said {
+export interface ParsedArguments {
   readonly operands: readonly string[];
   readonly command: readonly string[];
   has(name: string): boolean;
@@ -39,7 +39,7 @@ export function putNameFirst(args: readonly string[]): readonly string[] {
   return [args[at], ...args.slice(0, at), ...args.slice(at + 1)];
 }
 
-function toParse({ options }: Subcommand) {
+function toParserOptions({ options }: Subcommand) {
   return Object.fromEntries(
     Object.entries(options).map(([name, { value, short, multiple }]) => [
       name,
@@ -69,7 +69,7 @@ function withSeparator(
     allowPositionals: true,
     strict: false,
     tokens: true,
-    options: toParse(subcommand),
+    options: toParserOptions(subcommand),
   });
   const at = tokens.filter(({ kind }) => kind === "positional")[1]?.index;
   const line = tokens.find((token) =>
@@ -102,7 +102,7 @@ export function readArguments(
   name: string,
   subcommand: Subcommand,
   args: readonly string[],
-): Said {
+): ParsedArguments {
   const { operands } = subcommand;
   const [least, most] = subcommand.count ?? [operands.length, operands.length];
   const hasCommand = takesCommand(subcommand);
@@ -110,19 +110,19 @@ export function readArguments(
   const own = at < 0 ? [...args] : args.slice(0, at);
   let command = at < 0 ? [] : args.slice(at + 1);
   let parsed: { values: Record<string, unknown>; positionals: string[] };
-  const askForSeparator = () => {
+  const checkSeparator = () => {
     const example = hasCommand && at < 0 &&
       withSeparator(name, subcommand, own);
-    if (example) misused(`put -- or -c before the command: ${example}`);
+    if (example) failUsage(`put -- or -c before the command: ${example}`);
   };
   try {
     parsed = parseArgs({
       args: own,
       allowPositionals: true,
-      options: toParse(subcommand),
+      options: toParserOptions(subcommand),
     });
   } catch (error) {
-    askForSeparator();
+    checkSeparator();
     // Its first sentence. The rest explains `parseArgs()`.
     const [first] = redact((error as Error).message)
       .replace(
@@ -133,25 +133,25 @@ export function readArguments(
     const unknown = /^Unknown option '(--[^']+)'/.exec(first)?.[1] ?? "";
     const advice = similarOption(unknown, subcommand.options) ??
       `see lock-cli ${name} --help`;
-    return misused(`${first}; ${advice}`);
+    return failUsage(`${first}; ${advice}`);
   }
   const { values, positionals } = parsed;
   if (values.help !== true) {
     if (positionals.length < least) {
       const missing = operands[positionals.length];
       const hint = name === "release" && missing === "TOKEN" ? USE_FREE : "";
-      misused(`${name} needs a ${missing}${hint}`);
+      failUsage(`${name} needs a ${missing}${hint}`);
     }
     const line = values.command as string | undefined;
     if (line !== undefined) {
-      if (at >= 0) misused("pass the command with -c or after --, not both");
-      if (line.trim() === "") misused("-c needs a command");
-      askForSeparator();
+      if (at >= 0) failUsage("pass the command with -c or after --, not both");
+      if (line.trim() === "") failUsage("-c needs a command");
+      checkSeparator();
       command = ["/bin/sh", "-c", line];
     }
     if (hasCommand && command.length === 0) {
-      askForSeparator();
-      misused(`${name} needs a command after --`);
+      checkSeparator();
+      failUsage(`${name} needs a command after --`);
     }
     if (positionals.length > most) {
       const extra = redact(positionals[most]);
@@ -160,15 +160,15 @@ export function readArguments(
         : operands[0] === "PATTERN"
         ? `; quote the pattern so the shell does not expand it: ${name} 'a*'`
         : "";
-      misused(`unexpected argument "${extra}"${hint}`);
+      failUsage(`unexpected argument "${extra}"${hint}`);
     }
     const empty = positionals.indexOf("");
     if (empty >= 0) {
       // The last operand may be repeated.
       const [what] = (operands[empty] ?? operands.at(-1)).split(":");
-      misused(`the ${what.toLowerCase()} must not be empty`);
+      failUsage(`the ${what.toLowerCase()} must not be empty`);
     }
-    if (command[0] === "") misused("the command must not be empty");
+    if (command[0] === "") failUsage("the command must not be empty");
   }
   return {
     operands: positionals,
@@ -179,14 +179,14 @@ export function readArguments(
     duration(option) {
       const text = values[option] as string | undefined;
       if (text === undefined) return undefined;
-      const ms = readDuration(text) ?? misused(
+      const ms = readDuration(text) ?? failUsage(
         `--${option} must be a time such as 250ms, 30s or 5m, got "${
           redact(text)
         }"`,
       );
       return ms <= LONGEST_MS
         ? ms
-        : misused(`--${option} must be at most ten years`);
+        : failUsage(`--${option} must be at most ten years`);
     },
   };
 }

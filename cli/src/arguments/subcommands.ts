@@ -7,7 +7,7 @@ export interface Option {
   readonly short?: string;
   readonly help: string;
   /** The default, as the help shows it. */
-  readonly preset?: string;
+  readonly defaultText?: string;
   readonly multiple?: true;
   /** Whether help and completion leave it out. */
   readonly isHidden?: true;
@@ -34,11 +34,11 @@ export function takesCommand({ options }: Subcommand): boolean {
   return "command" in options;
 }
 
-const ANYWHERE: Record<string, Option> = {
+const COMMON: Record<string, Option> = {
   server: {
     value: "URL",
     help: "server URL, repeatable",
-    preset: "$LOCK_SERVER",
+    defaultText: "$LOCK_SERVER",
     multiple: true,
   },
   redis: {
@@ -56,7 +56,7 @@ const WAIT: Option = {
   short: "w",
   value: "TIME",
   help: "how long to wait for the lock",
-  preset: "forever",
+  defaultText: "forever",
 };
 
 const NO_WAIT: Option = {
@@ -68,7 +68,7 @@ const CONFLICT: Option = {
   short: "E",
   value: "N",
   help: "exit code if the lock is taken",
-  preset: "75",
+  defaultText: "75",
 };
 
 const SHARING: Record<string, Option> = {
@@ -97,18 +97,18 @@ const COMMAND: Record<string, Option> = {
   ttl: {
     value: "TIME",
     help: "lock expiry if this host crashes",
-    preset: "30s",
+    defaultText: "30s",
   },
   "on-lost": {
     value: "stop|ignore",
     help: "what to do if the lock is lost",
-    preset: "stop",
+    defaultText: "stop",
     choices: ["stop", "ignore"],
   },
   grace: {
     value: "TIME",
     help: "time from SIGTERM to SIGKILL",
-    preset: "5s",
+    defaultText: "5s",
   },
   "single-child": { help: "signal the command first, the rest when it exits" },
   ...ACQUIRING,
@@ -125,7 +125,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
       "Exits with the command's code, 75 if the lock is taken, or 76 if it is lost.",
       "The command receives LOCK_KEY, LOCK_FENCING_TOKEN and LOCK_DEADLINE_MS.",
     ],
-    options: { ...COMMAND, "no-wait": NO_WAIT, ...SHARING, ...ANYWHERE },
+    options: { ...COMMAND, "no-wait": NO_WAIT, ...SHARING, ...COMMON },
     operands: ["KEY"],
     count: [1, Infinity],
   },
@@ -144,9 +144,9 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
       },
       "keep-failed": { help: "keep them out even if the command fails" },
       ...COMMAND,
-      wait: { ...WAIT, preset: "0" },
-      "conflict-exit-code": { ...CONFLICT, preset: "0" },
-      ...ANYWHERE,
+      wait: { ...WAIT, defaultText: "0" },
+      "conflict-exit-code": { ...CONFLICT, defaultText: "0" },
+      ...COMMON,
     },
     operands: ["KEY"],
   },
@@ -162,7 +162,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
       ...ACQUIRING,
       "no-wait": NO_WAIT,
       ...SHARING,
-      ...ANYWHERE,
+      ...COMMON,
     },
     operands: ["KEY"],
   },
@@ -172,7 +172,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     more: ["Exits with 76 if the lock has expired or was released."],
     options: {
       ttl: { value: "TIME", help: "time from now until the lock expires" },
-      ...ANYWHERE,
+      ...COMMON,
     },
     operands: ["KEY", "TOKEN"],
   },
@@ -180,7 +180,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     usage: "KEY TOKEN",
     help: "release a lock that you acquired",
     more: ["Exits with 76 if the lock had already expired or been released."],
-    options: ANYWHERE,
+    options: COMMON,
     operands: ["KEY", "TOKEN"],
   },
   ls: {
@@ -192,7 +192,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
       waiting: WAITING,
       quiet: { short: "q", help: "print only the keys" },
       limit: { value: "TIME", help: "stop after TIME and list what was found" },
-      ...ANYWHERE,
+      ...COMMON,
     },
     operands: ["PATTERN"],
     count: [0, 1],
@@ -201,7 +201,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     usage: "KEY",
     help: "show one lock and its wait queue",
     more: ["Exits with 1 if the lock is free."],
-    options: ANYWHERE,
+    options: COMMON,
     operands: ["KEY"],
   },
   watch: {
@@ -212,11 +212,11 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
       every: {
         value: "TIME",
         help: "how often to poll the server",
-        preset: "1s",
+        defaultText: "1s",
       },
       all: ALL,
       waiting: WAITING,
-      ...ANYWHERE,
+      ...COMMON,
     },
     operands: ["PATTERN"],
     count: [0, 1],
@@ -230,7 +230,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     ],
     options: {
       yes: { short: "y", help: "do not ask for confirmation" },
-      ...ANYWHERE,
+      ...COMMON,
     },
     operands: ["KEY"],
   },
@@ -238,7 +238,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     usage: "KEY",
     help: "remove a result that once() has stored",
     more: ["Exits with 1 if there is no result. The lock stays as it is."],
-    options: ANYWHERE,
+    options: COMMON,
     operands: ["KEY"],
   },
   completion: {
@@ -247,7 +247,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     more: [
       'For example, add this to .bashrc: eval "$(lock-cli completion bash)"',
     ],
-    options: { help: ANYWHERE.help },
+    options: { help: COMMON.help },
     operands: ["shell: bash or zsh"],
   },
 };

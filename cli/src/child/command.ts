@@ -9,9 +9,9 @@
 import { constants } from "node:os";
 
 import { EXIT } from "../failure.ts";
-import { startGuard } from "./guard.ts";
+import { startWatchdog } from "./watchdog.ts";
 import { ignoredSignals } from "./inherited.ts";
-import { drawMark, Job, MARK } from "./job.ts";
+import { generateMark, Job, MARK } from "./job.ts";
 import { launch } from "./launch.ts";
 import process from "../process.ts";
 import {
@@ -25,22 +25,22 @@ import {
   watchForNew,
   windows,
 } from "./processes.ts";
-import { unstarted } from "./program.ts";
+import { toStartFailure } from "./program.ts";
 import { after } from "../timers.ts";
 
 /** How the command ended: its exit code, or 128 plus the number of the signal. */
-export interface Ending {
+export interface ExitStatus {
   readonly code: number;
   readonly signal: NodeJS.Signals | undefined;
 }
 
 /** A running command. */
 export interface Command {
-  readonly exited: Promise<Ending>;
+  readonly exited: Promise<ExitStatus>;
   /** Whether the command itself has exited. Its other processes may still be running. */
   hasExited(): boolean;
   /** Passes a signal to all processes of the command, or only to the command itself. */
-  tell(signal: NodeJS.Signals, isForAll?: boolean): Delivery;
+  sendSignal(signal: NodeJS.Signals, isForAll?: boolean): Delivery;
   /**
    * A signal to the whole job may be reported after the end of the command that it caused.
    * Waits a moment for that, if it matters: if the command has left processes behind.
@@ -67,7 +67,7 @@ export interface Command {
   /** Continues the command after `suspend()`. */
   resume(): void;
   /** Ends the guard, which would end the command if this program were killed. */
-  letGo(): void;
+  stopWatchdog(): void;
 }
 
 /** The signals that are passed to the command, unless they were ignored at the start. */
@@ -75,7 +75,7 @@ export const SIGNALS = ([
   ...["SIGINT", "SIGQUIT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"],
 ] as NodeJS.Signals[]).filter((signal) => !ignoredSignals.has(signal));
 /** The signals that a terminal sends to all processes of its foreground job. */
-const OF_THE_TERMINAL = ["SIGINT", "SIGQUIT", "SIGTSTP"];
+const TERMINAL_SIGNALS = ["SIGINT", "SIGQUIT", "SIGTSTP"];
 
 /** The exit code that a shell gives for a signal. */
 export function codeOf(signal: string): number {
@@ -83,8 +83,8 @@ export function codeOf(signal: string): number {
   return EXIT.signalled + (numbers[signal] ?? 0);
 }
 
-const LOOK_MS = 20;
-const LOOK_MOST_MS = 500;
+const POLL_MS = 20;
+const LONGEST_POLL_MS = 500;
 /** How much later than its effect a signal may be reported. */
 const SIGNAL_MS = 100;
 /** How long to wait for killed processes to end. */
@@ -101,36 +101,36 @@ const REPORT_MS = 1_000;
  * @throws {Failure} There is no such command, or it can't be run.
  */
 export async function start(
-  words: readonly string[],
+  argv: readonly string[],
   env: Record<string, string>,
   graceMs: number | undefined,
 ): Promise<Command> {
-  const [program] = words;
+  const [program] = argv;
   const isAtTerminal = hasTerminal();
   const leadsGroup = !isAtTerminal && !windows;
-  const mark = drawMark();
+  const mark = generateMark();
   const mayHaveNew = watchForNew();
-  const child = launch(words, { ...env, [MARK]: mark }, leadsGroup);
-  const ended = new Promise<Ending>((resolve) =>
+  const child = launch(argv, { ...env, [MARK]: mark }, leadsGroup);
+  const ended = new Promise<ExitStatus>((resolve) =>
     child.on("exit", (code, signal) =>
       resolve({
         code: code ?? codeOf(signal ?? ""),
         signal: signal ?? undefined,
       }))
   );
-  const begins = new Promise<void>((resolve, reject) => {
+  const spawned = new Promise<void>((resolve, reject) => {
     child.on("spawn", resolve);
-    child.on("error", (error) => reject(unstarted(program, error)));
+    child.on("error", (error) => reject(toStartFailure(program, error)));
   });
   const pid = child.pid ?? 0;
   // Before any `await`, as this program could be killed in between.
-  const guard = pid === 0 || graceMs === undefined || windows
+  const watchdog = pid === 0 || graceMs === undefined || windows
     ? undefined
-    : startGuard(pid, leadsGroup, mark, graceMs);
+    : startWatchdog(pid, leadsGroup, mark, graceMs);
   try {
-    await begins;
+    await spawned;
   } catch (error) {
-    guard?.end();
+    watchdog?.end();
     throw error;
   }
   const job = new Job(pid, leadsGroup, mark);
@@ -140,45 +140,50 @@ export async function start(
   let stopping: Promise<void> | undefined;
 
   /** Passes a signal on, except to the processes that have received it from the terminal. */
-  function tell(signal: NodeJS.Signals, isForAll: boolean = true): Delivery {
-    const isFromTerminal = isAtTerminal && OF_THE_TERMINAL.includes(signal) &&
+  function sendSignal(
+    signal: NodeJS.Signals,
+    isForAll: boolean = true,
+  ): Delivery {
+    const isFromTerminal = isAtTerminal && TERMINAL_SIGNALS.includes(signal) &&
       isInForeground();
-    const told = isFromTerminal ? ownGroup() : undefined;
-    if (isForAll) return job.tell(signal, ({ group }) => group === told);
-    const signalled = job.find().filter(({ group }) => group === told);
+    const terminalGroup = isFromTerminal ? ownGroup() : undefined;
+    if (isForAll) {
+      return job.sendToAll(signal, ({ group }) => group === terminalGroup);
+    }
+    const signalled = job.find().filter(({ group }) => group === terminalGroup);
     if (signalled.some((one) => one.pid === pid)) return "sent";
     return send(pid, signal);
   }
 
   async function stop(graceMs: number, onDenied: () => void): Promise<void> {
     const until = performance.now() + graceMs;
-    job.tell("SIGTERM");
+    job.sendToAll("SIGTERM");
     // A stopped process does not handle signals.
-    job.tellFound("SIGCONT");
-    await waitUntil(() => job.look() !== "sent", until - performance.now());
+    job.sendToFound("SIGCONT");
+    await waitUntil(() => job.probe() !== "sent", until - performance.now());
     // Repeated, as a process may start another one before it ends.
-    await waitUntil(() => job.tell("SIGKILL") !== "sent", KILLED_MS);
-    if (job.look() === "denied") onDenied();
+    await waitUntil(() => job.sendToAll("SIGKILL") !== "sent", KILLED_MS);
+    if (job.probe() === "denied") onDenied();
     await ended;
   }
 
   return {
     exited: ended,
     hasExited: () => hasEnded,
-    tell,
+    sendSignal,
     async waitForSignal() {
       // Among hundreds of processes, a search would add a third to a short run.
-      if (!mayHaveNew(guard?.pid)) return;
+      if (!mayHaveNew(watchdog?.pid)) return;
       // The first search blocks, and on a busy machine it would use up the whole wait.
-      if (job.look() === "gone") return;
-      await waitUntil(() => job.look() === "gone", SIGNAL_MS);
+      if (job.probe() === "gone") return;
+      await waitUntil(() => job.probe() === "gone", SIGNAL_MS);
     },
     async finish(onWait) {
       isFinishing = true;
       // Twice, as a process that is just being replaced by exec() can't be found.
-      const isFinished = () => job.look() === "gone" && job.look() === "gone";
+      const isFinished = () => job.probe() === "gone" && job.probe() === "gone";
       if (isFinished()) return;
-      guard?.forgetCommand();
+      watchdog?.forgetCommand();
       await waitUntil(isFinished, REPORT_MS);
       const left = job.find();
       if (left.length > 0) onWait(left);
@@ -190,7 +195,7 @@ export async function start(
       const wasFinishing = isFinishing;
       // Without a job of a shell, nobody handles SIGTSTP.
       if (!leadsGroup) {
-        tell("SIGTSTP");
+        sendSignal("SIGTSTP");
         await waitUntil(() => hasEnded || isStopped(pid));
         // If we stopped one first, it would stop itself after `fg`.
         const inner = job.findInner().map(({ pid }) => pid);
@@ -201,8 +206,8 @@ export async function start(
       job.freeze();
       process.kill(process.pid, "SIGSTOP");
     },
-    resume: () => void job.tell("SIGCONT"),
-    letGo: () => void guard?.end(),
+    resume: () => void job.sendToAll("SIGCONT"),
+    stopWatchdog: () => void watchdog?.end(),
   };
 }
 
@@ -212,7 +217,7 @@ async function waitUntil(
   limitMs = Infinity,
 ): Promise<void> {
   const until = performance.now() + limitMs;
-  for (let ms = LOOK_MS; !isOver(); ms = Math.min(ms * 1.1, LOOK_MOST_MS)) {
+  for (let ms = POLL_MS; !isOver(); ms = Math.min(ms * 1.1, LONGEST_POLL_MS)) {
     const leftMs = until - performance.now();
     if (leftMs <= 0) return;
     await after(Math.min(ms, leftMs));

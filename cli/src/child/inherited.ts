@@ -14,7 +14,7 @@ const linux = process.platform === "linux";
 const isDeno = "Deno" in globalThis;
 const isNode = !isDeno && !("Bun" in globalThis);
 /** Signals that the runtimes always ignore. */
-const OF_THE_RUNTIME = ["SIGPIPE", "SIGXFSZ"];
+const ALWAYS_IGNORED = ["SIGPIPE", "SIGXFSZ"];
 
 /**
  * Signals that were ignored when this program started, as by `nohup`. They stay ignored.
@@ -33,7 +33,7 @@ function readIgnored(): string[] {
   const mask = ignoredBy("self");
   return Object.entries(constants.signals)
     .filter(([name, number]) =>
-      !OF_THE_RUNTIME.includes(name) && isIn(mask, number)
+      !ALWAYS_IGNORED.includes(name) && isIn(mask, number)
     )
     .map(([name]) => name);
 }

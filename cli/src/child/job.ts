@@ -25,13 +25,13 @@ export const MARK = "LOCK_JOB";
  * A value of `MARK`: that of an outer `lock-cli`, which has to find the processes, too,
  * and then `PID-UUID:`.
  */
-export function drawMark(): string {
+export function generateMark(): string {
   const [outer = ""] = /^[\w:-]+:$/.exec(process.env[MARK] ?? "") ?? [];
   return `${outer}${process.pid}-${randomUUID()}:`;
 }
 
 /** Signals that another `lock-cli` among the processes passes on to its own command. */
-const PASSED_ON = /^SIG(INT|QUIT|TERM|HUP|USR1|USR2|TSTP)$/;
+const FORWARDED = /^SIG(INT|QUIT|TERM|HUP|USR1|USR2|TSTP)$/;
 
 /** How often to look for further processes to stop. */
 const MOST_ROUNDS = 10;
@@ -61,31 +61,31 @@ export class Job {
    * @param isTold Which processes have got it already.
    * @returns `denied` if all belong to other users.
    */
-  tell(
+  sendToAll(
     signal: NodeJS.Signals,
-    isTold: (one: Process) => boolean = () => false,
+    hasReceived: (one: Process) => boolean = () => false,
   ): Delivery {
     // Listing all processes takes time, in which the lease may end. Killed now, they would not
     // lead to their children any more.
-    if (signal === "SIGKILL") this.tellFound("SIGSTOP");
+    if (signal === "SIGKILL") this.sendToFound("SIGSTOP");
     const all = this.find();
-    const isPassedOn = (one: Process) =>
-      PASSED_ON.test(signal) && this.#hasInner(one, all);
+    const isForwarded = (one: Process) =>
+      FORWARDED.test(signal) && this.#hasInner(one, all);
     return this.#send(
       signal,
-      all.filter((one) => !isTold(one) && !isPassedOn(one)),
+      all.filter((one) => !hasReceived(one) && !isForwarded(one)),
     );
   }
 
   /** Stops all processes, also those that they start meanwhile. */
   freeze(): void {
-    const told = new Set<number>();
+    const stopped = new Set<number>();
     // Those of other users go on, and may start new ones for ever.
     for (let round = 0; round < MOST_ROUNDS; round++) {
-      const fresh = this.find().filter(({ pid }) => !told.has(pid));
+      const fresh = this.find().filter(({ pid }) => !stopped.has(pid));
       if (fresh.length === 0) return;
       this.#send("SIGSTOP", fresh);
-      for (const { pid } of fresh) told.add(pid);
+      for (const { pid } of fresh) stopped.add(pid);
     }
   }
 
@@ -112,15 +112,15 @@ export class Job {
   }
 
   /** Sends a signal to the processes that were found last, or only looks, with 0. */
-  tellFound(signal: NodeJS.Signals | 0): Delivery {
+  sendToFound(signal: NodeJS.Signals | 0): Delivery {
     return this.#send(signal, (this.#found ?? []).filter(isRunning));
   }
 
   /** Whether there are any processes: `denied` if all belong to other users. */
-  look(): Delivery {
-    if (this.tellFound(0) === "sent") return "sent";
+  probe(): Delivery {
+    if (this.sendToFound(0) === "sent") return "sent";
     this.find();
-    return this.tellFound(0);
+    return this.sendToFound(0);
   }
 
   #send(signal: NodeJS.Signals | 0, all: readonly Process[]): Delivery {
@@ -143,7 +143,9 @@ export class Job {
   find(): readonly Process[] {
     const all = listProcesses(MARK);
     // Without a list, as on Windows, only the command itself is known.
-    if (all.length === 0) return this.#found = [this.#alone].filter(isRunning);
+    if (all.length === 0) {
+      return this.#found = [this.#rootProcess].filter(isRunning);
+    }
     const own = new Map(
       all.filter((one) => this.#isOwn(one)).map((one) => [one.pid, one]),
     );
@@ -155,7 +157,7 @@ export class Job {
     return this.#found = parentsFirst([...own.values()]);
   }
 
-  get #alone(): Process {
+  get #rootProcess(): Process {
     const pid = this.#root;
     return { pid, parent: 0, group: pid, session: pid, start: "", mark: "" };
   }

@@ -5,10 +5,10 @@ import { ignoredSignals, inheritedStdio } from "./inherited.ts";
 import process from "../process.ts";
 import { windows } from "./processes.ts";
 import {
+  findProblem,
   findProgram,
   mayLackInterpreter,
-  unstarted,
-  whyNot,
+  toStartFailure,
 } from "./program.ts";
 
 const ENV = "/usr/bin/env";
@@ -19,13 +19,13 @@ const ENV = "/usr/bin/env";
  * @throws {Failure} There is no such command, or it can't be run.
  */
 export function launch(
-  words: readonly string[],
+  argv: readonly string[],
   env: Record<string, string>,
   leadsGroup: boolean,
 ): ChildProcess {
-  const [file, args] = launched(words);
+  const [file, args] = resolveCommand(argv);
   try {
-    return verbatim(() =>
+    return withoutDenoRewrite(() =>
       spawn(file, args, {
         stdio: inheritedStdio(),
         env: { ...process.env, ...env },
@@ -33,7 +33,7 @@ export function launch(
       })
     );
   } catch (error) {
-    throw unstarted(words[0], error);
+    throw toStartFailure(argv[0], error);
   }
 }
 
@@ -41,7 +41,7 @@ export function launch(
  * Deno takes its own path in a command for that of Node, translates the arguments, and adds
  * `-A`. So the path is hidden meanwhile: `Deno.Command` can't start a group in all versions.
  */
-function verbatim(start: () => ChildProcess): ChildProcess {
+function withoutDenoRewrite(start: () => ChildProcess): ChildProcess {
   const { Deno } = globalThis as { Deno?: { execPath(): string } };
   if (Deno === undefined) return start();
   const { execPath } = Deno;
@@ -60,12 +60,14 @@ function verbatim(start: () => ChildProcess): ChildProcess {
  *
  * @throws {Failure} There is no such command, or it can't be run.
  */
-function launched([program, ...args]: readonly string[]): [string, string[]] {
+function resolveCommand(
+  [program, ...args]: readonly string[],
+): [string, string[]] {
   if (windows) return [program, args];
   const path = findProgram(program);
   const isScript = path !== undefined && mayLackInterpreter(path);
   if (ignoredSignals.size === 0 && !isScript) return [program, args];
-  const failure = whyNot(program);
+  const failure = findProblem(program);
   if (path === undefined || failure !== undefined) throw failure;
   const names = [...ignoredSignals].map((name) => name.replace("SIG", ""));
   if (hasUnusualVariables() && !isScript && !path.includes("=")) {

@@ -223,7 +223,7 @@ export function hasTerminal(): boolean {
 }
 
 /** Whether Ctrl-C reaches this program. It does not after setsid(1). */
-export function hearsCtrlC(): boolean {
+export function receivesCtrlC(): boolean {
   return (windows || isControlled()) && isInForeground();
 }
 

@@ -55,7 +55,7 @@ export function mayLackInterpreter(path: string): boolean {
 }
 
 /** The reason why a program can't be run, if that is known without trying. */
-export function whyNot(program: string): Failure | undefined {
+export function findProblem(program: string): Failure | undefined {
   const path = findProgram(program);
   if (path === undefined) {
     const isPath = program.includes("/");
@@ -88,11 +88,11 @@ export function whyNot(program: string): Failure | undefined {
 }
 
 /** The error for a program that the system refused to start. */
-export function unstarted(program: string, error: unknown): Failure {
+export function toStartFailure(program: string, error: unknown): Failure {
   const code = codeOf(error);
   const hasFolder = attempt(() => existsSync(process.cwd()));
   const lacksLoader = code === "ENOENT" && hasFolder;
-  return whyNot(program) ??
+  return findProblem(program) ??
     (lacksLoader
       ? failure(program, NO_LOADER, EXIT.notFound)
       : failure(program, reasonOf(code)));

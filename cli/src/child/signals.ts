@@ -25,8 +25,8 @@ export class Interruption extends Error {
  * calling shell script would continue.
  */
 export function exit(exitCode: number): void {
-  const isOver = isInterrupted && exitCode === codeOf("SIGINT");
-  if (!isOver || !hasTerminal()) process.exit(exitCode);
+  const wasCancelled = isInterrupted && exitCode === codeOf("SIGINT");
+  if (!wasCancelled || !hasTerminal()) process.exit(exitCode);
   process.removeAllListeners("SIGINT");
   setTimeout(() => process.exit(exitCode), INTERRUPT_MS);
   process.kill(process.pid, "SIGINT");
@@ -35,8 +35,8 @@ export function exit(exitCode: number): void {
 /** Listens to all signals that were not ignored when this program started. */
 export class Signals {
   readonly #controller = new AbortController();
-  #pass: ((signal: NodeJS.Signals) => void) | undefined;
-  #tell: (signal: NodeJS.Signals) => void = () => {};
+  #forward: ((signal: NodeJS.Signals) => void) | undefined;
+  #resolveNext: (signal: NodeJS.Signals) => void = () => {};
   /** The first signal that came before the command was started. */
   first: NodeJS.Signals | undefined;
 
@@ -46,8 +46,8 @@ export class Signals {
     for (const signal of SIGNALS) {
       process.on(signal, () => {
         if (signal === "SIGINT") isInterrupted = true;
-        if (this.#pass !== undefined) return this.#pass(signal);
-        this.#tell(signal);
+        if (this.#forward !== undefined) return this.#forward(signal);
+        this.#resolveNext(signal);
         this.first ??= signal;
         this.#controller.abort(new Interruption(signal));
       });
@@ -56,7 +56,7 @@ export class Signals {
 
   /** Resolves with the next signal before the command is started. */
   next(): Promise<NodeJS.Signals> {
-    return new Promise((resolve) => this.#tell = resolve);
+    return new Promise((resolve) => this.#resolveNext = resolve);
   }
 
   /** Aborts with the first signal, to end the waiting. */
@@ -65,8 +65,8 @@ export class Signals {
   }
 
   /** Passes signals to `pass` from now on. */
-  passOn(pass: (signal: NodeJS.Signals) => void): void {
-    this.#pass = pass;
-    if (this.first !== undefined) pass(this.first);
+  forwardTo(forward: (signal: NodeJS.Signals) => void): void {
+    this.#forward = forward;
+    if (this.first !== undefined) forward(this.first);
   }
 }

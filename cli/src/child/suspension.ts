@@ -25,13 +25,13 @@ export function handleSuspension(
 ) {
   const isAtTerminal = hasTerminal();
   let command: Command | undefined;
-  let isWanted = false;
-  let isUnderWay = false;
+  let isRequested = false;
+  let isSuspending = false;
 
   async function suspend(): Promise<void> {
-    isWanted = true;
-    if (command === undefined || isUnderWay) return;
-    isUnderWay = true;
+    isRequested = true;
+    if (command === undefined || isSuspending) return;
+    isSuspending = true;
     await command.suspend();
     // The command must not continue until we know whether the lock is still held. Signals
     // from before the stop may also still arrive, and must not cause another stop.
@@ -40,7 +40,7 @@ export function handleSuspension(
     } while (lock.remainingMs === 0 && !lock.signal.aborted);
     // If the lock was lost, the command is being terminated instead.
     if (!lock.signal.aborted || onLost === "ignore") command.resume();
-    isUnderWay = false;
+    isSuspending = false;
   }
 
   const listener = (signal: string) => {
@@ -50,9 +50,9 @@ export function handleSuspension(
   for (const signal of STOPPING) process.on(signal, listener);
   return {
     /** Call this once the command runs. Handles a signal that came during its start. */
-    begin(started: Command): void {
+    attach(started: Command): void {
       command = started;
-      if (isWanted) void suspend();
+      if (isRequested) void suspend();
     },
     end: () => STOPPING.forEach((signal) => process.off(signal, listener)),
   };

@@ -2,9 +2,9 @@
 import { forgetResult } from "@dreamer/utils/lock";
 
 import { EXIT } from "../failure.ts";
-import { stateOf, type View } from "./look.ts";
+import { stateOf, type View } from "./inspect.ts";
 import type { Servers } from "../servers/connected.ts";
-import { ask } from "../servers/unavailable.ts";
+import { sendRequest } from "../servers/unavailable.ts";
 import { print } from "../terminal/streams.ts";
 import { jsonLine, plain } from "../terminal/text.ts";
 
@@ -18,7 +18,7 @@ export async function forget(
   // Without this check, we would erase the exit code that `lock-cli once` stores in the same
   // place for other hosts. A quorum has no results, so it never gets past the check.
   const forgotten = resultMs !== undefined &&
-    await ask(servers, () => forgetResult(servers.on, key));
+    await sendRequest(servers, () => forgetResult(servers.on, key));
   const advice = held ? "; to release its lock, use `lock-cli free`" : "";
   if (json) print(jsonLine({ key, forgotten }));
   else if (forgotten) print(`forgot the result of "${plain(key)}"\n`);

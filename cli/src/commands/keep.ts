@@ -11,16 +11,16 @@ import {
   type Verdict,
 } from "@dreamer/utils/lock";
 
-import { lossOf, makeSure, release } from "../lock/hold.ts";
+import { confirmIfUncertain, lossOf, release } from "../lock/hold.ts";
 import { setLease } from "../lock/lease.ts";
 import { after } from "../timers.ts";
 
 /** For how long after its first failure a server is asked again. */
 const NOT_READY_MS = 10_000;
 /** After how long a silent connection to PostgreSQL fails. */
-const SILENT_MS = 10_000;
+const UNRESPONSIVE_MS = 10_000;
 /** How long to wait for that failure. */
-const FIRST_MS = SILENT_MS + 1_000;
+const FIRST_ATTEMPT_MS = UNRESPONSIVE_MS + 1_000;
 /** A failure that takes longer is taken for a silence. */
 const PROMPT_MS = 2_000;
 /** The pause between two attempts. */
@@ -49,10 +49,10 @@ export async function keep(
     return isTakenAway(loss) ? loss : undefined;
   }
   let isKept = false;
-  const loss = await whenReady(async () => {
+  const loss = await retryUntilReady(async () => {
     await lock.extend({ ttlMs: msUntil(endsAt) });
     isKept = true;
-    letGo(lock);
+    stopRenewal(lock);
   });
   if (isKept) await store();
   if (isTakenAway(loss)) return loss;
@@ -73,9 +73,9 @@ async function shorten(
   endsAt: number,
 ): Promise<void> {
   lock.signal.throwIfAborted();
-  await makeSure(lock);
+  await confirmIfUncertain(lock);
   // The renewal ends first, or it would make a short lease a whole one before the answer.
-  if (!letGo(lock)) return;
+  if (!stopRenewal(lock)) return;
   const { key, owner } = lock;
   const { verdict } = await setLease(on, {
     key,
@@ -90,7 +90,7 @@ async function shorten(
  * Ends the renewal without a release. Returns whether it could: not while an extension may
  * still arrive, nor while the lock is uncertain. Then the end of this program does.
  */
-function letGo(lock: DistributedLock): boolean {
+function stopRenewal(lock: DistributedLock): boolean {
   try {
     void lock.toJSON();
     return true;
@@ -132,20 +132,22 @@ export async function storeAndRelease(
  * Asks until the server is ready: it may restart, or its address may follow a failover late.
  * Returns the error if the lock was lost.
  */
-export async function whenReady(
-  ask: () => Promise<void>,
+export async function retryUntilReady(
+  send: () => Promise<void>,
 ): Promise<LockLostError | undefined> {
-  const begunAt = performance.now();
+  const startedAt = performance.now();
   let until: number | undefined;
   for (;;) {
     let isReady = true;
-    const asking = ask().catch((error) => {
+    const pending = send().catch((error) => {
       isReady = !isRetryable(error);
       throw error;
     });
-    const leftMs = until === undefined ? FIRST_MS : until - performance.now();
-    const loss = await lossOf(asking, Math.max(RETRY_MS, leftMs));
-    until ??= failedAt(begunAt) + NOT_READY_MS;
+    const leftMs = until === undefined
+      ? FIRST_ATTEMPT_MS
+      : until - performance.now();
+    const loss = await lossOf(pending, Math.max(RETRY_MS, leftMs));
+    until ??= failedAt(startedAt) + NOT_READY_MS;
     if (isReady || performance.now() >= until) return loss;
     await after(RETRY_MS);
   }
@@ -155,9 +157,11 @@ export async function whenReady(
  * When an attempt that has ended now counts as failed. An extension gives up on a silent
  * connection before the client does, and the next one waits behind it until then.
  */
-function failedAt(begunAt: number): number {
+function failedAt(startedAt: number): number {
   const now = performance.now();
-  return now - begunAt > PROMPT_MS ? Math.max(now, begunAt + SILENT_MS) : now;
+  return now - startedAt > PROMPT_MS
+    ? Math.max(now, startedAt + UNRESPONSIVE_MS)
+    : now;
 }
 
 /** Whether the same request may succeed soon. */

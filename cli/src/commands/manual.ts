@@ -7,18 +7,18 @@ import { Buffer } from "node:buffer";
 import type { Hold, Verdict } from "@dreamer/utils/lock";
 
 import { codeOf } from "../child/command.ts";
-import { EXIT, Failure, misused } from "../failure.ts";
+import { EXIT, Failure, failUsage } from "../failure.ts";
 import {
+  confirmIfUncertain,
+  connectAndAcquire,
+  type LockRequest,
   lossOf,
-  lostEarly,
-  makeSure,
-  obtain,
   quoted,
-  release as giveBack,
-  type Wanted,
+  release as releaseLock,
+  reportEarlyLoss,
 } from "../lock/hold.ts";
 import { setLease } from "../lock/lease.ts";
-import { ask } from "../servers/unavailable.ts";
+import { sendRequest } from "../servers/unavailable.ts";
 import { report, Reporter, type Verbosity } from "../terminal/report.ts";
 import { cleanUp, type Servers } from "../servers/connected.ts";
 import { Signals } from "../child/signals.ts";
@@ -36,34 +36,34 @@ function tokenOf(owner: string): string {
 
 function ownerOf(token: string): string {
   if (!/^[0-9a-f]{32}[\w-]+$/.test(token)) {
-    misused("invalid token; pass the whole token that acquire printed");
+    failUsage("invalid token; pass the whole token that acquire printed");
   }
   const rest = Buffer.from(token.slice(DIGITS), "base64url").toString();
   return token.slice(0, DIGITS) + rest;
 }
 
 /** Acquires a lock, and prints its token for `extend` and `release`. */
-export async function acquire(wanted: Wanted): Promise<number> {
+export async function acquire(request: LockRequest): Promise<number> {
   const signals = new Signals();
-  const reporter = new Reporter(wanted);
-  const obtained = await obtain(wanted, signals, reporter);
-  if (typeof obtained === "number") return obtained;
+  const reporter = new Reporter(request);
+  const acquired = await connectAndAcquire(request, signals, reporter);
+  if (typeof acquired === "number") return acquired;
   await reporter.finish();
-  const { lock, servers } = obtained;
+  const { lock, servers } = acquired;
   if (signals.first !== undefined) {
-    await giveBack(lock);
+    await releaseLock(lock);
     await cleanUp(servers);
     return codeOf(signals.first);
   }
-  await lossOf(makeSure(lock));
-  if (!lock.isAcquired()) return await lostEarly(lock, reporter);
+  await lossOf(confirmIfUncertain(lock));
+  if (!lock.isAcquired()) return await reportEarlyLoss(lock, reporter);
   const { key, fencingToken, remainingMs } = lock;
   const expiresAtMs = Date.now() + Math.floor(remainingMs);
   // toJSON() gives the lock up, so that it is not released when this program ends.
   const { owner } = lock.toJSON();
   const token = tokenOf(owner);
   const error = await print(
-    wanted.json
+    request.json
       ? jsonLine({ key, token, fencingToken, expiresAtMs })
       : `${token}\n`,
   );
@@ -74,7 +74,7 @@ export async function acquire(wanted: Wanted): Promise<number> {
   // Without the token, nobody could release it.
   await releaseAndFinish(servers, { key, owner });
   throw new Failure(
-    EXIT.unwritten,
+    EXIT.writeFailed,
     `cannot print the token (${error.code ?? error.name}), ` +
       `so ${quoted([key])} was released`,
   );
@@ -89,14 +89,14 @@ export async function extend(
   { json }: Pick<Verbosity, "json">,
 ): Promise<number> {
   const owner = ownerOf(token);
-  const askedAtMs = Date.now();
-  const { verdict, leftMs } = await ask(
+  const sentAtMs = Date.now();
+  const { verdict, leftMs } = await sendRequest(
     servers,
     () => setLease(servers.on, { key, owner, ttlMs }),
   );
   await servers.waitForMinority?.();
-  const expiresAtMs = askedAtMs + Math.min(ttlMs, leftMs);
-  return conclude(verdict, key, json, { expiresAtMs });
+  const expiresAtMs = sentAtMs + Math.min(ttlMs, leftMs);
+  return reportVerdict(verdict, key, json, { expiresAtMs });
 }
 
 /** Releases a lock. */
@@ -108,19 +108,19 @@ export async function release(
 ): Promise<number> {
   const owner = ownerOf(token);
   const verdict = await releaseAndFinish(servers, { key, owner });
-  return conclude(verdict, key, json, { released: true });
+  return reportVerdict(verdict, key, json, { released: true });
 }
 
 async function releaseAndFinish(
   servers: Servers,
   hold: Hold,
 ): Promise<Verdict> {
-  const verdict = await ask(servers, () => servers.on.release(hold));
+  const verdict = await sendRequest(servers, () => servers.on.release(hold));
   await cleanUp(servers);
   return verdict;
 }
 
-function conclude(
+function reportVerdict(
   verdict: Verdict,
   key: string,
   json: boolean,

@@ -17,9 +17,9 @@ import { plain } from "../terminal/text.ts";
 import { after, within } from "../timers.ts";
 
 /** How often to look for the end of the run of another host. */
-const LOOK_MS = 250;
+const POLL_MS = 250;
 /** How long to wait for the answer to one look: the client waits for ever. */
-const ANSWER_MS = 5_000;
+const REPLY_MS = 5_000;
 /** For how long after `--keep` the exit code stays, for hosts that still wait. */
 const SPARE_MS = 60_000;
 /** How much longer than `--keep` a start waits for its end. */
@@ -59,7 +59,7 @@ export async function acquireOnce(
   { key, keepMs, waitMs }: Once,
   acquire: (
     waitMs: number,
-    ends: AbortSignal[],
+    signals: AbortSignal[],
   ) => Promise<DistributedLock>,
 ): Promise<DistributedLock> {
   const { results } = on;
@@ -69,7 +69,7 @@ export async function acquireOnce(
   }
   // Without an answer, nothing is known of other runs, and the lock alone decides.
   const read = () =>
-    within(ANSWER_MS, results.read(key).then(toRun)).catch(() => undefined);
+    within(REPLY_MS, results.read(key).then(toRun)).catch(() => undefined);
   const before = waitMs > 0 ? await read() : undefined;
   try {
     return await acquire(0, []);
@@ -153,12 +153,12 @@ async function acquireUnlessRun(
 ): Promise<DistributedLock> {
   const controller = new AbortController();
   let timer: ReturnType<typeof setTimeout> | undefined;
-  const look = async () => {
+  const poll = async () => {
     const exitCode = await find();
     if (exitCode !== undefined) controller.abort(new RunByAnother(exitCode));
-    else if (!controller.signal.aborted) timer = setTimeout(look, LOOK_MS);
+    else if (!controller.signal.aborted) timer = setTimeout(poll, POLL_MS);
   };
-  void look();
+  void poll();
   let lock: DistributedLock;
   try {
     lock = await acquire(controller.signal);

@@ -5,26 +5,26 @@ import { codeOf, type Command, start } from "../child/command.ts";
 import { finishRelease } from "../servers/connected.ts";
 import { EXIT } from "../failure.ts";
 import {
-  LAST_MS,
-  lostEarly,
-  obtain,
-  type Obtained,
+  type Acquired,
+  connectAndAcquire,
+  LAST_RELEASE_MS,
+  type LockRequest,
   quoted,
   release,
+  reportEarlyLoss,
   reportUnreleased,
-  type Wanted,
 } from "../lock/hold.ts";
-import { keep, storeAndRelease, whenReady } from "./keep.ts";
+import { keep, retryUntilReady, storeAndRelease } from "./keep.ts";
 import { SPARE_MS, watchLease } from "../lock/lease_watch.ts";
 import { lastPartOf, storeExitCode } from "./once.ts";
-import { hearsCtrlC, type Process, programOf } from "../child/processes.ts";
+import { type Process, programOf, receivesCtrlC } from "../child/processes.ts";
 import { BECAUSE, Reporter } from "../terminal/report.ts";
 import { Interruption, Signals } from "../child/signals.ts";
 import { handleSuspension } from "../child/suspension.ts";
 import { plain } from "../terminal/text.ts";
 
 /** The options of one call. */
-export interface Errand extends Wanted {
+export interface RunOptions extends LockRequest {
   readonly command: readonly string[];
   readonly graceMs: number;
   readonly onLost: "stop" | "ignore";
@@ -35,7 +35,7 @@ export interface Errand extends Wanted {
 }
 
 /** The signals that ask a command to end. */
-const TO_END = ["SIGINT", "SIGQUIT", "SIGTERM", "SIGHUP"];
+const STOP_SIGNALS = ["SIGINT", "SIGQUIT", "SIGTERM", "SIGHUP"];
 /** How many processes are named in a message. */
 const MOST_LISTED = 5;
 
@@ -43,31 +43,31 @@ const OTHER_USER =
   "it runs as another user. Start lock-cli as that user: sudo lock-cli run …";
 
 /** Acquires the lock and runs the command. Returns the exit code. */
-export async function run(errand: Errand): Promise<number> {
-  const reporter = new Reporter(errand);
+export async function run(options: RunOptions): Promise<number> {
+  const reporter = new Reporter(options);
   const signals = new Signals();
-  const obtained = await obtain(errand, signals, reporter);
-  if (typeof obtained === "number") return obtained;
+  const acquired = await connectAndAcquire(options, signals, reporter);
+  if (typeof acquired === "number") return acquired;
   try {
-    return await runUnder(obtained, errand, signals, reporter);
+    return await runUnder(acquired, options, signals, reporter);
   } finally {
-    await obtained.servers.waitForMinority?.();
+    await acquired.servers.waitForMinority?.();
   }
 }
 
 /** Runs the command while the lock is held. Returns the exit code. */
 async function runUnder(
-  { lock, servers, waitedMs, whyRefused }: Obtained,
-  errand: Errand,
+  { lock, servers, waitedMs, whyRefused }: Acquired,
+  options: RunOptions,
   signals: Signals,
   reporter: Reporter,
 ): Promise<number> {
-  const { keys, graceMs, onLost, keepMs } = errand;
+  const { keys, graceMs, onLost, keepMs } = options;
   await reporter.finish();
   if (onLost === "stop" && lock.signal.aborted) {
-    return await lostEarly(lock, reporter);
+    return await reportEarlyLoss(lock, reporter);
   }
-  const begunAt = performance.now();
+  const startedAt = performance.now();
   const deadlineMs = Date.now() + Math.floor(lock.remainingMs);
   // Before the start, so that no Ctrl-Z can stop this program alone.
   const suspension = handleSuspension(lock, onLost);
@@ -75,7 +75,7 @@ async function runUnder(
   try {
     if (signals.first !== undefined) throw new Interruption(signals.first);
     command = await start(
-      errand.command,
+      options.command,
       environment(lock, deadlineMs),
       onLost === "stop" ? graceMs : undefined,
     );
@@ -87,68 +87,72 @@ async function runUnder(
     if (error instanceof Interruption) return codeOf(error.signal);
     throw error;
   }
-  let wasToEnd = false;
+  let isStopping = false;
   let isFinishing = false;
   /** With `--single-child`: the signal that only the command itself has received so far. */
   let withheld: NodeJS.Signals | undefined;
-  signals.passOn((signal) => {
-    const isForAll = !errand.isSingleChild || command.hasExited();
+  signals.forwardTo((signal) => {
+    const isForAll = !options.isSingleChild || command.hasExited();
     // A request to stop must not be replaced by a later signal such as SIGUSR1.
-    if (!isForAll && (TO_END.includes(signal) || !wasToEnd)) withheld = signal;
-    wasToEnd ||= TO_END.includes(signal);
+    if (!isForAll && (STOP_SIGNALS.includes(signal) || !isStopping)) {
+      withheld = signal;
+    }
+    isStopping ||= STOP_SIGNALS.includes(signal);
     // Processes that a shell has started in the background ignore Ctrl-C.
     const sent = isFinishing && signal === "SIGINT" ? "SIGTERM" : signal;
-    if (command.tell(sent, isForAll) !== "denied") return;
-    reporter.say(
+    if (command.sendSignal(sent, isForAll) !== "denied") return;
+    reporter.warn(
       `cannot send ${signal} to the command: ${OTHER_USER}`,
       { event: "denied", keys, signal },
     );
   });
   let stopped: Promise<void> | undefined;
-  let isTold = false;
-  const sayLost = (text: string, reason: string) => {
-    isTold = true;
+  let isLossReported = false;
+  const reportLoss = (text: string, reason: string) => {
+    isLossReported = true;
     const cause = reason === "unreachable" ? whyRefused() : undefined;
     const refusal = cause ? `; the server refused to extend it: ${cause}` : "";
-    reporter.say(
+    reporter.warn(
       `${quoted(keys)} ${text}${refusal}`,
       { event: "lost", keys, reason, cause },
     );
   };
-  const spareMs = Math.min(SPARE_MS, errand.ttlMs / 10);
+  const spareMs = Math.min(SPARE_MS, options.ttlMs / 10);
   const neededMs = onLost === "stop" ? graceMs + spareMs : 0;
   const endWatch = watchLease(lock, neededMs, (reason) => {
     const leftMs = lock.remainingMs;
     const lost = `was lost, ${BECAUSE[reason]}`;
     if (onLost === "ignore") {
-      return sayLost(`${lost}; the command continues`, reason);
+      return reportLoss(`${lost}; the command continues`, reason);
     }
     const what = leftMs > 0 ? "could not be renewed" : lost;
-    sayLost(`${what}: stopping the command`, reason);
+    reportLoss(`${what}: stopping the command`, reason);
     // If the lease has not ended yet, the command has to end before it does.
     const givenMs = leftMs > 0
       ? Math.min(Math.max(0, leftMs - spareMs), graceMs)
       : graceMs;
     stopped = command.stop(givenMs, () =>
-      reporter.say(
+      reporter.warn(
         `cannot stop the command, which continues without the lock: ${OTHER_USER}`,
         { event: "denied", keys, signal: "SIGKILL" },
       ));
   });
-  suspension.begin(command);
+  suspension.attach(command);
   const { code, signal } = await command.exited;
-  if (!wasToEnd && signal === undefined) await command.waitForSignal();
+  if (!isStopping && signal === undefined) await command.waitForSignal();
   // What a command leaves in the background is on purpose, unless a signal ended it.
-  if (wasToEnd || signal !== undefined) {
+  if (isStopping || signal !== undefined) {
     isFinishing = true;
     // After a loss, all processes have already received SIGTERM.
-    if (withheld !== undefined && stopped === undefined) command.tell(withheld);
+    if (withheld !== undefined && stopped === undefined) {
+      command.sendSignal(withheld);
+    }
     await command.finish((left) => {
       const held = "is held until all processes of the command have exited";
-      const offersCtrlC = reporter.isWatched && hearsCtrlC();
+      const offersCtrlC = reporter.isWatched && receivesCtrlC();
       const advice = offersCtrlC ? " (Ctrl-C terminates them)" : "";
-      reporter.say(
-        `${quoted(keys)} ${held}${advice}: ${listed(left)}`,
+      reporter.warn(
+        `${quoted(keys)} ${held}${advice}: ${showProcesses(left)}`,
         { event: "finishing", keys, pids: left.map(({ pid }) => pid) },
       );
     });
@@ -156,29 +160,29 @@ async function runUnder(
   endWatch();
   await stopped;
   suspension.end();
-  command.letGo();
-  const tellEnd = () =>
-    reporter.mention(
+  command.stopWatchdog();
+  const reportExit = () =>
+    reporter.info(
       signal === undefined
         ? `the command exited with ${code}`
         : `the command was killed by ${signal}`,
       { event: "ended", keys, exitCode: code, signal },
     );
   if (stopped !== undefined) {
-    tellEnd();
+    reportExit();
     // Its other keys may still be held.
-    await release(lock, LAST_MS);
+    await release(lock, LAST_RELEASE_MS);
     return EXIT.lost;
   }
   // Who has waited for the end of the last --keep was due before. Else each run would be
   // later than the last one, until one is skipped.
   const lateMs = Math.min(waitedMs, lastPartOf(keepMs ?? 0));
-  const leftToKeepMs = (keepMs ?? 0) - lateMs - (performance.now() - begunAt);
-  const isDone = keepMs !== undefined && (code === 0 || errand.keepFailed);
+  const leftToKeepMs = (keepMs ?? 0) - lateMs - (performance.now() - startedAt);
+  const isDone = keepMs !== undefined && (code === 0 || options.keepFailed);
   const isToBeKept = isDone && leftToKeepMs > 0;
   // Without it, other hosts that wait run the command again.
   const store = () =>
-    whenReady(() => storeExitCode(servers.on, lock, code, leftToKeepMs));
+    retryUntilReady(() => storeExitCode(servers.on, lock, code, leftToKeepMs));
   const loss = isToBeKept
     ? await keep(servers.on, lock, leftToKeepMs, store)
     : isDone
@@ -186,22 +190,22 @@ async function runUnder(
     : await release(lock);
   if (!isToBeKept) await finishRelease(servers);
   if (!isToBeKept && loss === undefined) await reportUnreleased(lock, reporter);
-  if (loss !== undefined && !isTold) {
+  if (loss !== undefined && !isLossReported) {
     const { reason } = loss;
-    sayLost(
+    reportLoss(
       reason === "unreachable" && isToBeKept
         ? "may expire before --keep is over: the server is unavailable"
         : `was lost before the command finished, ${BECAUSE[reason]}`,
       reason,
     );
   }
-  tellEnd();
+  reportExit();
   const isFatal = loss !== undefined && (onLost === "stop" || isToBeKept);
   return isFatal ? EXIT.lost : code;
 }
 
 /** Processes for a message: `4711 sleep, 4712 curl`. */
-function listed(all: readonly Process[]): string {
+function showProcesses(all: readonly Process[]): string {
   const names = all.slice(0, MOST_LISTED).map(({ pid }) =>
     plain(`${pid} ${programOf(pid) ?? ""}`.trim())
   );

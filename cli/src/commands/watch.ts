@@ -11,7 +11,7 @@ import {
   tableOf,
   type View,
   widthOf,
-} from "./look.ts";
+} from "./inspect.ts";
 import { after } from "../timers.ts";
 import process from "../process.ts";
 import { canRedraw, showHolder } from "../terminal/report.ts";
@@ -19,8 +19,8 @@ import type { Servers } from "../servers/connected.ts";
 import { print, stdout } from "../terminal/streams.ts";
 import {
   cut,
-  FURTHEST_MS,
   jsonLine,
+  LONGEST_TIMER_MS,
   plain,
   safe,
   showSince,
@@ -49,7 +49,7 @@ export async function watch(
   const screen = isLive
     ? new Screen(isKey ? pageOf : listOf(pattern))
     : new Changes(view.json);
-  const look = async () => {
+  const poll = async () => {
     if (isKey) return [await stateOf(servers, pattern)];
     const listed = await locksOf(servers, pattern, view);
     if (!view.waiting || screen instanceof Screen) return listed;
@@ -84,16 +84,16 @@ export async function watch(
   try {
     while (ended === undefined) {
       // A signal ends the program at once, even if the server does not answer.
-      const looking = isFirst ? look() : insist(look);
+      const polling = isFirst ? poll() : withRetries(poll);
       isFirst = false;
       // A new promise each time, as a lasting one would keep all results of its races.
       const isOver = new Promise<void>((resolve) => end = resolve);
-      const locks = await Promise.race([looking, isOver]);
-      looking.catch(() => {});
+      const locks = await Promise.race([polling, isOver]);
+      polling.catch(() => {});
       if (locks === undefined || ended !== undefined) break;
       screen.show(locks);
       await new Promise<void>((done) => {
-        const timer = setTimeout(done, Math.min(everyMs, FURTHEST_MS));
+        const timer = setTimeout(done, Math.min(everyMs, LONGEST_TIMER_MS));
         wake = () => {
           clearTimeout(timer);
           done();
@@ -113,11 +113,11 @@ function dieOf(signal: NodeJS.Signals): void {
 }
 
 /** Repeats `look` for a moment while the server can't be asked, as during a restart. */
-async function insist<T>(look: () => Promise<T>): Promise<T> {
+async function withRetries<T>(poll: () => Promise<T>): Promise<T> {
   let until: number | undefined;
   for (;;) {
     try {
-      return await look();
+      return await poll();
     } catch (error) {
       // From the first failure, which takes as long if the connection is silent.
       until ??= performance.now() + OUTAGE_MS;
@@ -181,15 +181,15 @@ class Changes {
       const before = this.#known.get(info.key);
       this.#known.set(info.key, info);
       if (before === undefined || isAnother(before, info)) {
-        this.#tell("held", info);
+        this.#printChange("held", info);
       } else if (waitersOf(before) !== waitersOf(info)) {
-        this.#tell("line", info);
+        this.#printChange("line", info);
       }
     }
     for (const key of this.heldBesides(held)) {
       const { label } = this.#known.get(key)!;
       this.#known.delete(key);
-      this.#tell("free", {
+      this.#printChange("free", {
         key,
         held: false,
         ...label !== undefined && { label },
@@ -203,7 +203,7 @@ class Changes {
     return [...this.#known.keys()].filter((key) => !keys.has(key));
   }
 
-  #tell(event: "held" | "line" | "free", info: LockInfo): void {
+  #printChange(event: "held" | "line" | "free", info: LockInfo): void {
     if (this.#json) return void print(jsonLine({ event, ...info }));
     const key = plain(info.key);
     // A quorum does not know its waiters.

@@ -16,14 +16,14 @@ import { EXIT, Failure } from "../failure.ts";
 import { acquireOnce, RunByAnother } from "../commands/once.ts";
 import {
   BECAUSE,
-  ENDLESS,
-  isEndless,
+  hasNoExpiry,
   nameOf,
+  NO_EXPIRY,
   type Reporter,
   showHolderSince,
   type Verbosity,
 } from "../terminal/report.ts";
-import type { Place } from "../servers/places.ts";
+import type { Address } from "../servers/addresses.ts";
 import { cleanUp, type Servers } from "../servers/connected.ts";
 import { connectTo } from "../servers/servers.ts";
 import { reasonOf, unavailable } from "../servers/unavailable.ts";
@@ -34,8 +34,8 @@ import { within } from "../timers.ts";
 import { findHeld, Waiting } from "./waiting.ts";
 
 /** The lock to acquire, and its options. */
-export interface Wanted extends Verbosity {
-  readonly places: readonly Place[];
+export interface LockRequest extends Verbosity {
+  readonly addresses: readonly Address[];
   readonly cacert: string | undefined;
   readonly keys: readonly string[];
   /** How many may hold it at the same time. One if `undefined`. */
@@ -49,13 +49,13 @@ export interface Wanted extends Verbosity {
   /** The label, which others see. */
   readonly label: string;
   /** The exit code if it is taken. */
-  readonly takenCode: number;
+  readonly conflictExitCode: number;
   /** Whether it is renewed until it is released. */
   readonly isRenewed: boolean;
 }
 
 /** An acquired lock, and its context. */
-export interface Obtained {
+export interface Acquired {
   readonly lock: DistributedLock;
   readonly servers: Servers;
   readonly waitedMs: number;
@@ -69,7 +69,7 @@ const RELEASE_MS = 2_000;
  * How long to wait for the name of the holder, for a message. Longer than a quorum waits
  * for a server that is down.
  */
-const LOOK_LIMIT_MS = 2_000;
+const LOOKUP_MS = 2_000;
 /** How long to wait until a cancelled request has left the queue. */
 const WITHDRAW_MS = 1_000;
 /** Shorter waits are not reported. */
@@ -77,18 +77,18 @@ const SHORT_MS = 1_000;
 export const LONGEST_LABEL = 200;
 
 /** Acquires the lock. Returns it, or the exit code. */
-export async function obtain(
-  wanted: Wanted,
+export async function connectAndAcquire(
+  request: LockRequest,
   signals: Signals,
   reporter: Reporter,
-): Promise<Obtained | number> {
-  warnOfPrefix(wanted, reporter);
-  const waiting = new Waiting(wanted, reporter);
+): Promise<Acquired | number> {
+  warnAboutPrefix(request, reporter);
+  const waiting = new Waiting(request, reporter);
   let failure: unknown;
-  const connecting = connectTo(wanted.places, wanted.cacert, (event) => {
+  const connecting = connectTo(request.addresses, request.cacert, (event) => {
     if (event.type === "extended") failure = undefined;
     if (event.type === "extend-failed") failure = event.error;
-    waiting.hear(event);
+    waiting.onEvent(event);
   });
   const servers = await Promise.race([connecting, signals.next()]);
   if (typeof servers === "string") {
@@ -96,14 +96,14 @@ export async function obtain(
     return codeOf(servers);
   }
   const names = servers.names.join(", ");
-  reporter.explain(`using ${names}`, { event: "connected", servers: names });
+  reporter.debug(`using ${names}`, { event: "connected", servers: names });
   let lock: DistributedLock;
   try {
-    waiting.begin(servers);
-    const { waitMs, keepMs, keys: [key] } = wanted;
-    const attempt = (waitMs: number, ends: AbortSignal[] = []) => {
-      const signal = AbortSignal.any([signals.waiting, ...ends]);
-      return acquire({ ...wanted, waitMs }, servers, signal);
+    waiting.start(servers);
+    const { waitMs, keepMs, keys: [key] } = request;
+    const attempt = (waitMs: number, others: AbortSignal[] = []) => {
+      const signal = AbortSignal.any([signals.waiting, ...others]);
+      return acquire({ ...request, waitMs }, servers, signal);
     };
     lock = keepMs === undefined
       ? await attempt(waitMs)
@@ -112,15 +112,15 @@ export async function obtain(
     waiting.end();
     // A signal ends the program at once, even if the server does not answer.
     const ended = await Promise.race([
-      refused(error, wanted, servers, reporter, waiting.ms),
+      reportFailure(error, request, servers, reporter, waiting.ms),
       signals.next(),
     ]);
     return typeof ended === "string" ? codeOf(ended) : ended;
   }
   waiting.end();
-  const { keys } = wanted;
+  const { keys } = request;
   const waitedMs = waiting.ms;
-  reporter.mention(
+  reporter.info(
     `acquired ${quoted(keys)}` +
       (waitedMs < SHORT_MS ? "" : ` after ${showDuration(waitedMs)}`),
     { event: "acquired", keys, waitedMs, ...tokensOf(lock) },
@@ -133,14 +133,14 @@ export async function obtain(
 }
 
 /** A program that uses the `keyPrefix` of the URL locks another key under the same name. */
-function warnOfPrefix(
-  { places: [place], keys }: Wanted,
+function warnAboutPrefix(
+  { addresses: [address], keys }: LockRequest,
   reporter: Reporter,
 ): void {
-  const prefix = place.keyPrefix ?? "";
+  const prefix = address.keyPrefix ?? "";
   const key = keys.find((key) => !key.startsWith(prefix));
   if (key === undefined) return;
-  reporter.say(
+  reporter.warn(
     "the URL's keyPrefix is not added to keys; to use the same lock as " +
       `programs with that prefix, write ${quoted([prefix + key])}`,
     { event: "unprefixed", key },
@@ -149,7 +149,7 @@ function warnOfPrefix(
 
 /** Acquires the lock with its full lease. */
 async function acquire(
-  { keys, permits, isShared, ttlMs, waitMs, label, isRenewed }: Wanted,
+  { keys, permits, isShared, ttlMs, waitMs, label, isRenewed }: LockRequest,
   { on }: Servers,
   signal: AbortSignal,
 ): Promise<DistributedLock> {
@@ -168,16 +168,16 @@ async function acquire(
     // A waiter may get a short lease at first.
     if (lock.remainingMs < ttlMs / 2) await lock.extend();
   } catch (error) {
-    await release(lock, LOOK_LIMIT_MS).catch(() => {});
+    await release(lock, LOOKUP_MS).catch(() => {});
     throw error;
   }
   return lock;
 }
 
 /** Reports why there is no lock. Returns the exit code. */
-async function refused(
+async function reportFailure(
   error: unknown,
-  wanted: Wanted,
+  request: LockRequest,
   servers: Servers,
   reporter: Reporter,
   waitedMs: number,
@@ -187,23 +187,24 @@ async function refused(
     await within(WITHDRAW_MS, cleanUp(servers));
     return codeOf(error.signal);
   }
-  if (error instanceof RunByAnother && wanted.waitMs > 0) {
+  if (error instanceof RunByAnother && request.waitMs > 0) {
     await within(WITHDRAW_MS, cleanUp(servers));
     const { exitCode } = error;
-    const text = `${quoted(wanted.keys)} was run by another host, and exited ` +
+    const text =
+      `${quoted(request.keys)} was run by another host, and exited ` +
       `with ${exitCode}`;
-    const happening = { event: "remembered", keys: wanted.keys, exitCode };
-    if (exitCode === 0) reporter.mention(text, happening);
-    else reporter.say(text, happening);
+    const event = { event: "remembered", keys: request.keys, exitCode };
+    if (exitCode === 0) reporter.info(text, event);
+    else reporter.warn(text, event);
     return exitCode;
   }
   if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
-    const info = await within(LOOK_LIMIT_MS, findHeld(wanted.keys, servers));
-    const key = info?.key ?? wanted.keys[0];
-    const isOnce = wanted.keepMs !== undefined;
+    const info = await within(LOOKUP_MS, findHeld(request.keys, servers));
+    const key = info?.key ?? request.keys[0];
+    const isOnce = request.keepMs !== undefined;
     // Otherwise the command would never run, and nobody would be told.
-    if (isEndless(info) && isOnce) {
-      throw new Failure(EXIT.unavailable, `"${plain(key)}" ${ENDLESS}`);
+    if (hasNoExpiry(info) && isOnce) {
+      throw new Failure(EXIT.unavailable, `"${plain(key)}" ${NO_EXPIRY}`);
     }
     const isRun = error instanceof RunByAnother;
     const reached = isRun ? undefined : error.place;
@@ -211,7 +212,7 @@ async function refused(
     const { label, heldMs, remainingMs } = info ?? {};
     // Too late for another host that was started at the same time.
     const isLate = isRun && heldMs !== undefined &&
-      heldMs > wanted.keepMs! / 2;
+      heldMs > request.keepMs! / 2;
     const text = isLate
       ? `skipping "${plain(key)}": ${nameOf(info!)} ran it ` +
         `${showDuration(heldMs)} ago, and --keep has not expired`
@@ -222,23 +223,28 @@ async function refused(
           : info?.waiting
           ? `; ${info.waiting} waiting`
           : "") +
-        (isEndless(info) ? `; it ${ENDLESS}` : "");
-    const happening = {
-      ...{ event: "taken", key, label, heldMs, remainingMs, place },
+        (hasNoExpiry(info) ? `; it ${NO_EXPIRY}` : "");
+    const event = {
+      event: "taken",
+      key,
+      label,
+      heldMs,
+      remainingMs,
+      place,
       waitedMs,
     };
     // A key without an expiry keeps every later run out too, so --quiet doesn't hide it.
-    const isExpected = wanted.quiet ? !isEndless(info) : isOnce && !isLate;
-    if (isExpected) reporter.mention(text, happening);
-    else reporter.say(text, happening);
+    const isExpected = request.quiet ? !hasNoExpiry(info) : isOnce && !isLate;
+    if (isExpected) reporter.info(text, event);
+    else reporter.warn(text, event);
     // After a timeout, the request is just being withdrawn from the queue.
-    if (wanted.waitMs > 0) await within(WITHDRAW_MS, cleanUp(servers));
-    return wanted.takenCode;
+    if (request.waitMs > 0) await within(WITHDRAW_MS, cleanUp(servers));
+    return request.conflictExitCode;
   }
   if (error instanceof LockLostError) {
     // Lost between the grant and the first extension.
     const { key, reason, message } = error;
-    reporter.say(message, { event: "lost", keys: [key], reason });
+    reporter.warn(message, { event: "lost", keys: [key], reason });
     return EXIT.lost;
   }
   if (error instanceof LockBackendError) {
@@ -246,7 +252,7 @@ async function refused(
     // The server may have granted it, and the program ends before the clean-up otherwise.
     await releaseAll(servers.on);
     // Without an answer, that may have failed, too. Other locks expire soon.
-    if (!wanted.isRenewed && error.reply === undefined) {
+    if (!request.isRenewed && error.reply === undefined) {
       failure.message += "; the lock may have been granted: see lock-cli show";
     }
     throw failure;
@@ -303,12 +309,12 @@ export async function lossOf(
 }
 
 /** Asks the server if a clock was set, which leaves it uncertain whether the lock is held. */
-export async function makeSure(lock: DistributedLock): Promise<void> {
+export async function confirmIfUncertain(lock: DistributedLock): Promise<void> {
   if (!lock.isAcquired() && !lock.signal.aborted) await lock.extend();
 }
 
 /** How long to wait for the release of a lost lock, as the server may be down. */
-export const LAST_MS = 250;
+export const LAST_RELEASE_MS = 250;
 
 /** After `release()`: reports it if the server has not confirmed that by now. */
 export async function reportUnreleased(
@@ -317,9 +323,9 @@ export async function reportUnreleased(
 ): Promise<void> {
   // It asks the server only if the first one has failed.
   const released = lock.release().then(() => true, () => false);
-  if (await within(LAST_MS, released)) return;
+  if (await within(LAST_RELEASE_MS, released)) return;
   const { keys } = lock;
-  reporter.say(
+  reporter.warn(
     `${quoted(keys)} may stay taken until it expires: ` +
       "the server has not confirmed its release",
     { event: "release-failed", keys },
@@ -327,19 +333,19 @@ export async function reportUnreleased(
 }
 
 /** Reports a lock that was lost before it was used. Returns the exit code. */
-export async function lostEarly(
+export async function reportEarlyLoss(
   lock: DistributedLock,
   reporter: Reporter,
 ): Promise<number> {
   const { keys, signal } = lock;
   const reason = (signal.reason as LockLostError | undefined)?.reason ??
     "unreachable";
-  reporter.say(
+  reporter.warn(
     `${quoted(keys)} was lost before it could be used, ${BECAUSE[reason]}`,
     { event: "lost", keys, reason },
   );
   // Its other keys may still be held.
-  await release(lock, LAST_MS);
+  await release(lock, LAST_RELEASE_MS);
   return EXIT.lost;
 }
 

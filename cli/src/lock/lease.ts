@@ -10,7 +10,7 @@ import {
 export async function setLease(on: Backend, claim: Claim): Promise<Standing> {
   // Unlike a plain extension, a copy of this that arrives late shortens no later one.
   if (on.shorten !== undefined) return await on.shorten(claim);
-  const [answer] = await on.extend([claim]);
-  if (answer instanceof LockBackendError) throw answer;
-  return { verdict: answer, leftMs: claim.ttlMs };
+  const [reply] = await on.extend([claim]);
+  if (reply instanceof LockBackendError) throw reply;
+  return { verdict: reply, leftMs: claim.ttlMs };
 }

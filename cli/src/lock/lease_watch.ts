@@ -14,7 +14,7 @@ const LATE_MS = 100;
 /** How long a renewal gets to be answered after that. */
 const RENEWAL_MS = 500;
 /** How often to look at the clocks: no timer tells that the machine has slept. */
-const LOOK_MS = 250;
+const POLL_MS = 250;
 
 /** By how much the wall clock is ahead of the monotonic one. */
 const aheadMs = () => Date.now() - performance.now();
@@ -28,26 +28,26 @@ const AHEAD_AT_START_MS = aheadMs();
 export function watchLease(
   lock: DistributedLock,
   neededMs: number,
-  then: (reason: LossReason) => void,
+  onLost: (reason: LossReason) => void,
 ): () => void {
   let timer: ReturnType<typeof setTimeout>;
   let isOver = false;
   // The first look counts as late: this program may have been suspended before it.
-  let lookAt = -Infinity;
+  let checkAt = -Infinity;
   let wasAheadMs = AHEAD_AT_START_MS;
   // The renewal after a sleep has failed: the network may come back later.
-  let isToRenew = false;
-  const lookIn = (ms: number) => {
+  let shouldRenew = false;
+  const checkIn = (ms: number) => {
     wasAheadMs = aheadMs();
-    lookAt = performance.now() + ms;
-    timer = setTimeout(look, ms);
+    checkAt = performance.now() + ms;
+    timer = setTimeout(check, ms);
   };
   const end = () => {
     isOver = true;
     clearTimeout(timer);
-    lock.signal.removeEventListener("abort", look);
+    lock.signal.removeEventListener("abort", check);
   };
-  const look = () => {
+  const check = () => {
     if (isOver) return;
     clearTimeout(timer);
     // Reading it may abort the signal, which calls this function again.
@@ -56,28 +56,28 @@ export function watchLease(
     if (lock.signal.aborted) {
       const { reason } = lock.signal.reason as LockLostError;
       end();
-      return then(reason);
+      return onLost(reason);
     }
     // The state is uncertain, and the server is being asked.
-    if (leftMs === 0) return lookIn(UNCERTAIN_MS);
+    if (leftMs === 0) return checkIn(UNCERTAIN_MS);
     // A sleep of the machine, or a set clock, shortens the lease, but hastens no renewal.
     const hasSlept = aheadMs() - wasAheadMs > LATE_MS;
-    if (hasSlept || isToRenew) {
-      isToRenew = false;
-      lock.extend().catch(() => isToRenew = true);
+    if (hasSlept || shouldRenew) {
+      shouldRenew = false;
+      lock.extend().catch(() => shouldRenew = true);
     }
     // However little is left, that renewal gets a part of it.
-    if (hasSlept) return lookIn(Math.min(RENEWAL_MS, leftMs / 2));
+    if (hasSlept) return checkIn(Math.min(RENEWAL_MS, leftMs / 2));
     if (leftMs > neededMs) {
-      return lookIn(Math.min(leftMs - neededMs, LOOK_MS));
+      return checkIn(Math.min(leftMs - neededMs, POLL_MS));
     }
     // If this timer is late, so is that of the renewal.
-    const isLate = performance.now() - lookAt > LATE_MS;
-    if (isLate && leftMs > RENEWAL_MS + SPARE_MS) return lookIn(RENEWAL_MS);
+    const isLate = performance.now() - checkAt > LATE_MS;
+    if (isLate && leftMs > RENEWAL_MS + SPARE_MS) return checkIn(RENEWAL_MS);
     end();
-    then("unreachable");
+    onLost("unreachable");
   };
-  lock.signal.addEventListener("abort", look);
-  look();
+  lock.signal.addEventListener("abort", check);
+  check();
   return end;
 }

@@ -15,7 +15,7 @@ import type { Servers } from "../servers/connected.ts";
 import { columnsOf, cut, plain, showDuration } from "../terminal/text.ts";
 
 /** How often to ask for the holder. */
-const LOOK_MS = 1_000;
+const POLL_MS = 1_000;
 /** Shorter waits are not shown. */
 const SHOW_AFTER_MS = 150;
 /** If the position is unknown for longer than this, there is none, as on a quorum. */
@@ -80,9 +80,9 @@ export async function findHeld(
 /** One wait for a lock. */
 export class Waiting {
   readonly #keys: readonly string[];
-  readonly #isPatient: boolean;
+  readonly #mayWait: boolean;
   readonly #reporter: Reporter;
-  #begunAt = performance.now();
+  #startedAt = performance.now();
   #endedAt: number | undefined;
   #position: number | undefined;
   #key: string | undefined;
@@ -94,19 +94,19 @@ export class Waiting {
     reporter: Reporter,
   ) {
     this.#keys = keys;
-    this.#isPatient = waitMs > 0;
+    this.#mayWait = waitMs > 0;
     this.#reporter = reporter;
   }
 
   /** The time so far, in whole milliseconds. */
   get ms(): number {
-    return Math.round((this.#endedAt ?? performance.now()) - this.#begunAt);
+    return Math.round((this.#endedAt ?? performance.now()) - this.#startedAt);
   }
 
-  begin(servers: Servers): void {
-    this.#begunAt = performance.now();
-    if (!this.#isPatient || this.#reporter.isQuiet) return;
-    const look = async () => {
+  start(servers: Servers): void {
+    this.#startedAt = performance.now();
+    if (!this.#mayWait || this.#reporter.isQuiet) return;
+    const poll = async () => {
       // The job may be moved to the foreground at any time.
       if (this.#reporter.isWatched) {
         // Keys are acquired in sorted order, so the first held one may be ours.
@@ -118,12 +118,12 @@ export class Waiting {
         if (canRedraw()) {
           this.#reporter.live((columns) => waitingLine(this.#wait(), columns));
         } else if (this.#position !== undefined || this.ms > POSITION_MS) {
-          return this.#sayOnce();
+          return this.#printOnce();
         }
       }
-      this.#timer = setTimeout(look, LOOK_MS);
+      this.#timer = setTimeout(poll, POLL_MS);
     };
-    this.#timer = setTimeout(look, SHOW_AFTER_MS);
+    this.#timer = setTimeout(poll, SHOW_AFTER_MS);
   }
 
   end(): void {
@@ -133,26 +133,26 @@ export class Waiting {
   }
 
   /** The observer of the lock. */
-  hear(event: LockEvent): void {
+  onEvent(event: LockEvent): void {
     if (event.type !== "waiting" || this.#endedAt !== undefined) return;
     const { key, place } = event;
     this.#position = place;
     this.#key = key;
     // The redrawn line already shows the position.
     if (this.#reporter.isWatched && canRedraw()) return;
-    this.#reporter.mention(
+    this.#reporter.info(
       `waiting for "${plain(key)}", position ${place}`,
       { event: "waiting", key, place },
     );
   }
 
   /** Prints the line once, for a terminal that can't redraw it. */
-  #sayOnce(): void {
+  #printOnce(): void {
     // With `--verbose` it was reported before.
     if (this.#reporter.isVerbose) return;
     const { key, holder, position } = this.#wait();
     const where = position === undefined ? "" : `, position ${position}`;
-    this.#reporter.say(
+    this.#reporter.warn(
       holder === undefined
         ? `waiting for the server to grant "${key}"`
         : `waiting for "${key}", held by ${showHolder(this.#info)}${where}`,

@@ -3,8 +3,8 @@ import type { LockEvent } from "@dreamer/utils/lock";
 import { type PgPool, postgres } from "@dreamer/utils/lock/postgres";
 
 import type { Servers } from "./connected.ts";
-import { EXIT, Failure, misused } from "../failure.ts";
-import type { PostgresPlace } from "./places.ts";
+import { EXIT, Failure, failUsage } from "../failure.ts";
+import type { PostgresAddress } from "./addresses.ts";
 import { withTls } from "./postgres_tls.ts";
 import process from "../process.ts";
 import { redact } from "../terminal/text.ts";
@@ -19,7 +19,7 @@ const MOST_CONNECTIONS = 2;
  * After how long without an answer a connection is replaced. No sooner, or no renewal of a
  * slow server would count; and no later than `whenReady()` waits for a first failure.
  */
-const ANSWER_MS = 10_000;
+const REPLY_MS = 10_000;
 
 /** The SQLSTATEs that mean a mistake in the URL if they refuse a login. */
 const URL_ERRORS: Record<string, string> = {
@@ -37,7 +37,7 @@ interface Pool extends PgPool {
 
 /** @param cacert The file with the certificates to trust, if not those of the system. */
 export async function connectToPostgres(
-  place: PostgresPlace,
+  address: PostgresAddress,
   cacert: string | undefined,
   onEvent: ((event: LockEvent) => void) | undefined,
 ): Promise<Servers> {
@@ -47,13 +47,13 @@ export async function connectToPostgres(
   // As for psql. The client takes that of $USER, which cron does not set.
   defaults.user ||= userName();
   const pool: Pool = new Pool({
-    connectionString: withTls(place, cacert),
+    connectionString: withTls(address, cacert),
     connectionTimeoutMillis: CONNECT_MS,
     fallback_application_name: "lock-cli",
     keepAlive: true,
     max: MOST_CONNECTIONS,
     min: 1,
-    query_timeout: ANSWER_MS,
+    query_timeout: REPLY_MS,
   });
   // The next statement opens another connection.
   pool.on("error", () => {});
@@ -62,11 +62,11 @@ export async function connectToPostgres(
   try {
     (await pool.connect()).release();
   } catch (error) {
-    failUnlessReplied(error, place);
+    failUnlessReplied(error, address);
   }
   return {
     on: postgres(pool, { onEvent }),
-    names: [place.name],
+    names: [address.name],
     // Only this program uses the pool, so it is full only if the server is slow.
     connectionError: () =>
       pool.waitingCount > 0 ? new Error("timeout") : undefined,
@@ -77,10 +77,10 @@ export async function connectToPostgres(
  * Reports a first connection that failed. If the server refused the login, the first request
  * will meet the same error: the library then explains it, or waits if it is transient.
  */
-function failUnlessReplied(error: unknown, { name }: PostgresPlace): void {
+function failUnlessReplied(error: unknown, { name }: PostgresAddress): void {
   const { syscall, path, code, severity } = Object(error);
   if (syscall === "open") {
-    misused(`cannot read ${redact(`${path}`)}, which a TLS setting names`);
+    failUsage(`cannot read ${redact(`${path}`)}, which a TLS setting names`);
   }
   const mistake = URL_ERRORS[code];
   if (severity !== undefined && mistake === undefined) return;

@@ -2,8 +2,8 @@
  * Translates the security settings of `psql` for the `pg` client. On its own, `pg` silently
  * ignores some of these settings, most of their environment variables, and misspelled values.
  */
-import { misused } from "../failure.ts";
-import type { PostgresPlace } from "./places.ts";
+import { failUsage } from "../failure.ts";
+import type { PostgresAddress } from "./addresses.ts";
 import process from "../process.ts";
 
 /** A parameter of the URL. */
@@ -65,7 +65,7 @@ type Settings = { [name in keyof typeof SETTINGS]?: string };
  * @throws {Failure} A setting is not supported, or two contradict each other.
  */
 export function withTls(
-  { url, isSocket }: PostgresPlace,
+  { url, isSocket }: PostgresAddress,
   cacert: string | undefined,
 ): string {
   const changed = new URL(url);
@@ -78,7 +78,7 @@ export function withTls(
   const { sslcert, sslkey, sslrootcert: roots } = settings;
   const sslrootcert = cacert ?? (roots === "system" ? undefined : roots);
   if (sslmode === "verify-ca" && !sslrootcert) {
-    misused("sslmode=verify-ca needs sslrootcert or --cacert");
+    failUsage("sslmode=verify-ca needs sslrootcert or --cacert");
   }
   for (const [name, file] of Object.entries({ sslcert, sslkey, sslrootcert })) {
     if (file) searchParams.set(name, file);
@@ -96,7 +96,7 @@ function readSettings(
       lettersOf(it) === lettersOf(name)
     );
     if (meant !== undefined && meant !== name) {
-      misused(`the parameter ${name} is not supported: write ${meant}`);
+      failUsage(`the parameter ${name} is not supported: write ${meant}`);
     }
   }
   const settings: Record<string, string> = {};
@@ -111,7 +111,7 @@ function readSettings(
     if (values?.includes(value) === false) {
       const source = inUrl ? `the parameter ${name}` : variable;
       const others = ` with this value; expected ${values.join(", ")}`;
-      misused(`${source} is not supported${values.length > 0 ? others : ""}`);
+      failUsage(`${source} is not supported${values.length > 0 ? others : ""}`);
     }
     settings[name] = value;
   }
@@ -135,7 +135,7 @@ function modeOf(
     ? "sslrootcert=system"
     : cacert && "--cacert";
   if (strict && (mode === "disable" || mode === "no-verify")) {
-    misused(
+    failUsage(
       `${strict} requires certificate verification, ` +
         `but sslmode=${mode} turns it off; remove one of them`,
     );

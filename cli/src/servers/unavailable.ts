@@ -73,18 +73,18 @@ export function replyOf(error: unknown): string | undefined {
  *
  * @throws {Failure} The server failed, or did not reply in time.
  */
-export async function ask<T>(
+export async function sendRequest<T>(
   servers: Servers,
   request: () => Promise<T>,
 ): Promise<T> {
   const reply = await within(REPLY_MS, request().then((result) => ({ result })))
-    .catch((error) => Promise.reject(explained(servers, error)));
+    .catch((error) => Promise.reject(toFailure(servers, error)));
   if (reply === undefined) throw unavailable(servers);
   return reply.result;
 }
 
 /** Turns a `LockBackendError` into a `Failure`, and leaves other errors as they are. */
-export function explained(servers: Servers, error: unknown): unknown {
+export function toFailure(servers: Servers, error: unknown): unknown {
   return error instanceof LockBackendError
     ? unavailable(servers, error)
     : error;

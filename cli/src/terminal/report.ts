@@ -8,7 +8,7 @@ import { flush, stderr } from "./streams.ts";
 import { jsonLine, safe, showDuration, showSince } from "./text.ts";
 
 /** An event for `--json`. */
-export type Happening = { event: string } & Record<string, unknown>;
+export type JsonEvent = { event: string } & Record<string, unknown>;
 
 /** How much to report. */
 export interface Verbosity {
@@ -23,7 +23,7 @@ const REDRAW_MS = 500;
 const FINISH_MS = 100;
 
 /** Writes one message to stderr: `text`, or `event` with `--json`. */
-export function report(text: string, event: Happening, json: boolean): void {
+export function report(text: string, event: JsonEvent, json: boolean): void {
   stderr.write(json ? jsonLine(event) : `lock-cli: ${text}\n`);
 }
 
@@ -33,7 +33,7 @@ export class Reporter {
   readonly isVerbose: boolean;
   readonly isQuiet: boolean;
   #line: ((columns: number) => string) | undefined;
-  #isDrawn = false;
+  #isShown = false;
   #redraw: ReturnType<typeof setInterval> | undefined;
 
   constructor({ json, verbose, quiet }: Verbosity) {
@@ -48,36 +48,36 @@ export class Reporter {
   }
 
   /** Always reports. */
-  say(text: string, happening: Happening): void {
+  warn(text: string, event: JsonEvent): void {
     this.endLine();
-    report(text, happening, this.#json);
+    report(text, event, this.#json);
   }
 
   /** Reports only with `--verbose` or `--json`, and never with `--quiet`. */
-  mention(text: string, happening: Happening): void {
+  info(text: string, event: JsonEvent): void {
     if (this.isVerbose || this.#json && !this.isQuiet) {
-      this.say(text, happening);
+      this.warn(text, event);
     }
   }
 
   /** Reports only with `--verbose`. */
-  explain(text: string, happening: Happening): void {
-    if (this.isVerbose) this.say(text, happening);
+  debug(text: string, event: JsonEvent): void {
+    if (this.isVerbose) this.warn(text, event);
   }
 
   /** Redraws a line of at most `columns`, until `endLine()`. */
   live(line: (columns: number) => string): void {
     this.#line = line;
-    this.#draw();
-    this.#redraw ??= setInterval(() => this.#draw(), REDRAW_MS);
+    this.#render();
+    this.#redraw ??= setInterval(() => this.#render(), REDRAW_MS);
   }
 
   endLine(): void {
     clearInterval(this.#redraw);
     this.#redraw = undefined;
     this.#line = undefined;
-    if (this.#isDrawn && isInForeground()) stderr.write("\r\x1b[K");
-    this.#isDrawn = false;
+    if (this.#isShown && isInForeground()) stderr.write("\r\x1b[K");
+    this.#isShown = false;
   }
 
   /**
@@ -89,10 +89,10 @@ export class Reporter {
     return Promise.race([flush(stderr), limit]);
   }
 
-  #draw(): void {
+  #render(): void {
     // In the background, the line belongs to the prompt of the shell.
-    this.#isDrawn = isInForeground();
-    if (!this.#isDrawn || this.#line === undefined) return;
+    this.#isShown = isInForeground();
+    if (!this.#isShown || this.#line === undefined) return;
     // One column for the cursor, and two more as some terminals draw `…` in two.
     const columns = (stderr.columns || 80) - 3;
     stderr.write(`\r\x1b[K${this.#line(columns)}`);
@@ -161,9 +161,10 @@ export const BECAUSE: Readonly<Record<LossReason, string>> = {
 };
 
 /** What is said of a key that {@linkcode isEndless}. */
-export const ENDLESS = "has no expiry, so it may hold data rather than a lock";
+export const NO_EXPIRY =
+  "has no expiry, so it may hold data rather than a lock";
 
 /** Whether the key is set, and never expires. */
-export function isEndless(info: LockInfo | undefined): boolean {
+export function hasNoExpiry(info: LockInfo | undefined): boolean {
   return info?.held === true && info.remainingMs === undefined;
 }

@@ -20,7 +20,7 @@ const { Deno: deno } = globalThis as {
 };
 const isBun = "Bun" in globalThis;
 /** How soon to try again if another program has made the pipe non-blocking. */
-const AGAIN_MS = 10;
+const RETRY_MS = 10;
 
 /** Writes to a descriptor, and leaves it as it is. */
 class Plain extends Writable {
@@ -48,7 +48,7 @@ class Plain extends Writable {
       (count) => this._write(bytes.subarray(count), encoding, done),
       (error) => {
         if (error.code !== "EAGAIN") return done(error);
-        setTimeout(() => this._write(bytes, encoding, done), AGAIN_MS);
+        setTimeout(() => this._write(bytes, encoding, done), RETRY_MS);
       },
     );
   }
@@ -117,7 +117,7 @@ export function flush(stream: Output): Promise<unknown> {
 }
 
 /** Why output was lost, if it was. The reader of a pipe may close it, which is not an error. */
-export function whyUnwritten(): string | undefined {
+export function outputError(): string | undefined {
   const why = printError?.code ?? printError?.name;
   return why === "EPIPE" ? undefined : why;
 }

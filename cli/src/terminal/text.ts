@@ -10,7 +10,7 @@ const UNITS: readonly [names: RegExp, ms: number][] = [
 ];
 
 /** The longest time that a timer supports. With a longer one it fires at once. */
-export const FURTHEST_MS = 2 ** 31 - 1;
+export const LONGEST_TIMER_MS = 2 ** 31 - 1;
 
 /**
  * Reads a duration such as `250ms`, `1h 30min`, `5 minutes`, or a number of seconds. Returns

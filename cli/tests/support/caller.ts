@@ -29,8 +29,8 @@ delete process.env.LOCK_SERVER;
 for await (const { args, env } of lines<Call>()) {
   const before = { ...process.env };
   Object.assign(process.env, env);
-  const stdout = listenTo(stdoutOfCli);
-  const stderr = listenTo(stderrOfCli);
+  const stdout = capture(stdoutOfCli);
+  const stderr = capture(stderrOfCli);
   const code = await main(args);
   const outcome: Outcome = { code, stdout: stdout(), stderr: stderr() };
   for (const signal of SIGNALS) process.removeAllListeners(signal);
@@ -44,16 +44,16 @@ for await (const { args, env } of lines<Call>()) {
 process.exit();
 
 /** Keeps what is written there, until it is asked for. */
-function listenTo(stream: Output): () => string {
+function capture(stream: Output): () => string {
   const { write } = stream;
-  let said = "";
+  let output = "";
   stream.write = (text: string | Uint8Array, done?: unknown) => {
-    said += text;
+    output += text;
     if (typeof done === "function") done();
     return true;
   };
   return () => {
     stream.write = write;
-    return said;
+    return output;
   };
 }

@@ -92,7 +92,7 @@ export interface Cli extends AsyncDisposable {
   kill(signal: NodeJS.Signals): void;
   write(text: string): void;
   /** Resolves once `look` finds something in what it said. */
-  says(look: RegExp): Promise<void>;
+  waitForOutput(pattern: RegExp): Promise<void>;
 }
 
 /** Tests side by side, but few at a time: each start of it is costly. */
@@ -137,7 +137,10 @@ export function launch(
   if (stdin !== undefined) child.stdin.write(stdin);
   if (!isOpen) child.stdin.end();
   const numbers: Record<string, number> = {
-    ...{ SIGHUP: 129, SIGINT: 130, SIGKILL: 137, SIGTERM: 143 },
+    SIGHUP: 129,
+    SIGINT: 130,
+    SIGKILL: 137,
+    SIGTERM: 143,
   };
   let hasEnded = false;
   const exited = new Promise<number>((resolve) => {
@@ -172,11 +175,11 @@ export function launch(
       if (!hasEnded) process.kill(child.pid!, signal);
     },
     write: (text) => void child.stdin.write(text),
-    async says(look) {
+    async waitForOutput(pattern) {
       await until(
-        `${look} in ${JSON.stringify(args.slice(-4))}`,
+        `${pattern} in ${JSON.stringify(args.slice(-4))}`,
         () => {
-          if (look.test(stdout) || look.test(stderr)) return true;
+          if (pattern.test(stdout) || pattern.test(stderr)) return true;
           if (isRead) throw new Error(`Ended: ${stdout}${stderr}`);
           return false;
         },
@@ -195,7 +198,7 @@ export function launch(
 }
 
 /** Runs it to its end. */
-export async function ran(
+export async function runToExit(
   args: readonly (string | number)[],
   options?: CliOptions,
 ): Promise<Outcome> {
@@ -213,7 +216,7 @@ after(async () => await caller?.[Symbol.asyncDispose]());
  * serves all of them, in turn. For what is soon over, and whose command, if there
  * is one, neither reads nor writes.
  */
-export function asked(
+export function callShared(
   args: readonly (string | number)[],
   { env = {} }: Pick<CliOptions, "env"> = {},
 ): Promise<Outcome> {
@@ -221,7 +224,7 @@ export function asked(
     args: args.map(String),
     env: { NO_COLOR: "1", ...env },
   };
-  const answer = last.then(async () => {
+  const outcome = last.then(async () => {
     caller ??= spawnScript(new URL("caller.ts", import.meta.url));
     caller.send(call);
     try {
@@ -233,8 +236,8 @@ export function asked(
       throw error;
     }
   });
-  last = answer.catch(() => {});
-  return answer;
+  last = outcome.catch(() => {});
+  return outcome;
 }
 
 /** Whether there is such a process, and no mere memory of it. */
@@ -253,7 +256,7 @@ export function isAlive(pid: number): boolean {
 }
 
 /** Whether there is a guard, which ends the command if the program is killed. */
-export function isGuarded(cli: number): boolean {
+export function hasWatchdog(cli: number): boolean {
   const list = execFileSync("ps", ["-A", "-ww", "-o", "args="]);
   return `${list}`.includes(`guard of ${cli} `);
 }

@@ -6,9 +6,9 @@ import {
 import { after, before } from "../../../tests/support/test.ts";
 import { until } from "../../../tests/support/until.ts";
 import type { Outcome } from "./caller.ts";
-import { asked, type Cli, lockCli, ran } from "./cli.ts";
+import { callShared, type Cli, lockCli, runToExit } from "./cli.ts";
 
-type Words = (string | number)[];
+type Args = (string | number)[];
 
 /** The program while it runs a command under a lock. */
 export interface Holder extends Cli {
@@ -25,13 +25,13 @@ export interface OnServer {
   /** Sends a command to the server. */
   readonly redis: RedisServer["command"];
   /** Runs the program to its end, in a shared process: not for long or many commands. */
-  ask(...args: Words): Promise<Outcome>;
+  invoke(...args: Args): Promise<Outcome>;
   /** Runs the program to its end, in a process of its own. */
-  call(...args: Words): Promise<Outcome>;
+  call(...args: Args): Promise<Outcome>;
   /** Starts the program. */
-  start(...args: Words): Cli;
+  start(...args: Args): Cli;
   /** Runs a command under a lock, until it gets a line of input or a signal. */
-  hold(...args: Words): Promise<Holder>;
+  hold(...args: Args): Promise<Holder>;
   /** Waits until the queue for `key` has so many requests. */
   queued(key: string, count: number): Promise<void>;
 }
@@ -48,8 +48,8 @@ export function onServer(): OnServer {
   return {
     env,
     redis: (...words) => server.command(...words),
-    ask: (...args) => asked(args, { env }),
-    call: (...args) => ran(args, { env }),
+    invoke: (...args) => callShared(args, { env }),
+    call: (...args) => runToExit(args, { env }),
     start: (...args) => lockCli(args, { env }),
     hold: (...args) => holdOn(env, ["run", ...args]),
     async queued(key, count) {
@@ -68,12 +68,12 @@ export function onServer(): OnServer {
  */
 export async function holdOn(
   env: Record<string, string>,
-  args: Words,
+  args: Args,
   shell = "echo up $$; read x",
 ): Promise<Holder> {
   const command = [...args, "--", "sh", "-c", shell];
   const cli = lockCli(command, { env, isOpen: true });
-  await cli.says(/^up \d+$/m);
+  await cli.waitForOutput(/^up \d+$/m);
   const pid = Number(/^up (\d+)$/m.exec(`${cli.stdout}\n${cli.stderr}`)![1]);
   return Object.assign(cli, {
     command: pid,

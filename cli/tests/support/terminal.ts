@@ -29,7 +29,7 @@ export interface Terminal extends AsyncDisposable {
   readonly exited: Promise<number>;
   type(text: string): void;
   /** Resolves once `look` finds something among the lines. */
-  shows(look: RegExp): Promise<void>;
+  shows(pattern: RegExp): Promise<void>;
 }
 
 /** Opens one and runs `command` there, a line for a shell. */
@@ -70,11 +70,11 @@ export function openTerminal(
     },
     exited,
     type: (text) => void child.stdin.write(text),
-    async shows(look) {
+    async shows(pattern) {
       try {
         await until(
-          `${look} on the screen`,
-          () => look.test(screen.lines.join("\n")),
+          `${pattern} on the screen`,
+          () => pattern.test(screen.lines.join("\n")),
         );
       } catch (error) {
         throw new Error(`${error}\n${screen.lines.join("\n")}`);

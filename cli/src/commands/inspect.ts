@@ -12,19 +12,19 @@ import {
 } from "@dreamer/utils/lock";
 
 import { codeOf } from "../child/command.ts";
-import { EXIT, Failure, misused } from "../failure.ts";
+import { EXIT, Failure, failUsage } from "../failure.ts";
 import process from "../process.ts";
 import {
-  ENDLESS,
+  hasNoExpiry,
   heldMsOf,
-  isEndless,
   nameOf,
+  NO_EXPIRY,
   report,
   showGuard,
   showHolder,
 } from "../terminal/report.ts";
 import type { Servers } from "../servers/connected.ts";
-import { ask, explained } from "../servers/unavailable.ts";
+import { sendRequest, toFailure } from "../servers/unavailable.ts";
 import { print, stderr, stdout } from "../terminal/streams.ts";
 import {
   jsonLine,
@@ -38,15 +38,15 @@ import {
 import { after } from "../timers.ts";
 
 /** How often to look at a lock of a quorum whose state is unknown, and after what pause. */
-const MOST_LOOKS = 6;
-const LOOK_AGAIN_MS = 30;
+const MOST_ATTEMPTS = 6;
+const RETRY_MS = 30;
 /** For how long at most, as each look may wait for a server that is away. */
-const LOOKS_MS = 1_500;
+const RETRY_LIMIT_MS = 1_500;
 
 /** How many holders `inspectLock` lists. */
 const MOST_LISTED = 100;
 /** How many questions to have under way, as the limit of each counts from its start. */
-const MOST_AT_ONCE = 10;
+const BATCH_SIZE = 10;
 
 /** After how long `ls` says why it takes so long. */
 const HINT_MS = 5_000;
@@ -95,8 +95,8 @@ export async function show(
   const info = await stateOf(servers, key);
   if (json) print(jsonLine(info));
   else print(`${page(info).join("\n")}\n`);
-  if (!json) hintAtForget(info);
-  if (!info.held) await hintAt(servers, key, json);
+  if (!json) suggestForget(info);
+  if (!info.held) await suggestSimilarKey(servers, key, json);
   return info.held ? 0 : EXIT.notHeld;
 }
 
@@ -104,7 +104,7 @@ export async function show(
  * Names a lock that the user may mean if nobody holds `key`: the library's `lockKey()`
  * puts `lock:` before a key. Returns whether there is one.
  */
-async function hintAt(
+async function suggestSimilarKey(
   servers: Servers,
   key: string,
   json: boolean,
@@ -119,7 +119,7 @@ async function hintAt(
 }
 
 /** Points to `forget` if the key has a stored result, because `free` doesn't remove that. */
-function hintAtForget({ key, resultMs }: LockInfo): void {
+function suggestForget({ key, resultMs }: LockInfo): void {
   if (resultMs === undefined) return;
   const command = `lock-cli forget ${toLine([key])}`;
   stderr.write(`lock-cli: to remove the stored result, use \`${command}\`\n`);
@@ -133,21 +133,21 @@ export async function free(
 ): Promise<number> {
   const before = await stateOf(servers, key);
   // The data that a lock protects, not the lock.
-  if (isEndless(before) && await hintAt(servers, key, json)) {
-    throw new Failure(EXIT.unavailable, `"${plain(key)}" ${ENDLESS}`);
+  if (hasNoExpiry(before) && await suggestSimilarKey(servers, key, json)) {
+    throw new Failure(EXIT.unavailable, `"${plain(key)}" ${NO_EXPIRY}`);
   }
   if (before.held && !yes) {
     if (!isatty(0)) {
-      misused("free needs confirmation: run it in a terminal, or pass --yes");
+      failUsage("free needs confirmation: run it in a terminal, or pass --yes");
     }
     const state = `"${plain(key)}" is held by ${showHolder(before)}` +
-      (isEndless(before) ? `; it ${ENDLESS}` : "");
-    const answer = await confirm(`${state}. Free it? [y/N] `);
-    if (answer === "interrupted") return codeOf("SIGINT");
-    if (answer !== "yes") return EXIT.notHeld;
+      (hasNoExpiry(before) ? `; it ${NO_EXPIRY}` : "");
+    const choice = await confirm(`${state}. Free it? [y/N] `);
+    if (choice === "interrupted") return codeOf("SIGINT");
+    if (choice !== "yes") return EXIT.notHeld;
   }
   const release = (id: string | undefined) =>
-    ask(servers, () => forceRelease(servers.on, key, { id }));
+    sendRequest(servers, () => forceRelease(servers.on, key, { id }));
   const freed = (await inBatches(idsOf(before), release)).includes(true);
   // The waiters of a quorum may be on a server that has not answered yet.
   if (freed) await releaseAll(servers.on);
@@ -166,8 +166,8 @@ export async function free(
   else if (freed) print(`freed ${name}, which was held by ${holder}\n`);
   else if (before.held) print(`${name} was already released by its holder\n`);
   else print(`nobody holds ${name}\n`);
-  if (!json) hintAtForget(before);
-  if (!before.held) await hintAt(servers, key, json);
+  if (!json) suggestForget(before);
+  if (!before.held) await suggestSimilarKey(servers, key, json);
   return freed ? 0 : EXIT.notHeld;
 }
 
@@ -185,14 +185,14 @@ function idsOf({ held, id, holders }: LockInfo): (string | undefined)[] {
 /** The answer to `question` for each of `items`. */
 export async function inBatches<T, Result>(
   items: readonly T[],
-  question: (item: T) => Promise<Result>,
+  send: (item: T) => Promise<Result>,
 ): Promise<Result[]> {
-  const answers: Result[] = [];
-  for (let i = 0; i < items.length; i += MOST_AT_ONCE) {
-    const batch = items.slice(i, i + MOST_AT_ONCE);
-    answers.push(...await Promise.all(batch.map((item) => question(item))));
+  const results: Result[] = [];
+  for (let i = 0; i < items.length; i += BATCH_SIZE) {
+    const batch = items.slice(i, i + BATCH_SIZE);
+    results.push(...await Promise.all(batch.map((item) => send(item))));
   }
-  return answers;
+  return results;
 }
 
 /**
@@ -208,7 +208,7 @@ export async function locksOf(
 ): Promise<LockInfo[]> {
   const { on } = servers;
   if (waiting && on.servers !== undefined) {
-    misused("--waiting is not supported on a quorum");
+    failUsage("--waiting is not supported on a quorum");
   }
   const until = performance.now() + limitMs;
   const locks: LockInfo[] = [];
@@ -223,7 +223,7 @@ export async function locksOf(
     // The library limits the time for each answer. Their number depends on the server.
     await Promise.race([list(), after(limitMs)]);
   } catch (error) {
-    throw explained(servers, error);
+    throw toFailure(servers, error);
   }
   return locks.sort((a, b) => a.key < b.key ? -1 : 1);
 }
@@ -234,25 +234,25 @@ export async function locksOf(
  */
 export function stateOf(servers: Servers, key: string): Promise<LockInfo> {
   const { on } = servers;
-  return ask(servers, async () => {
-    const until = performance.now() + LOOKS_MS;
-    for (let looks = 1;; looks++) {
+  return sendRequest(servers, async () => {
+    const until = performance.now() + RETRY_LIMIT_MS;
+    for (let attempt = 1;; attempt++) {
       try {
         return await inspectLock(on, key);
       } catch (error) {
         const isRetryable = on.servers && error instanceof LockBackendError;
         if (!isRetryable) throw error;
-        if (looks === MOST_LOOKS || performance.now() > until) {
-          return await asListed(on, key, error);
+        if (attempt === MOST_ATTEMPTS || performance.now() > until) {
+          return await findByListing(on, key, error);
         }
       }
-      await after(LOOK_AGAIN_MS);
+      await after(RETRY_MS);
     }
   });
 }
 
 /** A lock that nobody can get while a server is away, though it has too few votes to be seen. */
-async function asListed(
+async function findByListing(
   on: Servers["on"],
   key: string,
   error: unknown,
@@ -338,24 +338,24 @@ function renewalOf(
   return autoExtend ? "renewed while its process runs" : "not renewed";
 }
 
-type Answer = "yes" | "no" | "interrupted" | "closed";
+type Choice = "yes" | "no" | "interrupted" | "closed";
 
 /** Asks at the terminal. Ctrl-C interrupts the prompt, and Ctrl-D closes it. */
-async function confirm(question: string): Promise<Answer> {
+async function confirm(message: string): Promise<Choice> {
   const { stdin: input, stderr: output } = process;
   const prompt = createInterface({ input, output });
-  const answer = await new Promise<Answer>((resolve) => {
+  const choice = await new Promise<Choice>((resolve) => {
     prompt.question(
-      question,
+      message,
       (text) => resolve(/^y(es)?$/i.test(text.trim()) ? "yes" : "no"),
     );
     prompt.on("SIGINT", () => resolve("interrupted"));
     prompt.on("close", () => resolve("closed"));
   });
   // The user did not press Enter, so the line has to be ended.
-  if (answer === "interrupted" || answer === "closed") stderr.write("\n");
+  if (choice === "interrupted" || choice === "closed") stderr.write("\n");
   prompt.close();
-  return answer;
+  return choice;
 }
 
 export function widthOf(): number {

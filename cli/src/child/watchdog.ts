@@ -15,12 +15,12 @@ import process from "../process.ts";
  * it ends. Names are read as bytes, as Linux may cut them within a character. With `TMOUT`, bash
  * would stop reading before our end.
  */
-export const GUARD: string = `
+export const WATCHDOG: string = `
 trap '' HUP INT QUIT TERM USR1 USR2 TSTP
 export LC_ALL=C
-unset TMOUT them
+unset TMOUT pids
 marked() {
-  for one in $them; do echo "$one marked"; done
+  for one in $pids; do echo "$one marked"; done
   grep -l "$4" /proc/[0-9]*/environ 2>/dev/null | sed 's/[^0-9]//g; s/$/ marked/'
 }
 processes() {
@@ -42,24 +42,24 @@ all() {
       for (d = 1; d <= 100; d++) for (p in depth) if (depth[p] == d) print p
     }'
 }
-tell() {
+send() {
   status=1
-  for one in $them; do kill -s "$1" -- "$one" && status=0; done
+  for one in $pids; do kill -s "$1" -- "$one" && status=0; done
   return $status
 }
 while read -r _; do set -- "$1" "" "" "$4"; done
-them=$(all "$@")
-[ -n "$them" ] || them="$2 \${3:+-$3}"
-tell TERM
-tell CONT
+pids=$(all "$@")
+[ -n "$pids" ] || pids="$2 \${3:+-$3}"
+send TERM
+send CONT
 i=0
-while [ "$i" -lt "$1" ] && tell 0; do sleep 0.1; i=$((i + 1)); done
-them="$them $(all "$@") \${3:+-$3}"
-for _ in 1 2 3 4 5; do tell KILL || break; them=$(all "$@"); done
+while [ "$i" -lt "$1" ] && send 0; do sleep 0.1; i=$((i + 1)); done
+pids="$pids $(all "$@") \${3:+-$3}"
+for _ in 1 2 3 4 5; do send KILL || break; pids=$(all "$@"); done
 `;
 
 /** Starts the guard for the command with the process `pid`. */
-export function startGuard(
+export function startWatchdog(
   pid: number,
   leadsGroup: boolean,
   mark: string,
@@ -68,7 +68,7 @@ export function startGuard(
   const tenths = Math.ceil(graceMs / 100);
   const args = [
     // Without our name, or `pkill -9 -f` would kill it together with us.
-    ...["-c", GUARD, `guard of ${process.pid}`, `${tenths}`],
+    ...["-c", WATCHDOG, `guard of ${process.pid}`, `${tenths}`],
     ...[`${pid}`, leadsGroup ? `${pid}` : "", `${MARK}=${mark}`],
   ];
   const shell = spawn("/bin/sh", args, {

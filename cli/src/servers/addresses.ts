@@ -1,14 +1,14 @@
 /** Parses the server URLs from the command line or the environment. */
-import { Failure, misused } from "../failure.ts";
+import { Failure, failUsage } from "../failure.ts";
 import process from "../process.ts";
 import { hasPassword, hideArguments } from "./secrets.ts";
 import { plain } from "../terminal/text.ts";
 
 /** A server that was named by the user. */
-export type Place = RedisPlace | PostgresPlace;
+export type Address = RedisAddress | PostgresAddress;
 
 /** A PostgreSQL database. */
-export interface PostgresPlace {
+export interface PostgresAddress {
   /** Its name in messages: the URL without user, password and parameters. */
   readonly name: string;
   readonly url: string;
@@ -18,7 +18,7 @@ export interface PostgresPlace {
 }
 
 /** A Redis server. */
-export interface RedisPlace {
+export interface RedisAddress {
   /** Its name in messages: the URL without user and password. */
   readonly name: string;
   readonly host?: string;
@@ -48,40 +48,40 @@ const ONE_HOST =
   "specify one host, such as an address that points to the primary";
 
 /** The servers that the command line or the environment names. */
-export function readPlaces(given: readonly GivenURL[]): Place[] {
+export function readAddresses(given: readonly GivenURL[]): Address[] {
   if (given.length === 0) {
     const { env } = process;
     const name = VARIABLES.find((name) => env[name] !== undefined);
-    if (name === undefined) return [readPlace("redis://localhost", "")];
+    if (name === undefined) return [readAddress("redis://localhost", "")];
     const urls = unquoted(env[name]!).split(BETWEEN_URLS).filter(Boolean);
     // If a secret is missing in CI, each host would lock on a server of its own.
     if (urls.length === 0) {
-      misused(
+      failUsage(
         `${name} is set but empty; set it to the server's URL, or unset it ` +
           "to use redis://localhost",
       );
     }
-    return urls.map((url) => readPlace(url, name));
+    return urls.map((url) => readAddress(url, name));
   }
-  const places = given.map(({ option, url }, i) => {
+  const addresses = given.map(({ option, url }, i) => {
     const source = given.length > 1 ? `${option} number ${i + 1}` : option;
     const name = /^env:(\w+)$/.exec(url)?.[1];
-    if (name === undefined) return readPlace(url, source);
+    if (name === undefined) return readAddress(url, source);
     const value = unquoted(process.env[name] ?? "");
     if (value === "") {
       const how = process.env[name] === undefined ? "not set" : "empty";
-      misused(`${source}: the variable ${name} is ${how}`);
+      failUsage(`${source}: the variable ${name} is ${how}`);
     }
-    return readPlace(value, name);
+    return readAddress(value, name);
   });
-  const isTold = given.some(({ url }) => hasPassword(url));
-  if (isTold && !hideArguments("lock-cli")) {
-    misused(
+  const isExposed = given.some(({ url }) => hasPassword(url));
+  if (isExposed && !hideArguments("lock-cli")) {
+    failUsage(
       "other users can see a password on the command line; put the URL in " +
         "LOCK_SERVER, or in another variable and pass --server env:NAME",
     );
   }
-  return places;
+  return addresses;
 }
 
 /**
@@ -93,24 +93,24 @@ function unquoted(value: string): string {
 }
 
 /** Reads one URL. Errors do not show it, as it may contain a password. */
-function readPlace(url: string, source: string): Place {
+function readAddress(url: string, source: string): Address {
   const isPostgres = /^postgres(?:ql)?:/i.test(url);
   try {
-    const place = isPostgres ? readPostgres(url, source) : readRedis(url);
+    const address = isPostgres ? readPostgres(url, source) : readRedis(url);
     // Without its `?`, a parameter is a part of the name, which messages show.
-    if (!/(?:password|pwd)=/i.test(place.name)) return place;
+    if (!/(?:password|pwd)=/i.test(address.name)) return address;
   } catch (error) {
     // Other errors mean a malformed URL, and may quote it.
     if (error instanceof Failure) throw error;
   }
-  return misused(
+  return failUsage(
     `${source} is not a valid server URL. Use redis://user:password@host:6379/0, ` +
       "rediss:// for TLS, unix:///path/to/socket or postgres://user:password@host:5432/database. " +
       "In a password, write / ? # % as %2F %3F %23 %25; in a parameter, write @ as %40",
   );
 }
 
-function readRedis(url: string): RedisPlace {
+function readRedis(url: string): RedisAddress {
   // A URL without its protocol is no path.
   if (url.startsWith("//")) throw new URIError();
   const socket = /^(?:unix:\/\/(?:([^/@]*)@)?)?(\/[^?]*)(?:\?(.*))?$/.exec(url);
@@ -143,20 +143,20 @@ function readRedis(url: string): RedisPlace {
     port: Number(port || 6379),
     db,
     isSecure: /(?:redis|valkey)s:/.test(protocol) ||
-      [...searchParams].some(asksForTls),
+      [...searchParams].some(requiresTls),
     keyPrefix: searchParams.get("keyPrefix"),
     ...readLogin(username, password, searchParams),
   };
 }
 
 /** Clients spell it in many ways. An unknown value means yes, as that protects the password. */
-function asksForTls([name, value]: [string, string]): boolean {
+function requiresTls([name, value]: [string, string]): boolean {
   return /^(?:tls|ssl|ssl[-_.]?mode)$/i.test(name) &&
     !/^(?:|0|false|no|none|off|disabled?|allow|prefer|preferred)$/i.test(value);
 }
 
 /** The client reads the URL again, with all parameters. */
-function readPostgres(given: string, source: string): PostgresPlace {
+function readPostgres(given: string, source: string): PostgresAddress {
   const { PGHOST, PGPORT } = process.env;
   const defaultHost = PGHOST || "localhost";
   // The client can't read a URL with a user and no host. The parameter `host` comes first.
@@ -165,7 +165,7 @@ function readPostgres(given: string, source: string): PostgresPlace {
     (login) => login + encodeURIComponent(defaultHost),
   );
   if (/^[^/]*\/\/(?:[^/]*@)?[^/@?]*,[^/@?]*(?:[/?][^@]*)?$/.test(url)) {
-    misused(`${source}: ${ONE_HOST}`);
+    failUsage(`${source}: ${ONE_HOST}`);
   }
   const parsed = new URL(url);
   const { hostname, username, password, pathname, search, hash } = parsed;
@@ -176,13 +176,13 @@ function readPostgres(given: string, source: string): PostgresPlace {
   readLogin(username, password);
   const host = searchParams.get("host") ??
     (decodeURIComponent(hostname) || defaultHost);
-  if (host.includes(",")) misused(`${source}: ${ONE_HOST}`);
+  if (host.includes(",")) failUsage(`${source}: ${ONE_HOST}`);
   // The client would ignore them, and lock on another server or database.
   const ignored = ["hostaddr", "service", "dbname"].find((name) =>
     searchParams.has(name)
   );
   if (ignored !== undefined) {
-    misused(
+    failUsage(
       `${source}: the parameter ${ignored} is not supported: write postgres://host/database`,
     );
   }
