@@ -4,7 +4,7 @@
 export const EXIT = {
   /** Nobody holds the lock, or `forget` found no result. */
   notHeld: 1,
-  /** Wrong usage. */
+  /** The command line is invalid. */
   usage: 64,
   /** The server can't be reached. */
   unavailable: 69,
@@ -17,11 +17,11 @@ export const EXIT = {
   /** The command can't be run (126), or does not exist (127), as in a shell. */
   notExecutable: 126,
   notFound: 127,
-  /** This plus the number of the signal. */
+  /** The signal's number is added to this code. */
   signalled: 128,
 } as const;
 
-/** Ends the program with this exit code and message. */
+/** An error that makes lock-cli print the message and exit with `exitCode`. */
 export class Failure extends Error {
   readonly exitCode: number;
 
@@ -31,7 +31,7 @@ export class Failure extends Error {
   }
 }
 
-/** Ends the program because of wrong usage. */
+/** Throws the `Failure` for an invalid command line. */
 export function failUsage(message: string): never {
   throw new Failure(EXIT.usage, message);
 }

@@ -37,7 +37,7 @@ import {
 import { isTypo, redact, toLine } from "./terminal/text.ts";
 import { watch } from "./commands/watch.ts";
 
-/** The same as in deno.json and package.json, as a test checks. */
+/** A test checks that this matches deno.json and package.json. */
 export const VERSION = "0.3.0";
 
 const DEFAULT_TTL_MS = 30_000;
@@ -138,7 +138,7 @@ async function dispatch(all: readonly string[]): Promise<number> {
   return await handlers[name]();
 }
 
-/** What to call instead of the unknown command `name`. */
+/** Suggests what to run instead of the unknown subcommand `name`. */
 function suggestCommand(name: string, args: readonly string[]): string {
   const names = Object.keys(SUBCOMMANDS);
   const hasCommand = args.some((one) => one === "--" || one === "-c");
@@ -146,7 +146,7 @@ function suggestCommand(name: string, args: readonly string[]): string {
     isTypo(name, one) && takesCommand(SUBCOMMANDS[one]) === hasCommand
   );
   if (similar) return `try lock-cli ${toLine([similar, ...args])}`;
-  // Without another word before the command, this is the key, and `run` is missing.
+  // If no other operand comes before the command, `name` is the key and `run` is missing.
   const isKey = hasCommand && args[0].startsWith("-");
   if (isKey) return `try lock-cli run ${toLine([name, ...args])}`;
   return `the commands are ${names.join(", ")}`;
@@ -164,7 +164,7 @@ function isSubcommand(name = ""): boolean {
   return Object.hasOwn(SUBCOMMANDS, name);
 }
 
-/** Reads `--ttl`. Commands that don't renew the lock have no default. */
+/** Reads `--ttl`. Subcommands that don't renew the lock have no default. */
 function readTtl(
   parsed: ParsedArguments,
   name: string,
@@ -242,7 +242,7 @@ function readLabel(parsed: ParsedArguments): string | undefined {
 function readAcquire(parsed: ParsedArguments): LockRequest {
   return {
     ttlMs: readTtl(parsed, "acquire"),
-    // The process id of the calling script, as this program ends at once.
+    // The label names the calling script, because lock-cli exits immediately.
     label: readLabel(parsed) ??
       labelFor(process.ppid, programOf(process.ppid)),
     ...readLockRequest(parsed, "acquire"),

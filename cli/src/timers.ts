@@ -1,12 +1,12 @@
 /** Timers that still work after the process has been suspended. */
 import { LONGEST_TIMER_MS } from "./terminal/text.ts";
 
-/** A timer that is later than this shows that the program did not run. */
+/** If a timer fires more than this late, the process was probably suspended. */
 const LATE_MS = 100;
-/** How long answers get after that, which have come meanwhile or follow those. */
+/** How much longer to wait after a suspension, for buffered replies and any that follow them. */
 const AFTER_LATE_MS = 2_000;
 
-/** Resolves after `ms`; never if that is `Infinity`. */
+/** Resolves after `ms`, or never if `ms` is `Infinity`. */
 export function after(ms: number): Promise<void> {
   return new Promise((done) => {
     if (ms < Infinity) setTimeout(done, Math.min(ms, LONGEST_TIMER_MS));
@@ -14,8 +14,9 @@ export function after(ms: number): Promise<void> {
 }
 
 /**
- * Settles as `answer` does, or resolves with `undefined` after `ms`. When a program is
- * continued, its timers run before it reads what has arrived: so a late one waits again.
+ * Settles like `promise`, or resolves with `undefined` after `ms`. A timer that fires late waits
+ * once more, because a resumed process runs its timers before it reads the replies that have
+ * arrived.
  */
 export function within<T>(
   ms: number,

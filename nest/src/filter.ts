@@ -16,7 +16,7 @@ export interface LockNotAcquiredFilterOptions {
 const ERRORS = { 423: "Locked", 409: "Conflict" };
 const JSON_TYPE = "application/json; charset=utf-8";
 
-/** The status of gRPC for calls that failed because of other ones. */
+/** The gRPC status for a call that failed because of a conflict with another call. */
 const GRPC_ABORTED = 10;
 
 interface NodeResponse {
@@ -28,18 +28,18 @@ interface NodeResponse {
 
 /** The common members of the responses of Express and Fastify. */
 interface Response extends NodeResponse {
-  /** A middleware of Fastify has that of Node alone, without these three. */
+  /** Fastify's middleware gets Node's plain response, which lacks these three methods. */
   status?(code: number): this;
   header(name: string, value: string): this;
   send(body: object): unknown;
-  /** The response of Node, if this one wraps it, as in Fastify. */
+  /** Node's response, if this object wraps one, as it does in Fastify. */
   raw?: NodeResponse;
 }
 
-/** The client of a gateway: that of Socket.IO, or a WebSocket. */
+/** The client of a gateway, which is a Socket.IO socket or a WebSocket. */
 interface Client {
   emit(event: string, data: object): unknown;
-  /** Only a WebSocket has a number here. Its `emit()` sends nothing. */
+  /** This is a number only for a WebSocket, whose `emit()` doesn't send anything. */
   readyState?: unknown;
   send(text: string): unknown;
 }
@@ -114,8 +114,8 @@ export class LockNotAcquiredFilter {
     },
   ): unknown {
     const type = host.getType();
-    // The message of a RedisMutex contains the resources, which may be confidential.
-    // The default one of other locks goes on with a hint for the developer.
+    // A RedisMutex's message names the resources, which may be confidential. The default message of
+    // other locks ends with a hint that is meant for the developer.
     const busy = "Operation in progress, please try again later";
     const message =
       error instanceof LockedError || error.message.startsWith(busy)
@@ -166,7 +166,7 @@ export class LockNotAcquiredFilter {
       return;
     }
     const reply = response.status(statusCode).header("Retry-After", after);
-    // Fastify sends no object under another type, which the route may have set.
+    // The route may have set another content type, with which Fastify refuses to send an object.
     if (response.getHeader?.("Content-Type") !== undefined) {
       reply.header("Content-Type", JSON_TYPE);
     }
@@ -175,7 +175,7 @@ export class LockNotAcquiredFilter {
 }
 Catch(LockNotAcquiredError)(LockNotAcquiredFilter);
 
-/** Whether the context of a call is the `Metadata` of gRPC. */
+/** Whether the context of a call is gRPC's `Metadata`. */
 function isMetadata(context: unknown): boolean {
   return typeof (context as { getMap?: unknown } | undefined)?.getMap ===
     "function";

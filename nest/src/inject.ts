@@ -31,7 +31,7 @@ export function getLockToken(name: string = ROOT): string {
   return tokenOf(name);
 }
 
-/** The token of the lock `name`, for this package only. */
+/** Returns a lock's token for internal use. Unlike `getLockToken()`, it doesn't record the name. */
 export function tokenOf(name: string): string {
   return `@trellisorg/distributed-lock:${name}DistributedLock:token`;
 }

@@ -1,6 +1,6 @@
 /** Reads and copies the metadata by which NestJS and other libraries recognise methods. */
 
-/** What `reflect-metadata` adds to `Reflect`. It is loaded by `@nestjs/common`. */
+/** The functions that `reflect-metadata` adds to `Reflect`. `@nestjs/common` loads that package. */
 export const metadata = Reflect as unknown as {
   getMetadataKeys(target: object): unknown[];
   getMetadata(key: unknown, target: object): unknown;
@@ -9,8 +9,8 @@ export const metadata = Reflect as unknown as {
 };
 
 /**
- * Copies the name and metadata of `from` to `to`. Decorators below the one that replaces
- * `from` attached the metadata, such as the route. Those above attach theirs to `to` itself.
+ * Copies the name, length and metadata of a method to its replacement. This preserves what earlier
+ * decorators have attached, such as the route. Later decorators see only the replacement.
  */
 export function copyIdentity(from: object, to: object): void {
   for (const key of ["name", "length"]) {

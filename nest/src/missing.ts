@@ -4,7 +4,7 @@ import { type DynamicModule, Scope } from "@nestjs/common";
 
 import { metadata } from "./metadata.ts";
 
-/** A use of `InjectLock()`: the arguments of the decorator. */
+/** One use of `InjectLock()`, described by the decorator's arguments. */
 export type InjectionSite = readonly [
   target: object,
   key: string | symbol | undefined,
@@ -18,7 +18,7 @@ interface Injected {
 
 /** The names of all locks that were registered in this process. */
 const registered = new Set<string>();
-/** Names whose token was requested: the application may provide something for it. */
+/** The names that were passed to `getLockToken()`. The application may provide these itself. */
 const requested = new Set<string>();
 const injected = new Map<string, Injected>();
 
@@ -27,12 +27,12 @@ export function addRegistered(name: string): void {
   registered.add(name);
 }
 
-/** Does not report the lock `name` as missing, as the application may provide it. */
+/** Keeps the lock `name` from being reported as missing, because the application may provide it. */
 export function addRequested(name: string): void {
   requested.add(name);
 }
 
-/** Remembers that `place` injects the lock `name` by `token`. */
+/** Remembers that `site` injects the lock `name` through `token`. */
 export function addInjected(
   name: string,
   token: string,
@@ -49,21 +49,21 @@ export function unknownLock(name: string): string {
   return `no lock named "${name}" is registered; the registered locks are ${names}`;
 }
 
-/** An empty module class: see {@linkcode missingLocks}. */
+/** The empty class that NestJS requires for {@linkcode missingLocks}. */
 class MissingLocks {}
 
 /**
- * Provides an error for each lock that is injected, but not registered. The error of
- * NestJS itself shows the token, but neither the name nor the registered locks.
+ * A module with a failing provider for each lock that is injected but not registered. NestJS's own
+ * error would show the token, but neither the lock's name nor the registered locks.
  */
 export const missingLocks: DynamicModule = {
   module: MissingLocks,
   global: true,
-  // Read when an application starts, after all decorators were called.
+  // NestJS reads this when an application starts, after all decorators have run.
   get providers() {
     return missing().map(([name, { token, sites }]) => ({
       provide: token,
-      // Created for each place that injects it, so not at all without one.
+      // A transient provider is created for each consumer, so it never fails if there is none.
       scope: Scope.TRANSIENT,
       // With this token NestJS injects the object that is being created.
       inject: [{ token: "INQUIRER", optional: true }],
@@ -89,14 +89,14 @@ function missing(): [string, Injected][] {
   );
 }
 
-/** The class for the target of a decorator: the class itself, or its prototype. */
+/** Returns the class of a decorator's target, which is either the class or its prototype. */
 function classOf(target: object): CallableFunction {
   return typeof target === "function"
     ? target as CallableFunction
     : target.constructor;
 }
 
-/** Whether the place has `@Optional()`, so that `undefined` may be injected. */
+/** Whether the site has `@Optional()`, so that `undefined` may be injected. */
 function isOptional([target, key, index]: InjectionSite): boolean {
   const indexesOf = (key: string, of: object) =>
     metadata.getMetadata(key, of) as unknown[] | undefined;

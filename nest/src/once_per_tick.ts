@@ -18,11 +18,11 @@ import { lastTick } from "./tick.ts";
 export type ScheduledMethod = () => void | Promise<void>;
 
 /**
- * For how long a run is remembered, in milliseconds: longer than clocks differ, and than
- * an instance is too busy to start the job.
+ * How long a run is remembered, in milliseconds. This has to exceed the difference between the
+ * instances' clocks, and the time by which a busy instance may start late.
  */
 const KEEP_MS = 600_000;
-/** How often an instance takes a tick on, if its method can't begin. */
+/** How many times an instance tries to run a tick whose method fails to start. */
 const MOST_ATTEMPTS = 3;
 
 /**
@@ -81,10 +81,10 @@ export function OncePerTick(
     const injected = Symbol(`lock ${lock}`);
     InjectLock(lock)(target, injected);
 
-    /** The time of the last call for each instance. */
+    /** The time of each instance's previous tick. */
     const lastTimes = new WeakMap<object, number>();
 
-    /** What the scheduler calls. */
+    /** The function that the scheduler calls. */
     const run = async function (
       this: { [injected]: DistributedLock },
     ): Promise<void> {
@@ -106,18 +106,18 @@ export function OncePerTick(
           if (error instanceof LeftToOthers || error instanceof NotStarted) {
             throw error;
           }
-          // Not thrown, as every other instance would run the method and fail, too.
+          // If we threw here, every other instance would run the method and fail too.
           failure = { error };
         }
       };
       const options = { keepMs: KEEP_MS, retryOptions: { forever: true } };
-      // The scheduler may still tick, but the client may be closed before the end of a run.
+      // The scheduler may still tick during a shutdown, but the client could be closed mid-run.
       for (let attempt = 1; !isShuttingDown(mutex); attempt++) {
         try {
           await mutex.once(`${name}:${tick}`, runHere, options);
           break;
         } catch (error) {
-          // This instance shuts down, and another one runs the method.
+          // This instance is shutting down, so another one runs the method.
           if (isRefusal(error)) break;
           if (!(error instanceof NotStarted)) throw error;
           if (attempt === MOST_ATTEMPTS) throw error.cause;
@@ -125,7 +125,7 @@ export function OncePerTick(
       }
       if (failure !== undefined) throw failure.error;
     };
-    // A method of its own, as a call from other code is not to wait for other instances.
+    // The schedule gets a separate method, so that direct calls don't wait for other instances.
     const descriptor = { value: run, writable: true, configurable: true };
     schedule(target, method, descriptor);
     const options = cronOptionsOf(run);

@@ -5,7 +5,7 @@
 import { metadata } from "./metadata.ts";
 import type { Zone } from "./tick.ts";
 
-/** What `Cron()` was given. */
+/** The arguments that were passed to `Cron()`. */
 export interface CronOptions extends Zone {
   readonly cronTime: unknown;
   readonly name?: string | undefined;
@@ -21,7 +21,7 @@ export function cronOptionsOf(method: object): CronOptions | undefined {
 /** The method that is being called for a tick, and the signal of the lock on that tick. */
 let due: { readonly method: object; readonly tick: AbortSignal } | undefined;
 
-/** The method of a tick has not begun, as the server failed or the tick was lost. */
+/** A tick's method didn't start, because the server failed or the tick's lock was lost. */
 export class NotStarted extends Error {}
 
 /** Calls `method` of `object` so that {@linkcode isDue} knows about it. */
@@ -39,7 +39,10 @@ export function callDue<T>(
   }
 }
 
-/** The signal of the tick, if `method`, which has to ask at once, is called for one. */
+/**
+ * Returns the tick's signal if `method` is being called for a tick. The method has to call this
+ * function synchronously.
+ */
 export function tickOf(method: object): AbortSignal | undefined {
   return due?.method === method ? due.tick : undefined;
 }
@@ -56,7 +59,8 @@ export function tickOf(method: object): AbortSignal | undefined {
 export function isDue(method: object, isWrapped: boolean): boolean {
   if (tickOf(method) !== undefined) return true;
   if (!metadata.hasMetadata("SCHEDULER_TYPE", method)) return false;
-  // After the message and this function comes the method; twice in some versions of Bun.
+  // The stack starts with the message, this function and the method. Some versions of Bun list the
+  // method twice.
   const [own, ...files] = String(new Error().stack).split("\n").slice(2).map(
     fileOf,
   );
@@ -65,7 +69,7 @@ export function isDue(method: object, isWrapped: boolean): boolean {
     .some((file) => file.includes("schedule.explorer"));
 }
 
-/** The name of the file in a line of a stack. */
+/** Extracts the file name from a line of a stack trace. */
 function fileOf(line: string): string {
   return line.replace(/^.*[\\/]/, "").replace(/[:)].*/, "");
 }

@@ -5,13 +5,16 @@
  * some memory.
  */
 
-/** A signal that follows others until `end()`. */
+/** A combined signal, which follows its sources until `end()` is called. */
 export interface Joined {
   readonly signal: AbortSignal;
   end(): void;
 }
 
-/** The one listener of a signal, as Node warns of more than ten, and whom it aborts. */
+/**
+ * A signal's only listener, and the controllers that it aborts. Calls share one listener because
+ * Node warns if a signal has more than ten.
+ */
 interface Listener {
   readonly followers: Set<AbortController>;
   readonly onAbort: () => void;
@@ -19,9 +22,9 @@ interface Listener {
 
 const listeners = new WeakMap<AbortSignal, Listener>();
 
-/** A signal that aborts with `own`, or with `given`. */
+/** Returns a signal that aborts when either `own` or `given` does. */
 export function join(own: AbortSignal, given: AbortSignal | undefined): Joined {
-  // The lock refuses what is no signal, and at once one that has aborted.
+  // An invalid or aborted signal is passed on, so that the lock rejects it immediately.
   if (typeof given?.addEventListener !== "function" || given.aborted) {
     return { signal: given ?? own, end() {} };
   }
@@ -40,8 +43,8 @@ export function join(own: AbortSignal, given: AbortSignal | undefined): Joined {
 }
 
 /**
- * Joins the signals of two locks. Like them, it checks the time whenever it is read: after a
- * blocked event loop, that may be before any timer.
+ * Joins the signals of two locks. Like them, the result checks the lease whenever it is read,
+ * because after the event loop was blocked, a read may come before the timer that aborts it.
  */
 export function joinLocks(own: AbortSignal, given: AbortSignal): Joined {
   const joined = join(own, given);

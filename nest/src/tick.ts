@@ -1,21 +1,23 @@
 /** Works out from a cron job's pattern which of its runs is due. */
 
-/** How many seconds a call may be late: for so long a run is remembered after its end. */
+/** How many seconds late a call may be. A finished run is remembered for the same time. */
 const LATEST_S = 600;
 
 /**
- * The time for which `@nestjs/schedule` calls a job at `now`, in milliseconds.
+ * Returns the scheduled time, in milliseconds, of the tick for which `@nestjs/schedule` is calling
+ * a job at `now`.
  *
- * Each host calls the job when its own clock reaches that time, or a little later if it is
- * busy. So all hosts find the same time, however much their clocks differ. A call may be
- * up to 10 minutes late, if the host was suspended or its clock was set. The fields beyond the
- * minutes are not read: they matter only for a call that is later than the job's interval.
+ * Each host calls the job when its own clock reaches that time, or a little later if it is busy.
+ * All hosts therefore compute the same time, however much their clocks differ. A call may be up to
+ * 10 minutes late if the host was suspended or its clock was set. Only the pattern's seconds and
+ * minutes are read, because the other fields only matter if a call is later than the job's
+ * interval.
  *
- * @param cronTime What `Cron()` was given: a pattern, or a single date.
- * @param now The time of this host, in milliseconds.
- * @param zone Where the pattern is meant, if not in the time zone of this host.
- * @param before What this returned for the last call on this host. The next call is not a
- * late one for the same time: the scheduler has moved it, for summer time or by `setTime()`.
+ * @param cronTime The pattern or date that was passed to `Cron()`.
+ * @param now This host's current time, in milliseconds.
+ * @param zone The pattern's time zone, if it isn't this host's.
+ * @param before The result for the previous call on this host. A new call never counts as a late
+ * call for that tick, because the scheduler has moved it, for daylight saving time or `setTime()`.
  */
 export function lastTick(
   cronTime: unknown,
@@ -35,21 +37,23 @@ export function lastTick(
   for (let time = second; time >= first; time--) {
     if (isDue(time)) return time * 1_000;
   }
-  // The call is not one of the pattern.
+  // No recent tick matches the pattern, so we match only its seconds.
   for (let time = second; time > second - 60; time--) {
     if (isIn(seconds, time % 60)) return time * 1_000;
   }
   return second * 1_000;
 }
 
-/** The options of `Cron()` that say where its pattern is meant. */
+/** The options of `Cron()` that set the pattern's time zone. */
 export interface Zone {
   readonly timeZone?: string | undefined;
-  /** In minutes. */
+  /** The offset from UTC, in minutes. */
   readonly utcOffset?: unknown;
 }
 
-/** The fields of a pattern. The first is that of the seconds, also if it was left out. */
+/**
+ * Splits a pattern into fields. The first is always the seconds, even if the pattern omits them.
+ */
 function fieldsOf(pattern: string): string[] {
   const fields = pattern.trim().toLowerCase().split(/\s+/);
   if (fields[0] === "@secondly") return ["*", "*"];
@@ -58,13 +62,16 @@ function fieldsOf(pattern: string): string[] {
   return fields.length === 6 ? fields : ["0", ...fields];
 }
 
-/** By how many minutes `zone` differs from UTC, but for whole hours, if that is known. */
+/**
+ * Returns the offset of `zone` from UTC in minutes, or `undefined` if it is unknown. The result may
+ * be off by whole hours.
+ */
 function shiftOf(
   { timeZone, utcOffset }: Zone,
   now: number,
 ): number | undefined {
   if (utcOffset !== undefined) {
-    // Older schedulers also take hours, and text.
+    // Older versions of the scheduler also accept hours and strings.
     const isMinutes = typeof utcOffset === "number" && utcOffset % 15 === 0;
     return isMinutes ? utcOffset : undefined;
   }
@@ -73,7 +80,7 @@ function shiftOf(
       .toLocaleString("en", { timeZone, minute: "numeric" });
     return Number(minute) - new Date(now).getUTCMinutes();
   } catch {
-    // A zone that only the scheduler knows, such as "UTC+3".
+    // Only the scheduler understands this zone, for example "UTC+3".
     return undefined;
   }
 }

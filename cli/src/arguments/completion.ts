@@ -4,7 +4,7 @@ import { ALL_OPTIONS, SUBCOMMANDS } from "./subcommands.ts";
 
 const NAME = "lock-cli";
 
-/** The options of each command, one `case` each. */
+/** Generates a `case` branch for each subcommand, which offers its options. */
 function cases(indent: string): string {
   return Object.entries(SUBCOMMANDS).map(([name, { options }]) => {
     const words = Object.keys(options).filter((one) => !options[one].isHidden)
@@ -13,7 +13,7 @@ function cases(indent: string): string {
   }).join("\n");
 }
 
-/** The options with a value, and their possible values if these are known. */
+/** Generates a `case` branch for each option that takes a value, which offers the known values. */
 function values(indent: string): string {
   return Object.entries(ALL_OPTIONS).flatMap(([name, option]) => {
     const { value, short, choices = [] } = option;
@@ -25,8 +25,8 @@ function values(indent: string): string {
 }
 
 /**
- * The part for both shells: sets `offer` and `files` for the word `cur`, which comes
- * after `prev`, of the command `name`.
+ * The function that both shells share. It sets `offer` and `files` for the current word `cur`,
+ * given the previous word `prev` and the subcommand `name`.
  */
 const CHOOSE = `
 _lock_cli_choose() {
@@ -48,7 +48,7 @@ ${cases("        ")}
     *)
       case "$name" in
         show|watch|free|forget|run|once|acquire|extend|release)
-          # As a pattern that matches what was typed, and not for long.
+          # Lists the keys that start with what was typed, for at most a second.
           cur="$(printf %s "$cur" | sed 's/[][*?\\\\]/\\\\&/g')"
           offer="$(${NAME} ls -q --limit 1s "$cur*" 2>/dev/null)" ;;
         completion) offer="bash zsh" ;;
@@ -60,13 +60,13 @@ ${cases("        ")}
 const BASH = `${CHOOSE}
 _lock_cli() {
   local cur prev name= i offer files
-  # The whole word: bash takes a colon, of which keys are full, for its end.
+  # Takes the whole word, because bash splits at colons, which many keys contain.
   cur="\${COMP_LINE:0:COMP_POINT}"
   cur="\${cur##* }"
   prev="\${COMP_WORDS[COMP_CWORD-1]}"
   COMPREPLY=()
   for ((i = 1; i < COMP_CWORD; i++)); do
-    # After -- comes a command line like any other.
+    # The words after -- are completed as an ordinary command line.
     if [ "\${COMP_WORDS[i]}" = -- ]; then
       if declare -F _command_offset >/dev/null; then
         _command_offset $((i + 1))
@@ -98,7 +98,7 @@ _lock_cli() {
   local name= offer files at
   at=\${words[(i)--]}
   if (( at < CURRENT )); then
-    # After -- comes a command line like any other.
+    # The words after -- are completed as an ordinary command line.
     words=(\${words[at+1,-1]})
     (( CURRENT -= at ))
     _normal

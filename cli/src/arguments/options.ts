@@ -9,7 +9,7 @@ import { isTypo, readDuration, redact, toLine } from "../terminal/text.ts";
 const LONGEST_MS = 3_652 * 86_400_000;
 const USE_FREE = ". To release someone else's lock, use `lock-cli free KEY`.";
 
-/** The parsed arguments. */
+/** The operands, command and options that follow the name of a subcommand. */
 export interface ParsedArguments {
   readonly operands: readonly string[];
   readonly command: readonly string[];
@@ -20,10 +20,7 @@ export interface ParsedArguments {
   duration(name: string): number | undefined;
 }
 
-/**
- * Moves the command to the front if options come before it, as in `lock-cli --server URL
- * run …`.
- */
+/** Moves the subcommand to the front if options precede it, as in `lock-cli --server URL run`. */
 export function putNameFirst(args: readonly string[]): readonly string[] {
   let at = 0;
   while (args[at]?.startsWith("-")) {
@@ -53,11 +50,10 @@ function toParserOptions({ options }: Subcommand) {
 }
 
 /**
- * The command line with the missing `--` in `run deploy ls -la`, for an error message.
- * `undefined` if there is nothing that could be a command.
+ * Suggests a corrected command line if `--` is missing, as in `run deploy ls -la`. Returns
+ * `undefined` if no argument could be a command.
  *
- * In `run deploy sh -c LINE`, the `-c` is an option of `sh`, and `sh` is not a second
- * key.
+ * In `run deploy sh -c LINE`, the `-c` is an option of `sh`, and `sh` is not a second key.
  */
 function withSeparator(
   name: string,
@@ -80,12 +76,12 @@ function withSeparator(
   }
   const before = toLine(args.slice(0, at));
   const after = toLine(args.slice(at));
-  // A single word with blanks is a shell command, as for flock(1).
+  // A single argument that contains spaces is a shell command, as it is for flock(1).
   const isLine = args.length === at + 1 && /\s/.test(args[at]);
   return `lock-cli ${name} ${before} ${isLine ? "-c" : "--"} ${after}`;
 }
 
-/** The advice for an unknown option that is probably one of `options`. */
+/** Suggests one of `options` if `typed` looks like a misspelling of it. */
 export function similarOption(
   typed: string,
   options: Subcommand["options"],
@@ -97,7 +93,7 @@ export function similarOption(
   return similar && `did you mean --${similar}?`;
 }
 
-/** Reads the arguments after the name of a command. */
+/** Parses the arguments that follow the name of a subcommand. */
 export function readArguments(
   name: string,
   subcommand: Subcommand,
@@ -123,7 +119,7 @@ export function readArguments(
     });
   } catch (error) {
     checkSeparator();
-    // Its first sentence. The rest explains `parseArgs()`.
+    // Only the first sentence helps the user. The rest is about `parseArgs()`.
     const [first] = redact((error as Error).message)
       .replace(
         /^Option '(?:-\w, )?(--[\w-]+).* argument .*/s,

@@ -1,6 +1,6 @@
 /** The table of subcommands and their options. Parsing, help and completion all use it. */
 
-/** One option. */
+/** An option of a subcommand. */
 export interface Option {
   /** The placeholder for its value in the help. A switch has none. */
   readonly value?: string;
@@ -15,7 +15,7 @@ export interface Option {
   readonly choices?: readonly string[];
 }
 
-/** One command. */
+/** A subcommand, such as `run`. */
 export interface Subcommand {
   /** The arguments after its name, for the help. */
   readonly usage: string;
@@ -25,11 +25,11 @@ export interface Subcommand {
   readonly options: Readonly<Record<string, Option>>;
   /** The names of the operands, for messages. */
   readonly operands: readonly string[];
-  /** How many operands there may be, if not exactly one for each name. */
+  /** The allowed number of operands. By default, there is exactly one for each name. */
   readonly count?: readonly [least: number, most: number];
 }
 
-/** Whether a command to run follows after `--`. */
+/** Whether the subcommand runs a command, which follows `--`. */
 export function takesCommand({ options }: Subcommand): boolean {
   return "command" in options;
 }
@@ -252,7 +252,7 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
   },
 };
 
-/** The options of all commands together. */
+/** The options of all subcommands together. */
 export const ALL_OPTIONS: Subcommand["options"] = Object.assign(
   {},
   ...Object.values(SUBCOMMANDS).map(({ options }) => options),

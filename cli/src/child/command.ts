@@ -28,7 +28,7 @@ import {
 import { toStartFailure } from "./program.ts";
 import { after } from "../timers.ts";
 
-/** How the command ended: its exit code, or 128 plus the number of the signal. */
+/** How the command exited. If a signal killed it, `code` is 128 plus the signal's number. */
 export interface ExitStatus {
   readonly code: number;
   readonly signal: NodeJS.Signals | undefined;
@@ -39,45 +39,45 @@ export interface Command {
   readonly exited: Promise<ExitStatus>;
   /** Whether the command itself has exited. Its other processes may still be running. */
   hasExited(): boolean;
-  /** Passes a signal to all processes of the command, or only to the command itself. */
+  /** Sends a signal to all processes of the command, or only to the command itself. */
   sendSignal(signal: NodeJS.Signals, isForAll?: boolean): Delivery;
   /**
-   * A signal to the whole job may be reported after the end of the command that it caused.
-   * Waits a moment for that, if it matters: if the command has left processes behind.
+   * Waits briefly for a late signal, if the command has left processes behind. When the whole job
+   * gets a signal, lock-cli may see the command exit before its own signal handler runs.
    */
   waitForSignal(): Promise<void>;
   /**
-   * Resolves when all processes of the command have ended.
+   * Resolves when all processes of the command have exited.
    *
-   * @param onWait Called with those that are left if that takes long.
+   * @param onWait Called with the remaining processes if they take long to exit.
    */
   finish(onWait: (left: readonly Process[]) => void): Promise<void>;
   /**
-   * Ends all processes of the command: SIGTERM now, SIGKILL after `graceMs`. Resolves
-   * when they have ended.
+   * Sends SIGTERM to all processes of the command, and SIGKILL after `graceMs`. Resolves when they
+   * have exited.
    *
-   * @param onDenied Called if a process of another user can't be ended.
+   * @param onDenied Called if a process can't be killed because it belongs to another user.
    */
   stop(graceMs: number, onDenied: () => void): Promise<void>;
   /**
-   * Handles Ctrl-Z: stops the command and this program, and resolves when somebody has
-   * continued this program. If the command ignores Ctrl-Z, both keep running.
+   * Handles Ctrl-Z by suspending the command and lock-cli. Resolves when lock-cli is continued. If
+   * the command ignores Ctrl-Z, both keep running.
    */
   suspend(): Promise<void>;
   /** Continues the command after `suspend()`. */
   resume(): void;
-  /** Ends the guard, which would end the command if this program were killed. */
+  /** Stops the watchdog, which would terminate the command if lock-cli were killed. */
   stopWatchdog(): void;
 }
 
-/** The signals that are passed to the command, unless they were ignored at the start. */
+/** The signals that lock-cli forwards to the command, unless they were ignored at startup. */
 export const SIGNALS = ([
   ...["SIGINT", "SIGQUIT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"],
 ] as NodeJS.Signals[]).filter((signal) => !ignoredSignals.has(signal));
 /** The signals that a terminal sends to all processes of its foreground job. */
 const TERMINAL_SIGNALS = ["SIGINT", "SIGQUIT", "SIGTSTP"];
 
-/** The exit code that a shell gives for a signal. */
+/** The exit code that a shell reports for a process that `signal` has killed. */
 export function codeOf(signal: string): number {
   const numbers: Record<string, number> = constants.signals;
   return EXIT.signalled + (numbers[signal] ?? 0);
@@ -85,20 +85,21 @@ export function codeOf(signal: string): number {
 
 const POLL_MS = 20;
 const LONGEST_POLL_MS = 500;
-/** How much later than its effect a signal may be reported. */
+/** How long after the command's exit lock-cli may still see the signal that caused it. */
 const SIGNAL_MS = 100;
-/** How long to wait for killed processes to end. */
+/** How long to wait for killed processes to exit. */
 const KILLED_MS = 1_000;
-/** How long to wait until an inner `lock-cli` has stopped itself. */
+/** How long to wait for a nested lock-cli to suspend itself. */
 const INNER_MS = 1_000;
-/** How long to wait for the last processes before that is reported. */
+/** How long to wait for the remaining processes before reporting them. */
 const REPORT_MS = 1_000;
 
 /**
- * Starts the command, with our own streams and descriptors.
+ * Starts the command, which inherits the streams and file descriptors of lock-cli.
  *
- * @param graceMs The time from SIGTERM to SIGKILL for the guard. No guard if `undefined`.
- * @throws {Failure} There is no such command, or it can't be run.
+ * @param graceMs How long the watchdog waits between SIGTERM and SIGKILL. If it is `undefined`, no
+ * watchdog is started.
+ * @throws {Failure} The command doesn't exist, or can't be run.
  */
 export async function start(
   argv: readonly string[],
@@ -123,7 +124,7 @@ export async function start(
     child.on("error", (error) => reject(toStartFailure(program, error)));
   });
   const pid = child.pid ?? 0;
-  // Before any `await`, as this program could be killed in between.
+  // The watchdog starts before the first `await`, because lock-cli could be killed during it.
   const watchdog = pid === 0 || graceMs === undefined || windows
     ? undefined
     : startWatchdog(pid, leadsGroup, mark, graceMs);
@@ -139,7 +140,7 @@ export async function start(
   let isFinishing = false;
   let stopping: Promise<void> | undefined;
 
-  /** Passes a signal on, except to the processes that have received it from the terminal. */
+  /** Forwards a signal, except to the processes that have received it from the terminal. */
   function sendSignal(
     signal: NodeJS.Signals,
     isForAll: boolean = true,
@@ -161,7 +162,7 @@ export async function start(
     // A stopped process does not handle signals.
     job.sendToFound("SIGCONT");
     await waitUntil(() => job.probe() !== "sent", until - performance.now());
-    // Repeated, as a process may start another one before it ends.
+    // SIGKILL is repeated, because a process may start another one just before it dies.
     await waitUntil(() => job.sendToAll("SIGKILL") !== "sent", KILLED_MS);
     if (job.probe() === "denied") onDenied();
     await ended;
@@ -172,15 +173,15 @@ export async function start(
     hasExited: () => hasEnded,
     sendSignal,
     async waitForSignal() {
-      // Among hundreds of processes, a search would add a third to a short run.
+      // On a machine with hundreds of processes, a search would make a short run a third slower.
       if (!mayHaveNew(watchdog?.pid)) return;
-      // The first search blocks, and on a busy machine it would use up the whole wait.
+      // The first search comes before the wait, because it could use all of it on a busy machine.
       if (job.probe() === "gone") return;
       await waitUntil(() => job.probe() === "gone", SIGNAL_MS);
     },
     async finish(onWait) {
       isFinishing = true;
-      // Twice, as a process that is just being replaced by exec() can't be found.
+      // This checks twice, because a process can't be found while it is inside exec().
       const isFinished = () => job.probe() === "gone" && job.probe() === "gone";
       if (isFinished()) return;
       watchdog?.forgetCommand();
@@ -191,18 +192,18 @@ export async function start(
     },
     stop: (graceMs, onDenied) => stopping ??= stop(graceMs, onDenied),
     async suspend() {
-      // If the command ends only now, there is nothing left to stop.
+      // If the command exits instead of being suspended, there is nothing left to suspend.
       const wasFinishing = isFinishing;
-      // Without a job of a shell, nobody handles SIGTSTP.
+      // SIGTSTP only has an effect if the command is part of a shell's job.
       if (!leadsGroup) {
         sendSignal("SIGTSTP");
         await waitUntil(() => hasEnded || isStopped(pid));
-        // If we stopped one first, it would stop itself after `fg`.
+        // If we stopped a nested lock-cli before it stops itself, it would do so after `fg`.
         const inner = job.findInner().map(({ pid }) => pid);
         await waitUntil(() => inner.every(isStopped), INNER_MS);
       }
       if (hasEnded && !wasFinishing) return;
-      // Also those in a session of their own, which SIGTSTP does not stop.
+      // This also stops processes in a session of their own, on which SIGTSTP has no effect.
       job.freeze();
       process.kill(process.pid, "SIGSTOP");
     },
@@ -211,7 +212,7 @@ export async function start(
   };
 }
 
-/** Polls until `isOver`, for `limitMs` at most. First often, and later less so. */
+/** Polls at growing intervals until `isOver()` returns true, for at most `limitMs`. */
 async function waitUntil(
   isOver: () => boolean,
   limitMs = Infinity,

@@ -16,14 +16,12 @@ const isNode = !isDeno && !("Bun" in globalThis);
 /** Signals that the runtimes always ignore. */
 const ALWAYS_IGNORED = ["SIGPIPE", "SIGXFSZ"];
 
-/**
- * Signals that were ignored when this program started, as by `nohup`. They stay ignored.
- */
+/** The signals that were ignored at startup, for example under `nohup`. They stay ignored. */
 export const ignoredSignals: ReadonlySet<string> = new Set(readIgnored());
 
 /**
- * The descriptors above 2 that were open when this program started. Read once, before any
- * connection is opened.
+ * The file descriptors above 2 that were open at startup. They are read immediately, before
+ * lock-cli opens any connection.
  */
 const descriptors = linux && !isDeno ? readDescriptors() : [];
 
@@ -39,9 +37,9 @@ function readIgnored(): string[] {
 }
 
 /**
- * bash, ksh and zsh set `$_` to the program that they start, which may be `nohup`. And if
- * a shell ignores SIGHUP, like that of a script under `nohup`, so do all programs that it
- * starts.
+ * Guesses whether SIGHUP was ignored at startup. bash, ksh and zsh set `$_` to the program that
+ * they start, which may be `nohup`. A parent that ignores SIGHUP, such as a script under `nohup`,
+ * also passes that on to every program that it starts.
  */
 function wasStartedByNohup(): boolean {
   return /(^|\/)nohup$/.test(process.env._ ?? "") ||
@@ -82,8 +80,8 @@ function readDescriptors(): number[] {
   const further = all.filter(({ fd, target }) =>
     fd > 2 && !target.startsWith("anon_inode:")
   );
-  // Pipes of the runtime itself have both ends in this process. So has the jobserver of
-  // make, but our parent has that one, too.
+  // The runtime's own pipes have both ends in this process. So does the jobserver pipe of make,
+  // which we recognize because our parent has it too.
   const hasBothEnds = (pipe: string) => {
     const ends = all.filter(({ target }) => target === pipe);
     return ends.every(({ fd }) => fd > 2) &&
@@ -98,7 +96,7 @@ function readDescriptors(): number[] {
     .map(({ fd }) => fd);
 }
 
-/** Our own streams, and all further inherited descriptors. */
+/** The `stdio` option that passes on the standard streams and all other inherited descriptors. */
 export function inheritedStdio(): StdioOptions {
   const stdio: (number | "inherit" | "ignore")[] = [
     ...["inherit", "inherit", "inherit"] as const,

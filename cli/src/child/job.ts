@@ -18,22 +18,22 @@ import {
   send,
 } from "./processes.ts";
 
-/** The variable. Its value is different for each run. */
+/** The environment variable that marks the command's processes. Each run has its own value. */
 export const MARK = "LOCK_JOB";
 
 /**
- * A value of `MARK`: that of an outer `lock-cli`, which has to find the processes, too,
- * and then `PID-UUID:`.
+ * Generates a value for `MARK`, in the form `PID-UUID:`. It is appended to the mark of an outer
+ * lock-cli, if there is one, so that the outer one can find the processes too.
  */
 export function generateMark(): string {
   const [outer = ""] = /^[\w:-]+:$/.exec(process.env[MARK] ?? "") ?? [];
   return `${outer}${process.pid}-${randomUUID()}:`;
 }
 
-/** Signals that another `lock-cli` among the processes passes on to its own command. */
+/** The signals that a nested lock-cli forwards to its own command. */
 const FORWARDED = /^SIG(INT|QUIT|TERM|HUP|USR1|USR2|TSTP)$/;
 
-/** How often to look for further processes to stop. */
+/** How many times `freeze()` searches for new processes. */
 const MOST_ROUNDS = 10;
 
 /** All processes of a command. */
@@ -45,9 +45,9 @@ export class Job {
   #found: readonly Process[] | undefined;
 
   /**
-   * @param root The process of the command, which has just been started.
-   * @param leadsGroup Whether it leads a process group and a session.
-   * @param mark The value of `MARK` in its environment.
+   * @param root The pid of the command, which has just been started.
+   * @param leadsGroup Whether the command leads a process group and a session.
+   * @param mark The value of `MARK` in the command's environment.
    */
   constructor(root: number, leadsGroup: boolean, mark: string) {
     this.#root = root;
@@ -58,15 +58,15 @@ export class Job {
   /**
    * Sends a signal to all processes.
    *
-   * @param isTold Which processes have got it already.
-   * @returns `denied` if all belong to other users.
+   * @param hasReceived Whether a process has already received the signal, and is skipped.
+   * @returns `denied` if all processes belong to other users.
    */
   sendToAll(
     signal: NodeJS.Signals,
     hasReceived: (one: Process) => boolean = () => false,
   ): Delivery {
-    // Listing all processes takes time, in which the lease may end. Killed now, they would not
-    // lead to their children any more.
+    // The lease may expire while we list processes, so the known ones are stopped first. If we
+    // killed them now, we could no longer find their children through them.
     if (signal === "SIGKILL") this.sendToFound("SIGSTOP");
     const all = this.find();
     const isForwarded = (one: Process) =>
@@ -77,10 +77,10 @@ export class Job {
     );
   }
 
-  /** Stops all processes, also those that they start meanwhile. */
+  /** Sends SIGSTOP to all processes, including any that they start in the meantime. */
   freeze(): void {
     const stopped = new Set<number>();
-    // Those of other users go on, and may start new ones for ever.
+    // The rounds are limited, because other users' processes keep running and may keep forking.
     for (let round = 0; round < MOST_ROUNDS; round++) {
       const fresh = this.find().filter(({ pid }) => !stopped.has(pid));
       if (fresh.length === 0) return;
@@ -89,34 +89,34 @@ export class Job {
     }
   }
 
-  /** Whether a process belongs to another `lock-cli` that is still among `all`. */
+  /** Whether a process belongs to the command of a nested lock-cli that is still in `all`. */
   #hasInner({ mark }: Process, all: readonly Process[]): boolean {
     if (mark === undefined) return false;
-    // An earlier version replaces the mark.
+    // An older version of lock-cli replaces the mark instead of appending to it.
     if (!mark.startsWith(this.#mark)) return true;
     const inner = this.#innerIn(mark);
     return all.some(({ pid }) => inner.includes(pid));
   }
 
-  /** The other `lock-cli`s among the processes that run a command. */
+  /** Finds the nested lock-cli processes that are running a command. */
   findInner(): Process[] {
     const all = this.find();
     const inner = all.flatMap(({ mark }) => this.#innerIn(mark));
     return all.filter(({ pid }) => inner.includes(pid));
   }
 
-  /** The pids of the inner `lock-cli`s that have appended to our mark. */
+  /** The pids of the nested lock-cli processes that have appended to our mark. */
   #innerIn(mark = ""): number[] {
     if (!mark.startsWith(this.#mark)) return [];
     return mark.slice(this.#mark.length).split(":").map((it) => parseInt(it));
   }
 
-  /** Sends a signal to the processes that were found last, or only looks, with 0. */
+  /** Sends a signal to the processes from the last search. Signal 0 only checks that they exist. */
   sendToFound(signal: NodeJS.Signals | 0): Delivery {
     return this.#send(signal, (this.#found ?? []).filter(isRunning));
   }
 
-  /** Whether there are any processes: `denied` if all belong to other users. */
+  /** Checks for remaining processes. Returns `denied` if they all belong to other users. */
   probe(): Delivery {
     if (this.sendToFound(0) === "sent") return "sent";
     this.find();
@@ -124,7 +124,7 @@ export class Job {
   }
 
   #send(signal: NodeJS.Signals | 0, all: readonly Process[]): Delivery {
-    // The whole group at once, so that it can't start another process in between.
+    // The whole group gets one signal, so that no member can fork between two signals.
     const isInGroup = ({ group }: Process) =>
       this.#leadsGroup && group === this.#root;
     const ids = [
@@ -139,10 +139,10 @@ export class Job {
       : "gone";
   }
 
-  /** Searches for all processes that have not ended. */
+  /** Searches for all processes of the command that are still running. */
   find(): readonly Process[] {
     const all = listProcesses(MARK);
-    // Without a list, as on Windows, only the command itself is known.
+    // If processes can't be listed, for example on Windows, only the command itself is known.
     if (all.length === 0) {
       return this.#found = [this.#rootProcess].filter(isRunning);
     }

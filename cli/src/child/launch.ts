@@ -14,9 +14,10 @@ import {
 const ENV = "/usr/bin/env";
 
 /**
- * Starts a process with our own streams, descriptors and variables, and those of `env`.
+ * Starts a process that inherits lock-cli's streams, file descriptors and environment, plus the
+ * variables in `env`.
  *
- * @throws {Failure} There is no such command, or it can't be run.
+ * @throws {Failure} The command doesn't exist, or can't be run.
  */
 export function launch(
   argv: readonly string[],
@@ -38,8 +39,9 @@ export function launch(
 }
 
 /**
- * Deno takes its own path in a command for that of Node, translates the arguments, and adds
- * `-A`. So the path is hidden meanwhile: `Deno.Command` can't start a group in all versions.
+ * Hides Deno's own path while `start` runs. If a command contains that path, Deno's `spawn()`
+ * assumes that Node was meant, translates the arguments and adds `-A`. We can't use `Deno.Command`
+ * instead, because not every version of it can start a process group.
  */
 function withoutDenoRewrite(start: () => ChildProcess): ChildProcess {
   const { Deno } = globalThis as { Deno?: { execPath(): string } };
@@ -54,11 +56,11 @@ function withoutDenoRewrite(start: () => ChildProcess): ChildProcess {
 }
 
 /**
- * The program and arguments that are started for a command. A shell comes first where it
- * is needed: it restores ignored signals, which Node and Bun reset, and runs scripts
- * without a `#!`, which Bun refuses. It then becomes the command, by `exec`.
+ * Returns the program and arguments to spawn for a command. In two cases, a shell starts first and
+ * then replaces itself with the command: to ignore signals again, which Node and Bun reset, and to
+ * run a script without `#!`, which Bun refuses.
  *
- * @throws {Failure} There is no such command, or it can't be run.
+ * @throws {Failure} The command doesn't exist, or can't be run.
  */
 function resolveCommand(
   [program, ...args]: readonly string[],
@@ -71,7 +73,7 @@ function resolveCommand(
   if (path === undefined || failure !== undefined) throw failure;
   const names = [...ignoredSignals].map((name) => name.replace("SIG", ""));
   if (hasUnusualVariables() && !isScript && !path.includes("=")) {
-    // Only some versions of `env` have that option.
+    // Unlike a shell, `env` keeps those variables, but only some versions have this option.
     const options = [`--ignore-signal=${names}`, "--"];
     const { status } = spawnSync(ENV, options, { stdio: "ignore" });
     if (status === 0) return [ENV, [...options, path, ...args]];
@@ -80,7 +82,7 @@ function resolveCommand(
   return ["/bin/sh", ["-c", `${restore}exec "$@"`, "lock-cli", path, ...args]];
 }
 
-/** Whether there are names that dash drops, such as `app.mode` or those of bash's functions. */
+/** Whether the environment has variables that dash drops, such as `app.mode` or bash functions. */
 function hasUnusualVariables(): boolean {
   return Object.keys(process.env).some((name) => /^\d|\W/.test(name));
 }

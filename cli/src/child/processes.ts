@@ -1,4 +1,4 @@
-/** Reads the state of processes and of the terminal from the operating system, and sends signals. */
+/** Reads the state of processes and the terminal from the operating system, and sends signals. */
 import { spawnSync } from "node:child_process";
 import {
   closeSync,
@@ -17,7 +17,7 @@ export const windows = process.platform === "win32";
 /** Whether processes can be read from `/proc`, in the format of Linux. */
 const hasProc = process.platform === "linux" && existsSync("/proc/self/stat");
 
-/** The result of sending a signal. `denied`: the process belongs to another user. */
+/** The result of sending a signal. `denied` means that the process belongs to another user. */
 export type Delivery = "sent" | "gone" | "denied";
 
 /** A running process. */
@@ -25,15 +25,15 @@ export interface Process {
   readonly pid: number;
   readonly parent: number;
   readonly group: number;
-  /** Its session; its group where that is not known. */
+  /** The session, or the process group if the session is unknown. */
   readonly session: number;
-  /** When it was started, in any form. */
+  /** The start time, in no particular format. It distinguishes processes that had the same pid. */
   readonly start: string;
-  /** The value of a variable in its environment, if that can be read. */
+  /** The value of the variable that was passed to `listProcesses()`, if it could be read. */
   readonly mark: string | undefined;
 }
 
-/** Sends a signal. With 0, only checks whether that is possible. */
+/** Sends a signal. Signal 0 only checks whether that is possible. */
 export function send(pid: number, signal: NodeJS.Signals | 0): Delivery {
   try {
     process.kill(pid, signal);
@@ -46,9 +46,10 @@ export function send(pid: number, signal: NodeJS.Signals | 0): Delivery {
 }
 
 /**
- * All processes that have not ended. None if there is no way to list them.
+ * Lists all running processes. The list is empty if the system has no way to list them.
  *
- * @param variable What to look up in the environments of those that are no older than we are.
+ * @param variable The environment variable to read as `mark`, in processes that are no older than
+ * lock-cli.
  */
 export function listProcesses(variable?: string): Process[] {
   if (windows) return [];
@@ -74,7 +75,10 @@ function pidsInProc(): number[] {
   return readdirSync("/proc").filter((name) => /^\d+$/.test(name)).map(Number);
 }
 
-/** A quick test for later: whether a process that begins after this call may run, besides `known`. */
+/**
+ * Returns a cheap check for whether a process other than `known` may have started since this call,
+ * and may still be running.
+ */
 export function watchForNew(): (known: number | undefined) => boolean {
   if (!hasProc) return () => true;
   const old = new Set(pidsInProc());
@@ -82,8 +86,8 @@ export function watchForNew(): (known: number | undefined) => boolean {
 }
 
 /**
- * The order for signals. A shell whose child ends first would go on to its next command.
- * The pids don't tell, as they begin anew when they are used up.
+ * Sorts processes into the order in which to signal them. If a child died before its shell, the
+ * shell would start its next command. Sorting by pid isn't enough, because pids wrap around.
  */
 export function parentsFirst(all: readonly Process[]): Process[] {
   const left = new Map(all.map((one) => [one.pid, one]));
@@ -102,12 +106,15 @@ export function isRunning({ pid, start }: Process): boolean {
   return status[START_TIME] === start && !hasEnded(status);
 }
 
-/** By its `statusOf()`. The state is that of the first thread, which others may outlive. */
+/**
+ * Whether the process with this `statusOf()` has exited. The state only describes the main thread,
+ * and other threads may outlive that.
+ */
 export function hasEnded(status: readonly string[]): boolean {
   return /[ZX]/.test(status[0]) && Number(status[THREADS]) <= 1;
 }
 
-/** Reads the list of ps(1), for systems without `/proc`. */
+/** Parses the output of ps(1), for systems without `/proc`. */
 export function fromPs(list: string): Process[] {
   return list.split("\n").flatMap((line) => {
     const [pid, parent, group, state = "Z", ...start] = line.trim().split(
@@ -125,14 +132,17 @@ export function fromPs(list: string): Process[] {
   });
 }
 
-/** The value of a variable with which a process was started. */
+/** Reads a variable from the environment that a process was started with. */
 function valueIn(pid: number, variable: string): string | undefined {
   const variables = readProc(pid, "environ")?.split("\0");
   const prefix = `${variable}=`;
   return variables?.find((one) => one.startsWith(prefix))?.slice(prefix.length);
 }
 
-/** A file in `/proc`. Missing if the process has exited or is another user's, or outside Linux. */
+/**
+ * Reads a file of a process in `/proc`. Returns `undefined` if the process has exited or belongs to
+ * another user, or if the system isn't Linux.
+ */
 export function readProc(
   pid: number | "self",
   name: string,
@@ -144,7 +154,7 @@ function ps(args: readonly string[]): string {
   return spawnSync("ps", args, { encoding: "utf8" }).stdout ?? "";
 }
 
-/** Where `statusOf()` has the flags of a process, the number of its threads, and the time of its start. */
+/** The indexes of the flags, the number of threads and the start time in `statusOf()`. */
 const FLAGS = 6;
 const THREADS = 17;
 const START_TIME = 19;
@@ -152,15 +162,15 @@ const START_TIME = 19;
 const BEFORE_EXEC = 0x40;
 
 /**
- * The state, parent, group, session, terminal, foreground group and more of a process, on
- * Linux.
+ * Reads the fields of `/proc/PID/stat` that follow the name. They start with the state, parent,
+ * group, session, terminal and foreground group. Returns `undefined` outside Linux.
  */
 export function statusOf(pid: number | "self"): string[] | undefined {
   const stat = readProc(pid, "stat");
   return stat?.slice(stat.lastIndexOf(")") + 2).split(" ");
 }
 
-/** The program of a process, or the name of its script, if that has a `#!`. */
+/** The name of a process's program, or of its script if the script has a `#!` line. */
 export function programOf(pid: number): string | undefined {
   const name = readProc(pid, "comm")?.trim();
   if (name !== undefined) return name;
@@ -179,9 +189,11 @@ export function isStopped(pid: number): boolean {
 }
 
 /**
- * By its `statusOf()`, and that of its children. During vfork(), a shell is not stopped itself,
- * but waits for a stopped child in the state D. Any process has that state for moments, such as
- * a `lock-cli` that has stopped its command and is yet to stop itself. But its child has run exec().
+ * Whether a process is stopped, given the `statusOf()` of the process and of its children.
+ *
+ * A shell that is inside vfork() doesn't stop itself, but waits for its stopped child in state D.
+ * Any process can be in that state briefly, including a lock-cli that has stopped its command and
+ * is about to stop itself. The difference is that the shell's child hasn't called exec() yet.
  */
 export function countsAsStopped(
   [state]: readonly string[],
@@ -214,8 +226,8 @@ export function isInForeground(): boolean {
 }
 
 /**
- * Whether this program has a controlling terminal, even if all three streams are
- * redirected. Its Ctrl-C and Ctrl-Z reach all processes of our group.
+ * Whether lock-cli has a terminal. A controlling terminal counts even if all three streams are
+ * redirected, because its Ctrl-C and Ctrl-Z reach every process in our group.
  */
 export function hasTerminal(): boolean {
   return windows ? isatty(0) : isControlled() ||
@@ -227,7 +239,7 @@ export function receivesCtrlC(): boolean {
   return (windows || isControlled()) && isInForeground();
 }
 
-/** Whether the session has a terminal, and not only its streams. */
+/** Whether the session has a controlling terminal. Streams can be terminals without one. */
 function isControlled(): boolean {
   const fd = attempt(() => openSync("/dev/tty", "r"));
   if (fd !== undefined) closeSync(fd);

@@ -15,7 +15,7 @@ import { attempt, EXIT, Failure } from "../failure.ts";
 import process from "../process.ts";
 import { redact } from "../terminal/text.ts";
 
-/** The path of a program: as given, or the first match on the PATH. */
+/** Returns `program` if it is an existing path, or else its first match on the PATH. */
 export function findProgram(program: string): string | undefined {
   if (program.includes("/")) return existsSync(program) ? program : undefined;
   const paths = (process.env.PATH ?? "/usr/local/bin:/usr/bin:/bin")
@@ -32,7 +32,7 @@ function isExecutable(path: string): boolean {
   return errorOf(() => accessSync(path, constants.X_OK)) === undefined;
 }
 
-/** The first line of a file, or its beginning. */
+/** Reads the first line of a file, up to 256 bytes. */
 function firstLineOf(path: string, encoding: "latin1" | "utf-8"): string {
   const fd = attempt(() => openSync(path, "r"));
   // The file may be executable, but not readable.
@@ -45,8 +45,8 @@ function firstLineOf(path: string, encoding: "latin1" | "utf-8"): string {
 }
 
 /**
- * Whether the kernel may refuse a file that a shell runs as a script. Such a file begins
- * neither with `#!`, nor like a program on Linux or macOS.
+ * Whether the file may be a script that a shell runs but the kernel refuses. Such a file starts
+ * with neither `#!` nor the magic number of a Linux or macOS executable.
  */
 export function mayLackInterpreter(path: string): boolean {
   return !/^(#!|\x7fELF|[\xca-\xcf]\xfa|\xfe\xed\xfa)/.test(
@@ -54,7 +54,7 @@ export function mayLackInterpreter(path: string): boolean {
   );
 }
 
-/** The reason why a program can't be run, if that is known without trying. */
+/** Returns the reason why a program can't be run, if that is known without starting it. */
 export function findProblem(program: string): Failure | undefined {
   const path = findProgram(program);
   if (path === undefined) {
@@ -101,7 +101,7 @@ export function toStartFailure(program: string, error: unknown): Failure {
 const NO_LOADER =
   "a file that it needs is missing; it may be built for another system";
 
-/** The name of a system error. In Deno, some errors have its number in their text only. */
+/** The code of a system error. Some of Deno's errors only have its number, in their message. */
 function codeOf(error: unknown): string {
   const { code, message } = error as NodeJS.ErrnoException;
   const number = Number(/\(os error (\d+)\)/.exec(message)?.[1]);

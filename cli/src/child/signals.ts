@@ -5,12 +5,12 @@ import { ignoredSignals } from "./inherited.ts";
 import process from "../process.ts";
 import { hasTerminal } from "./processes.ts";
 
-/** How long SIGINT may take to end this program. */
+/** How long to wait for our own SIGINT to kill lock-cli, before exiting normally. */
 const INTERRUPT_MS = 200;
-/** Whether a SIGINT has come. */
+/** Whether lock-cli has received SIGINT. */
 let isInterrupted = false;
 
-/** The reason for the end of the waiting: a signal. */
+/** The error with which a signal cancels the wait for the lock. */
 export class Interruption extends Error {
   readonly signal: string;
 
@@ -21,8 +21,8 @@ export class Interruption extends Error {
 }
 
 /**
- * Ends the program. After Ctrl-C it dies of SIGINT. If it only exited with 130, the
- * calling shell script would continue.
+ * Exits the program. After Ctrl-C, lock-cli kills itself with SIGINT, because a calling shell
+ * script would continue if it only exited with 130.
  */
 export function exit(exitCode: number): void {
   const wasCancelled = isInterrupted && exitCode === codeOf("SIGINT");
@@ -37,11 +37,11 @@ export class Signals {
   readonly #controller = new AbortController();
   #forward: ((signal: NodeJS.Signals) => void) | undefined;
   #resolveNext: (signal: NodeJS.Signals) => void = () => {};
-  /** The first signal that came before the command was started. */
+  /** The first signal that arrived before the command was started. */
   first: NodeJS.Signals | undefined;
 
   constructor() {
-    // Ignored again, as Node resets them at the start, and Deno with the first listener.
+    // These have to be ignored again. Node resets them at startup, and Deno at the first listener.
     for (const signal of ignoredSignals) process.on(signal, () => {});
     for (const signal of SIGNALS) {
       process.on(signal, () => {
@@ -54,17 +54,17 @@ export class Signals {
     }
   }
 
-  /** Resolves with the next signal before the command is started. */
+  /** Resolves with the next signal, if it arrives before the command is started. */
   next(): Promise<NodeJS.Signals> {
     return new Promise((resolve) => this.#resolveNext = resolve);
   }
 
-  /** Aborts with the first signal, to end the waiting. */
+  /** Aborts when the first signal arrives, which cancels the wait for the lock. */
   get waiting(): AbortSignal {
     return this.#controller.signal;
   }
 
-  /** Passes signals to `pass` from now on. */
+  /** Sends all further signals to `forward`, starting with `first` if there is one. */
   forwardTo(forward: (signal: NodeJS.Signals) => void): void {
     this.#forward = forward;
     if (this.first !== undefined) forward(this.first);

@@ -11,14 +11,17 @@ import process from "../process.ts";
 import { hasTerminal, windows } from "./processes.ts";
 import { after } from "../timers.ts";
 
-/** How soon to check a lock of uncertain state again. */
+/** How often to check a lock whose state is uncertain. */
 export const UNCERTAIN_MS = 25;
 
-/** The last two stop a job in the background that uses the terminal. */
+/**
+ * The signals that suspend a job. SIGTTIN and SIGTTOU do so if it uses the terminal from the
+ * background.
+ */
 const STOPPING = (["SIGTSTP", "SIGTTIN", "SIGTTOU"] as const)
   .filter((signal) => !windows && !ignoredSignals.has(signal));
 
-/** Handles these signals until `end()` is called. */
+/** Handles the `STOPPING` signals until `end()` is called. */
 export function handleSuspension(
   lock: DistributedLock,
   onLost: "stop" | "ignore",
@@ -44,12 +47,12 @@ export function handleSuspension(
   }
 
   const listener = (signal: string) => {
-    // Without a terminal, SIGTTIN and SIGTTOU are ignored: nobody would continue us.
+    // Without a terminal, we ignore SIGTTIN and SIGTTOU, because nobody would continue us.
     if (signal === "SIGTSTP" || isAtTerminal) void suspend();
   };
   for (const signal of STOPPING) process.on(signal, listener);
   return {
-    /** Call this once the command runs. Handles a signal that came during its start. */
+    /** Call this once the command is running. It handles a signal that arrived in the meantime. */
     attach(started: Command): void {
       command = started;
       if (isRequested) void suspend();

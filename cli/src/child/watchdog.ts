@@ -1,19 +1,26 @@
-/** The guard: a small shell script that terminates the command if lock-cli itself is killed. */
+/**
+ * The watchdog is a small shell script that terminates the command if lock-cli itself is killed.
+ */
 import { spawn } from "node:child_process";
 
 import { MARK } from "./job.ts";
 import process from "../process.ts";
 
 /**
- * Its input ends when this program ends, for any reason. A line of input says that the
- * command itself has ended, so that its number may belong to another process.
+ * The script waits for the end of its input, which comes when lock-cli exits for any reason. A line
+ * of input means that the command itself has exited, so its pid may now belong to another process.
  *
- * `$1` is the time from SIGTERM to SIGKILL, in tenths of a second. `$2` is the process of
- * the command, `$3` its group, if it leads one, and `$4` the mark of all its processes.
- * Where one of the tools is missing, only `$2` and `$3` are ended. Parents are told before
- * their children, as by `parentsFirst()`. SIGKILL is repeated, as one may start another before
- * it ends. Names are read as bytes, as Linux may cut them within a character. With `TMOUT`, bash
- * would stop reading before our end.
+ * - `$1` is the time from SIGTERM to SIGKILL, in tenths of a second.
+ * - `$2` is the command's pid.
+ * - `$3` is the command's process group, if it leads one.
+ * - `$4` is the mark in the environment of all its processes.
+ *
+ * If a tool such as `awk` is missing, only `$2` and `$3` are terminated. Parents get each signal
+ * before their children, as in `parentsFirst()`. SIGKILL is repeated, because a process may start
+ * another one just before it dies.
+ *
+ * `LC_ALL=C` reads process names as bytes, because Linux may truncate them within a character.
+ * `TMOUT` is unset because it would make bash stop reading while lock-cli is still running.
  */
 export const WATCHDOG: string = `
 trap '' HUP INT QUIT TERM USR1 USR2 TSTP
@@ -58,7 +65,7 @@ pids="$pids $(all "$@") \${3:+-$3}"
 for _ in 1 2 3 4 5; do send KILL || break; pids=$(all "$@"); done
 `;
 
-/** Starts the guard for the command with the process `pid`. */
+/** Starts the watchdog for the command whose process is `pid`. */
 export function startWatchdog(
   pid: number,
   leadsGroup: boolean,
@@ -67,16 +74,16 @@ export function startWatchdog(
 ) {
   const tenths = Math.ceil(graceMs / 100);
   const args = [
-    // Without our name, or `pkill -9 -f` would kill it together with us.
+    // The title must not contain "lock-cli", or `pkill -9 -f lock-cli` would kill the watchdog too.
     ...["-c", WATCHDOG, `guard of ${process.pid}`, `${tenths}`],
     ...[`${pid}`, leadsGroup ? `${pid}` : "", `${MARK}=${mark}`],
   ];
   const shell = spawn("/bin/sh", args, {
     stdio: ["pipe", "ignore", "ignore"],
-    // In a session of its own, so that signals to this program do not end it.
+    // The watchdog gets its own session, so that signals to lock-cli's group don't reach it.
     detached: true,
   });
-  // Without a shell there is no guard.
+  // If there is no shell, the command runs without a watchdog.
   shell.on("error", () => {});
   shell.stdin?.on("error", () => {});
   return {

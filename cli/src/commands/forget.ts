@@ -15,8 +15,8 @@ export async function forget(
   { json }: Pick<View, "json">,
 ): Promise<number> {
   const { held, resultMs } = await stateOf(servers, key);
-  // Without this check, we would erase the exit code that `lock-cli once` stores in the same
-  // place for other hosts. A quorum has no results, so it never gets past the check.
+  // Without this check, we would erase the exit code that `lock-cli once` stores in the same place
+  // for other hosts. A quorum has no results, so it never gets past the check.
   const forgotten = resultMs !== undefined &&
     await sendRequest(servers, () => forgetResult(servers.on, key));
   const advice = held ? "; to release its lock, use `lock-cli free`" : "";

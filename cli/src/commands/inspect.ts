@@ -37,18 +37,18 @@ import {
 } from "../terminal/text.ts";
 import { after } from "../timers.ts";
 
-/** How often to look at a lock of a quorum whose state is unknown, and after what pause. */
+/** How many times to inspect a quorum's lock while its state is unknown, and the pause between. */
 const MOST_ATTEMPTS = 6;
 const RETRY_MS = 30;
-/** For how long at most, as each look may wait for a server that is away. */
+/** The limit for all those attempts together, because each may wait for a server that is down. */
 const RETRY_LIMIT_MS = 1_500;
 
 /** How many holders `inspectLock` lists. */
 const MOST_LISTED = 100;
-/** How many questions to have under way, as the limit of each counts from its start. */
+/** How many requests to send concurrently. Each one's timeout also runs while it is queued. */
 const BATCH_SIZE = 10;
 
-/** After how long `ls` says why it takes so long. */
+/** How long `ls` runs before it suggests a way to speed it up. */
 const HINT_MS = 5_000;
 
 /** Options for showing locks. */
@@ -56,7 +56,7 @@ export interface View {
   readonly json: boolean;
   /** Whether to show keys of other programs, too. */
   readonly all: boolean;
-  /** Whether to show only locks that somebody waits for. */
+  /** Whether to show only locks that have waiters. */
   readonly waiting: boolean;
   readonly quiet: boolean;
 }
@@ -101,8 +101,8 @@ export async function show(
 }
 
 /**
- * Names a lock that the user may mean if nobody holds `key`: the library's `lockKey()`
- * puts `lock:` before a key. Returns whether there is one.
+ * Suggests `key` with or without the prefix `lock:`, which the library's `lockKey()` adds, if that
+ * lock is held. Returns whether it made a suggestion.
  */
 async function suggestSimilarKey(
   servers: Servers,
@@ -132,7 +132,7 @@ export async function free(
   { json, yes }: { json: boolean; yes: boolean },
 ): Promise<number> {
   const before = await stateOf(servers, key);
-  // The data that a lock protects, not the lock.
+  // The user has probably named the data that a lock protects, instead of the lock.
   if (hasNoExpiry(before) && await suggestSimilarKey(servers, key, json)) {
     throw new Failure(EXIT.unavailable, `"${plain(key)}" ${NO_EXPIRY}`);
   }
@@ -149,7 +149,7 @@ export async function free(
   const release = (id: string | undefined) =>
     sendRequest(servers, () => forceRelease(servers.on, key, { id }));
   const freed = (await inBatches(idsOf(before), release)).includes(true);
-  // The waiters of a quorum may be on a server that has not answered yet.
+  // On a quorum, the waiters may be on a server that hasn't replied yet.
   if (freed) await releaseAll(servers.on);
   const [name, holder] = [`"${plain(key)}"`, showHolder(before)];
   // A transaction can also have started while the user was confirming.
@@ -171,18 +171,21 @@ export async function free(
   return freed ? 0 : EXIT.notHeld;
 }
 
-/** The holds to release: those that were seen, as others may have got the lock since. */
+/**
+ * The ids of the holds to release. Only those that we saw count, because someone else may have
+ * acquired the lock since.
+ */
 function idsOf({ held, id, holders }: LockInfo): (string | undefined)[] {
-  // A replica that is behind shows no holder, but rejects the release.
+  // We send a release that matches nobody. A lagging replica shows no holder, but rejects it.
   if (!held) return [""];
   if (holders === undefined) return [id];
-  // No id stands for all holders, also for those that are not listed.
+  // Without an id, all holders are released, including those that aren't listed.
   return holders.length < MOST_LISTED
     ? holders.map(({ id }) => id)
     : [undefined];
 }
 
-/** The answer to `question` for each of `items`. */
+/** Calls `send` for each item, a batch at a time, and returns the results in order. */
 export async function inBatches<T, Result>(
   items: readonly T[],
   send: (item: T) => Promise<Result>,
@@ -196,9 +199,9 @@ export async function inBatches<T, Result>(
 }
 
 /**
- * All held locks, sorted by key.
+ * Lists the held locks that match `pattern`, sorted by key.
  *
- * @param limitMs After this time, those that were found so far.
+ * @param limitMs After this time, returns the locks that were found so far.
  */
 export async function locksOf(
   servers: Servers,
@@ -220,7 +223,7 @@ export async function locksOf(
     }
   };
   try {
-    // The library limits the time for each answer. Their number depends on the server.
+    // The library limits the time for each reply, but a large server needs many replies.
     await Promise.race([list(), after(limitMs)]);
   } catch (error) {
     throw toFailure(servers, error);
@@ -229,8 +232,8 @@ export async function locksOf(
 }
 
 /**
- * The state of one lock. With a server of a quorum away, that is unknown for a moment while
- * the lock changes hands.
+ * Inspects one lock. If a quorum's server is down, the state is briefly unknown while the lock
+ * passes to the next holder, so this function retries.
  */
 export function stateOf(servers: Servers, key: string): Promise<LockInfo> {
   const { on } = servers;
@@ -251,7 +254,10 @@ export function stateOf(servers: Servers, key: string): Promise<LockInfo> {
   });
 }
 
-/** A lock that nobody can get while a server is away, though it has too few votes to be seen. */
+/**
+ * Finds a quorum's lock through `listLocks()`, or throws `error`. While a server is down, a lock
+ * can have too few votes for `inspectLock()`, and still keep everyone else out.
+ */
 async function findByListing(
   on: Servers["on"],
   key: string,
@@ -327,11 +333,11 @@ export function page(info: LockInfo): string[] {
   return rows.map(([name, value]) => `${name.padEnd(15)}${value}`.trimEnd());
 }
 
-/** Whether the lock lasts longer than what is left of its lease. */
+/** Describes whether the lock will be renewed before its lease expires. */
 function renewalOf(
   { autoExtend, leaseMs = Infinity, remainingMs = 0 }: LockInfo,
 ): string {
-  // `once` extends its lock, and leaves it.
+  // `once` extends its lock beyond the normal lease, and then exits.
   const isKept = remainingMs > leaseMs;
   if (autoExtend === undefined || isKept) return "unless renewed";
   // The server does not know whether that process has ended.
@@ -340,7 +346,7 @@ function renewalOf(
 
 type Choice = "yes" | "no" | "interrupted" | "closed";
 
-/** Asks at the terminal. Ctrl-C interrupts the prompt, and Ctrl-D closes it. */
+/** Prompts for confirmation at the terminal. Ctrl-C interrupts the prompt, and Ctrl-D closes it. */
 async function confirm(message: string): Promise<Choice> {
   const { stdin: input, stderr: output } = process;
   const prompt = createInterface({ input, output });

@@ -15,22 +15,23 @@ import { confirmIfUncertain, lossOf, release } from "../lock/hold.ts";
 import { setLease } from "../lock/lease.ts";
 import { after } from "../timers.ts";
 
-/** For how long after its first failure a server is asked again. */
+/** How long to keep retrying after the server's first failure. */
 const NOT_READY_MS = 10_000;
-/** After how long a silent connection to PostgreSQL fails. */
+/** How long it takes for an unresponsive connection to PostgreSQL to fail. */
 const UNRESPONSIVE_MS = 10_000;
-/** How long to wait for that failure. */
+/** The time limit of the first attempt, which is long enough to see such a failure. */
 const FIRST_ATTEMPT_MS = UNRESPONSIVE_MS + 1_000;
-/** A failure that takes longer is taken for a silence. */
+/** If an attempt takes longer than this to fail, we assume that the connection is unresponsive. */
 const PROMPT_MS = 2_000;
 /** The pause between two attempts. */
 const RETRY_MS = 100;
 
 /**
- * Makes the lock last longer than this program. Returns the error if that failed.
+ * Makes the lock last for `keepMs`, even after lock-cli exits. Returns the error if that failed.
  *
- * @param store Stores the exit code, while the lease is the longer of the two: a short one
- * may end before, and tells other hosts that the next run is due.
+ * @param store Stores the exit code. It is called while the longer of the old and new leases
+ * applies. A short lease could expire first, and would make other hosts think that the next run is
+ * due.
  */
 export async function keep(
   on: Backend,
@@ -41,10 +42,11 @@ export async function keep(
   const endsAt = performance.now() + keepMs;
   if (keepMs <= lock.remainingMs) {
     await store();
-    // Asked now, as later nobody can tell a loss from the end of a short lease.
+    // We check now, because afterwards a lost lock looks the same as a short lease that expired.
     const before = await lossOf(confirm(on, lock));
     if (isTakenAway(before)) return before;
-    // Only one try, as a second can't shorten a lease. Without an answer it lasts long enough.
+    // We try only once, because a second request can't shorten a lease. If there is no reply, the
+    // lock still lasts long enough.
     const loss = await lossOf(shorten(on, lock, endsAt));
     return isTakenAway(loss) ? loss : undefined;
   }
@@ -74,7 +76,7 @@ async function shorten(
 ): Promise<void> {
   lock.signal.throwIfAborted();
   await confirmIfUncertain(lock);
-  // The renewal ends first, or it would make a short lease a whole one before the answer.
+  // Renewal has to stop first, or it could restore the full lease before the reply arrives.
   if (!stopRenewal(lock)) return;
   const { key, owner } = lock;
   const { verdict } = await setLease(on, {
@@ -82,13 +84,13 @@ async function shorten(
     owner,
     ttlMs: msUntil(endsAt),
   });
-  // The answer may take longer than what was left to keep.
+  // If the reply comes after `--keep` is over, the lock is expected to be gone.
   if (performance.now() < endsAt) assertOurs(key, verdict);
 }
 
 /**
- * Ends the renewal without a release. Returns whether it could: not while an extension may
- * still arrive, nor while the lock is uncertain. Then the end of this program does.
+ * Stops renewing the lock without releasing it. Returns `false` if that is impossible, because an
+ * extension may still arrive or the lock is uncertain. Renewal then stops when lock-cli exits.
  */
 function stopRenewal(lock: DistributedLock): boolean {
   try {
@@ -120,17 +122,18 @@ export async function storeAndRelease(
   lock: DistributedLock,
   store: () => Promise<unknown>,
 ): Promise<LockLostError | undefined> {
-  // Not by its signal: that has not aborted yet after a sleep beyond the lease.
+  // `lock.signal` can't tell us, because it hasn't aborted yet if the machine slept past the lease.
   const wasHeld = lock.isAcquired();
   await store();
   const loss = await release(lock);
-  // The lease may end while that waits for the server. The command had ended by then.
+  // The lease may expire while we wait for the server. That is harmless, because the command has
+  // already finished.
   return wasHeld && loss?.reason === "unreachable" ? undefined : loss;
 }
 
 /**
- * Asks until the server is ready: it may restart, or its address may follow a failover late.
- * Returns the error if the lock was lost.
+ * Repeats a request until the server is ready. The server may be restarting, or its address may
+ * still point to the old primary after a failover. Returns the error if the lock was lost.
  */
 export async function retryUntilReady(
   send: () => Promise<void>,
@@ -154,8 +157,9 @@ export async function retryUntilReady(
 }
 
 /**
- * When an attempt that has ended now counts as failed. An extension gives up on a silent
- * connection before the client does, and the next one waits behind it until then.
+ * Returns the time from which to count retries, for an attempt that has just finished. On an
+ * unresponsive connection, an extension times out before the client drops the connection, and the
+ * next extension is blocked until the client does.
  */
 function failedAt(startedAt: number): number {
   const now = performance.now();
@@ -170,9 +174,9 @@ function isRetryable(error: unknown): boolean {
   return error.reply === undefined || error.isTransient || isLockedOut(error);
 }
 
-/** Whether PostgreSQL refuses a login that worked before, as it does while a database is swapped. */
+/** Whether PostgreSQL refused a login in a way that is temporary while a database is swapped. */
 function isLockedOut({ reply, cause }: LockBackendError): boolean {
-  // These name places in the server's source. Its message may be in any language.
+  // These fields refer to the server's source code. Unlike the message, they aren't translated.
   const { routine, file } = Object(cause);
   return reply === "3D000" ||
     reply === "42501" && (routine === "CheckMyDatabase" || file === "guc.c");

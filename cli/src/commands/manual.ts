@@ -28,7 +28,7 @@ import { jsonLine } from "../terminal/text.ts";
 /** The length of the random part at the start of an owner. */
 const DIGITS = 32;
 
-/** The owner as one word for a shell, as its label may contain blanks and quotes. */
+/** Encodes an owner as a single shell word, because its label may contain spaces and quotes. */
 function tokenOf(owner: string): string {
   const rest = Buffer.from(owner.slice(DIGITS)).toString("base64url");
   return owner.slice(0, DIGITS) + rest;
@@ -59,7 +59,7 @@ export async function acquire(request: LockRequest): Promise<number> {
   if (!lock.isAcquired()) return await reportEarlyLoss(lock, reporter);
   const { key, fencingToken, remainingMs } = lock;
   const expiresAtMs = Date.now() + Math.floor(remainingMs);
-  // toJSON() gives the lock up, so that it is not released when this program ends.
+  // toJSON() hands the lock over, so that it isn't released when lock-cli exits.
   const { owner } = lock.toJSON();
   const token = tokenOf(owner);
   const error = await print(
@@ -126,7 +126,7 @@ function reportVerdict(
   json: boolean,
   result: Record<string, unknown>,
 ): number {
-  // `unclear`: the client sent it twice, and the first one was successful.
+  // `unclear` means that the client sent the request twice, and the first one may have succeeded.
   if (verdict === "done" || verdict === "unclear") {
     if (json) print(jsonLine({ key, ...result }));
     return 0;

@@ -16,17 +16,17 @@ import { EXIT, Failure } from "../failure.ts";
 import { plain } from "../terminal/text.ts";
 import { after, within } from "../timers.ts";
 
-/** How often to look for the end of the run of another host. */
+/** How often to check whether another host's run has finished. */
 const POLL_MS = 250;
-/** How long to wait for the answer to one look: the client waits for ever. */
+/** How long to wait for the reply to one poll. The client itself has no timeout. */
 const REPLY_MS = 5_000;
-/** For how long after `--keep` the exit code stays, for hosts that still wait. */
+/** How long the exit code is stored beyond `--keep`, for hosts that are still waiting. */
 const SPARE_MS = 60_000;
-/** How much longer than `--keep` a start waits for its end. */
+/** How long the next run waits beyond the expected end of the previous run's `--keep`. */
 const NEXT_RUN_MS = 2_000;
 /** How many attempts to make while the votes of a quorum are split. */
 const MOST_ROUNDS = 8;
-/** By how much the longest pause between two of them grows. */
+/** The pause between attempts is random, and its upper limit grows by this much each time. */
 const SPREAD_MS = 200;
 
 /** Another host has run the command. */
@@ -40,7 +40,7 @@ export class RunByAnother extends Error {
   }
 }
 
-/** What `once` has to know. */
+/** The options that `acquireOnce()` needs. */
 export interface Once {
   readonly key: string;
   readonly keepMs: number;
@@ -50,9 +50,9 @@ export interface Once {
 /**
  * Acquires the lock for a run.
  *
- * @param acquire Acquires the lock, unless one of the signals in `ends` aborts.
- * @throws {RunByAnother} There is no need to run the command.
- * @throws {LockNotAcquiredError} Another host is still running it.
+ * @param acquire Acquires the lock, unless one of `signals` aborts.
+ * @throws {RunByAnother} Another host has already run the command.
+ * @throws {LockNotAcquiredError} Another host is still running the command.
  */
 export async function acquireOnce(
   on: Backend,
@@ -67,7 +67,7 @@ export async function acquireOnce(
   if (results === undefined) {
     return await acquireUnlessHeld(on, key, waitMs, (ms) => acquire(ms, []));
   }
-  // Without an answer, nothing is known of other runs, and the lock alone decides.
+  // If the read fails, we know nothing about other runs, and only the lock decides.
   const read = () =>
     within(REPLY_MS, results.read(key).then(toRun)).catch(() => undefined);
   const before = waitMs > 0 ? await read() : undefined;
@@ -75,7 +75,8 @@ export async function acquireOnce(
     return await acquire(0, []);
   } catch (error) {
     if (!(error instanceof LockNotAcquiredError)) throw error;
-    // In this order: the short lease of a run that then ends would look like the end of `--keep`.
+    // We read the result first. Otherwise, if a run finished between the two reads, its short lease
+    // would look like the end of `--keep`.
     const stored = await read();
     const info = await inspectLock(on, key).catch(() => undefined);
     const isOver = info?.held && stored?.exitCode !== undefined &&
@@ -84,11 +85,11 @@ export async function acquireOnce(
     const isNext = isOver && leftMs <= lastPartOf(keepMs);
     if (isOver && !isNext) throw new RunByAnother(stored.exitCode!);
     if (waitMs === 0 && !isNext) {
-      // A start that is on time meets the very end of the last `--keep`.
+      // A punctual run starts just as the previous `--keep` ends, so the lock may be free by now.
       if (info?.held === false) return await acquire(0, []);
       throw error;
     }
-    // Only an answer shows which result is that of an earlier run.
+    // We need one successful read to know which result belongs to an earlier run.
     let seen = isNext ? stored : before ?? stored;
     return await acquireUnlessRun(
       async () => {
@@ -138,15 +139,15 @@ async function acquireUnlessHeld(
 }
 
 /**
- * The last part of `--keep`, in which a start belongs to the next run: a tenth, but 2 s
- * if that is at most half. Without it, a job that is started every hour with `--keep 1h`
- * would run every second hour.
+ * Returns the length of the final part of `--keep`, in which a new call counts as the next run. It
+ * is a tenth of `--keep`, but at least 2 seconds or half of `--keep`, whichever is less. Without
+ * it, an hourly job with `--keep 1h` would run only every second hour.
  */
 export function lastPartOf(keepMs: number): number {
   return Math.max(keepMs / 10, Math.min(keepMs / 2, 2_000));
 }
 
-/** Waits for the lock, or for the end of a run by another host. */
+/** Waits until the lock is acquired, or another host's run has finished. */
 async function acquireUnlessRun(
   find: () => Promise<number | undefined>,
   acquire: (signal: AbortSignal) => Promise<DistributedLock>,
@@ -164,7 +165,7 @@ async function acquireUnlessRun(
     lock = await acquire(controller.signal);
   } finally {
     clearTimeout(timer);
-    // Also ends a look that is under way.
+    // This also keeps a poll that is in progress from scheduling another one.
     controller.abort();
   }
   const exitCode = await find();
@@ -184,32 +185,32 @@ export async function storeExitCode(
   await on.results?.write({ key, owner }, {
     id: idOf(fencingToken),
     text: `${exitCode}`,
-    // Not for `once()` of the library, which would take it for a result of its own.
+    // With 0, the library's `once()` doesn't mistake the exit code for one of its own results.
     keepMs: 0,
     spareMs: Math.ceil(Math.max(0, keepMs) + SPARE_MS),
     before: undefined,
   });
 }
 
-/** The id of the run that has this fencing token. Other ids begin at random. */
+/** The id of the run with this fencing token. The library's own ids start with random digits. */
 function idOf(fencingToken = 0): string {
   return fencingToken.toString(16).padStart(32, "0");
 }
 
-/** Whether `id` is that of a run by this program. */
+/** Whether `id` belongs to a run of lock-cli, rather than of the library's `once()`. */
 function isOurs(id: string): boolean {
   return id.startsWith("0".repeat(16));
 }
 
-/** Whether `id` is that of the holder's run. A server forgets a token after a day. */
+/** Whether `id` belongs to the holder's run. A server forgets a fencing token after a day. */
 function isRunOf(fencingToken: number | undefined, id: string): boolean {
   return fencingToken === undefined ? isOurs(id) : id === idOf(fencingToken);
 }
 
-/** What is stored of a run: nothing of one that was forgotten, by `forgetResult()`. */
+/** Reads the id and exit code of a stored run. After `forgetResult()`, there is no exit code. */
 function toRun(stored: StoredResult | undefined) {
   const { id = "", text } = stored ?? {};
   if (text === undefined) return { id, exitCode: undefined };
-  // A program may have run the job by `once()`, which stores successful runs only.
+  // A program may have run the job with the library's `once()`, which only stores successful runs.
   return { id, exitCode: isOurs(id) ? Number(text) : 0 };
 }

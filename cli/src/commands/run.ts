@@ -23,18 +23,18 @@ import { Interruption, Signals } from "../child/signals.ts";
 import { handleSuspension } from "../child/suspension.ts";
 import { plain } from "../terminal/text.ts";
 
-/** The options of one call. */
+/** The options of `run` and `once`. */
 export interface RunOptions extends LockRequest {
   readonly command: readonly string[];
   readonly graceMs: number;
   readonly onLost: "stop" | "ignore";
   /** Whether the command's other processes get a signal only after the command has exited. */
   readonly isSingleChild: boolean;
-  /** For `once`: whether to do that also if the command fails. */
+  /** Whether `once` keeps the lock for `--keep` even if the command fails. */
   readonly keepFailed: boolean;
 }
 
-/** The signals that ask a command to end. */
+/** The signals that request a command to stop. */
 const STOP_SIGNALS = ["SIGINT", "SIGQUIT", "SIGTERM", "SIGHUP"];
 /** How many processes are named in a message. */
 const MOST_LISTED = 5;
@@ -69,7 +69,7 @@ async function runUnder(
   }
   const startedAt = performance.now();
   const deadlineMs = Date.now() + Math.floor(lock.remainingMs);
-  // Before the start, so that no Ctrl-Z can stop this program alone.
+  // This comes before the command starts, so that Ctrl-Z can never suspend only lock-cli.
   const suspension = handleSuspension(lock, onLost);
   let command: Command;
   try {
@@ -127,7 +127,7 @@ async function runUnder(
     }
     const what = leftMs > 0 ? "could not be renewed" : lost;
     reportLoss(`${what}: stopping the command`, reason);
-    // If the lease has not ended yet, the command has to end before it does.
+    // If the lease hasn't expired yet, the command has to exit before it does.
     const givenMs = leftMs > 0
       ? Math.min(Math.max(0, leftMs - spareMs), graceMs)
       : graceMs;
@@ -140,7 +140,7 @@ async function runUnder(
   suspension.attach(command);
   const { code, signal } = await command.exited;
   if (!isStopping && signal === undefined) await command.waitForSignal();
-  // What a command leaves in the background is on purpose, unless a signal ended it.
+  // We assume that background processes were left on purpose, unless a signal stopped the command.
   if (isStopping || signal !== undefined) {
     isFinishing = true;
     // After a loss, all processes have already received SIGTERM.
@@ -174,13 +174,13 @@ async function runUnder(
     await release(lock, LAST_RELEASE_MS);
     return EXIT.lost;
   }
-  // Who has waited for the end of the last --keep was due before. Else each run would be
-  // later than the last one, until one is skipped.
+  // Time spent waiting for the previous `--keep` to end counts toward this one. Otherwise each run
+  // would start later than the one before, until one is skipped.
   const lateMs = Math.min(waitedMs, lastPartOf(keepMs ?? 0));
   const leftToKeepMs = (keepMs ?? 0) - lateMs - (performance.now() - startedAt);
   const isDone = keepMs !== undefined && (code === 0 || options.keepFailed);
   const isToBeKept = isDone && leftToKeepMs > 0;
-  // Without it, other hosts that wait run the command again.
+  // Without the stored exit code, waiting hosts would run the command again.
   const store = () =>
     retryUntilReady(() => storeExitCode(servers.on, lock, code, leftToKeepMs));
   const loss = isToBeKept
@@ -204,7 +204,7 @@ async function runUnder(
   return isFatal ? EXIT.lost : code;
 }
 
-/** Processes for a message: `4711 sleep, 4712 curl`. */
+/** Formats processes for a message, for example `4711 sleep, 4712 curl`. */
 function showProcesses(all: readonly Process[]): string {
   const names = all.slice(0, MOST_LISTED).map(({ pid }) =>
     plain(`${pid} ${programOf(pid) ?? ""}`.trim())

@@ -28,10 +28,10 @@ import {
 
 /** How many waiters are named in a line. */
 const MOST_NAMED = 5;
-/** For how long to ask a server that fails, and after what pause. */
+/** How long to keep retrying while the server fails, and the pause between attempts. */
 const OUTAGE_MS = 5_000;
 const RETRY_MS = 250;
-/** For how long the output may hold up the end after a signal. */
+/** How long blocked output may delay the exit after a signal. */
 const OUTPUT_MS = 1_000;
 const HIDE_CURSOR = "\x1b[?25l";
 const SHOW_CURSOR = "\x1b[?25h";
@@ -83,10 +83,10 @@ export async function watch(
   if (isLive) print(HIDE_CURSOR);
   try {
     while (ended === undefined) {
-      // A signal ends the program at once, even if the server does not answer.
+      // A signal stops the program immediately, even if the server is unresponsive.
       const polling = isFirst ? poll() : withRetries(poll);
       isFirst = false;
-      // A new promise each time, as a lasting one would keep all results of its races.
+      // Each poll gets a new promise, because a long-lived one would retain every race's result.
       const isOver = new Promise<void>((resolve) => end = resolve);
       const locks = await Promise.race([polling, isOver]);
       polling.catch(() => {});
@@ -106,20 +106,20 @@ export async function watch(
   return ended === "SIGINT" ? 0 : codeOf(ended ?? "");
 }
 
-/** Ends the program. `process.exit()` would wait for a write that is blocked. */
+/** Kills lock-cli with `signal`, because `process.exit()` would wait for a blocked write. */
 function dieOf(signal: NodeJS.Signals): void {
   process.removeAllListeners(signal);
   process.kill(process.pid, signal);
 }
 
-/** Repeats `look` for a moment while the server can't be asked, as during a restart. */
+/** Retries `poll` for a few seconds while the server is unavailable, for example in a restart. */
 async function withRetries<T>(poll: () => Promise<T>): Promise<T> {
   let until: number | undefined;
   for (;;) {
     try {
       return await poll();
     } catch (error) {
-      // From the first failure, which takes as long if the connection is silent.
+      // The time counts from the first failure, because a timeout alone would use all of it.
       until ??= performance.now() + OUTAGE_MS;
       if (!(error instanceof Failure) || performance.now() >= until) {
         throw error;
@@ -129,7 +129,7 @@ async function withRetries<T>(poll: () => Promise<T>): Promise<T> {
   }
 }
 
-/** The lines for some locks, of at most `width` columns. */
+/** Formats locks as lines of at most `width` columns. */
 type Render = (locks: readonly LockInfo[], width: number) => string[];
 
 const pageOf: Render = ([info], width) =>
@@ -144,7 +144,7 @@ const listOf = (pattern: string): Render => (locks, width) => {
   ];
 };
 
-/** Lines that are redrawn in place. */
+/** Shows locks on a terminal, and redraws them in place. */
 class Screen {
   readonly #render: Render;
   #height = 0;
@@ -197,7 +197,7 @@ class Changes {
     }
   }
 
-  /** The keys that were last shown as held, but for those of `locks`. */
+  /** The keys that were last shown as held, and that aren't in `locks`. */
   heldBesides(locks: readonly LockInfo[]): string[] {
     const keys = new Set(locks.map(({ key }) => key));
     return [...this.#known.keys()].filter((key) => !keys.has(key));
@@ -223,7 +223,7 @@ function isAnother(before: LockInfo, now: LockInfo): boolean {
     before.fencingToken !== now.fencingToken;
 }
 
-/** The waiters by name: `2 waiting: web-2, web-3`. */
+/** Describes the waiters, for example `2 waiting: web-2, web-3`. */
 function waitersOf({ waiting = 0, line = [] }: LockInfo): string {
   const names = line.slice(0, MOST_NAMED).map(({ label }) =>
     label === undefined ? "?" : safe(label)

@@ -38,19 +38,19 @@ export interface LockRequest extends Verbosity {
   readonly addresses: readonly Address[];
   readonly cacert: string | undefined;
   readonly keys: readonly string[];
-  /** How many may hold it at the same time. One if `undefined`. */
+  /** How many holders the lock allows at the same time. The default is one. */
   readonly permits: number | undefined;
-  /** Whether others may hold it at the same time if they share it, too. */
+  /** Whether the lock is shared with other `--shared` holders. */
   readonly isShared: boolean;
   readonly waitMs: number;
-  /** For `once`: how long to hold the lock at least. */
+  /** The least time for which `once` holds the lock. */
   readonly keepMs?: number | undefined;
   readonly ttlMs: number;
-  /** The label, which others see. */
+  /** The holder's name, which other processes see. */
   readonly label: string;
-  /** The exit code if it is taken. */
+  /** The exit code if the lock is taken. */
   readonly conflictExitCode: number;
-  /** Whether it is renewed until it is released. */
+  /** Whether the lock is renewed until it is released. */
   readonly isRenewed: boolean;
 }
 
@@ -59,14 +59,14 @@ export interface Acquired {
   readonly lock: DistributedLock;
   readonly servers: Servers;
   readonly waitedMs: number;
-  /** Why the server has refused the last extension, if it has. */
+  /** Returns why the server refused the last extension, or `undefined` if it didn't. */
   whyRefused(): string | undefined;
 }
 
 /** How long to wait for a release. */
 const RELEASE_MS = 2_000;
 /**
- * How long to wait for the name of the holder, for a message. Longer than a quorum waits
+ * How long to wait for the holder's name, which a message shows. This is longer than a quorum waits
  * for a server that is down.
  */
 const LOOKUP_MS = 2_000;
@@ -76,7 +76,7 @@ const WITHDRAW_MS = 1_000;
 const SHORT_MS = 1_000;
 export const LONGEST_LABEL = 200;
 
-/** Acquires the lock. Returns it, or the exit code. */
+/** Connects and acquires the lock. Returns the lock, or the exit code if that failed. */
 export async function connectAndAcquire(
   request: LockRequest,
   signals: Signals,
@@ -110,7 +110,7 @@ export async function connectAndAcquire(
       : await acquireOnce(servers.on, { key, keepMs, waitMs }, attempt);
   } catch (error) {
     waiting.end();
-    // A signal ends the program at once, even if the server does not answer.
+    // A signal stops the program immediately, even if the server is unresponsive.
     const ended = await Promise.race([
       reportFailure(error, request, servers, reporter, waiting.ms),
       signals.next(),
@@ -132,7 +132,9 @@ export async function connectAndAcquire(
   return { lock, servers, waitedMs, whyRefused };
 }
 
-/** A program that uses the `keyPrefix` of the URL locks another key under the same name. */
+/**
+ * Warns if a key lacks the URL's `keyPrefix`, because programs that use the URL lock another key.
+ */
 function warnAboutPrefix(
   { addresses: [address], keys }: LockRequest,
   reporter: Reporter,
@@ -174,7 +176,7 @@ async function acquire(
   return lock;
 }
 
-/** Reports why there is no lock. Returns the exit code. */
+/** Reports why the lock wasn't acquired. Returns the exit code. */
 async function reportFailure(
   error: unknown,
   request: LockRequest,
@@ -202,7 +204,7 @@ async function reportFailure(
     const info = await within(LOOKUP_MS, findHeld(request.keys, servers));
     const key = info?.key ?? request.keys[0];
     const isOnce = request.keepMs !== undefined;
-    // Otherwise the command would never run, and nobody would be told.
+    // This has to fail, or `once` would skip the command forever without anyone noticing.
     if (hasNoExpiry(info) && isOnce) {
       throw new Failure(EXIT.unavailable, `"${plain(key)}" ${NO_EXPIRY}`);
     }
@@ -210,7 +212,8 @@ async function reportFailure(
     const reached = isRun ? undefined : error.place;
     const place = reached ?? positionOf(info);
     const { label, heldMs, remainingMs } = info ?? {};
-    // Too late for another host that was started at the same time.
+    // After half of `--keep`, this is probably the next run, not a host that started with the
+    // first.
     const isLate = isRun && heldMs !== undefined &&
       heldMs > request.keepMs! / 2;
     const text = isLate
@@ -219,7 +222,7 @@ async function reportFailure(
       : `"${plain(key)}" is taken: held by ${showHolderSince(info)}` +
         (reached !== undefined
           ? `; position in the queue: ${reached}`
-          // Without waiting, there was no position.
+          // A call that didn't wait has no position.
           : info?.waiting
           ? `; ${info.waiting} waiting`
           : "") +
@@ -237,21 +240,22 @@ async function reportFailure(
     const isExpected = request.quiet ? !hasNoExpiry(info) : isOnce && !isLate;
     if (isExpected) reporter.info(text, event);
     else reporter.warn(text, event);
-    // After a timeout, the request is just being withdrawn from the queue.
+    // After a timeout, the request still has to leave the queue.
     if (request.waitMs > 0) await within(WITHDRAW_MS, cleanUp(servers));
     return request.conflictExitCode;
   }
   if (error instanceof LockLostError) {
-    // Lost between the grant and the first extension.
+    // The lock was lost between the grant and the first extension.
     const { key, reason, message } = error;
     reporter.warn(message, { event: "lost", keys: [key], reason });
     return EXIT.lost;
   }
   if (error instanceof LockBackendError) {
     const failure = unavailable(servers, error);
-    // The server may have granted it, and the program ends before the clean-up otherwise.
+    // The server may have granted the lock, and we would exit before the library releases it.
     await releaseAll(servers.on);
-    // Without an answer, that may have failed, too. Other locks expire soon.
+    // If the server is unresponsive, that release may have failed too. This only matters for
+    // `acquire`, because the other subcommands use short leases.
     if (!request.isRenewed && error.reply === undefined) {
       failure.message += "; the lock may have been granted: see lock-cli show";
     }
@@ -271,7 +275,7 @@ function tokensOf({ keys, fencingToken, fencingTokens }: DistributedLock) {
     : { fencingTokens: Object.fromEntries(fencingTokens) };
 }
 
-/** The default label: `root@web-3 pid 4711`, and the command. */
+/** Builds the default label, for example `root@web-3 pid 4711: deploy.sh`. */
 export function labelFor(pid: number, program?: string): string {
   const user = userName();
   const label = `${user === undefined ? "" : `${user}@`}${hostname()} ` +
@@ -279,21 +283,19 @@ export function labelFor(pid: number, program?: string): string {
   return label.slice(0, LONGEST_LABEL);
 }
 
-/**
- * Releases the lock, and waits for `limitMs` at most. Returns the error if it was lost.
- */
+/** Releases the lock, waiting for at most `limitMs`. Returns the error if the lock was lost. */
 export async function release(
   lock: DistributedLock,
   limitMs: number = RELEASE_MS,
 ): Promise<LockLostError | undefined> {
-  // After a sleep of the machine, only the answer shows that it was still held.
+  // If the machine has slept, only the server's reply shows whether the lock was still held.
   let isUncertain = !lock.isAcquired() && !lock.signal.aborted;
   const released = lock[Symbol.asyncDispose]().then(() => isUncertain = false);
   return await lossOf(released, limitMs) ??
     (isUncertain ? new LockLostError(lock.key, "unreachable") : undefined);
 }
 
-/** Waits for `end`, for `limitMs` at most. Returns its error if the lock was lost. */
+/** Waits for `end` for at most `limitMs`. Returns its error if that says the lock was lost. */
 export async function lossOf(
   end: Promise<unknown>,
   limitMs: number = RELEASE_MS,
@@ -308,20 +310,20 @@ export async function lossOf(
   return undefined;
 }
 
-/** Asks the server if a clock was set, which leaves it uncertain whether the lock is held. */
+/** Extends the lock if it is uncertain, for example after the clock was set, to learn its state. */
 export async function confirmIfUncertain(lock: DistributedLock): Promise<void> {
   if (!lock.isAcquired() && !lock.signal.aborted) await lock.extend();
 }
 
-/** How long to wait for the release of a lost lock, as the server may be down. */
+/** How long to wait for the release of a lost lock. It is short, because the server may be down. */
 export const LAST_RELEASE_MS = 250;
 
-/** After `release()`: reports it if the server has not confirmed that by now. */
+/** Prints a warning if the server still hasn't confirmed an earlier `release()`. */
 export async function reportUnreleased(
   lock: DistributedLock,
   reporter: Reporter,
 ): Promise<void> {
-  // It asks the server only if the first one has failed.
+  // This only sends a request if the first release has failed.
   const released = lock.release().then(() => true, () => false);
   if (await within(LAST_RELEASE_MS, released)) return;
   const { keys } = lock;

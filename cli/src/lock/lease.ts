@@ -8,7 +8,7 @@ import {
 
 /** Makes the lock of `claim` last for its `ttlMs` from now. */
 export async function setLease(on: Backend, claim: Claim): Promise<Standing> {
-  // Unlike a plain extension, a copy of this that arrives late shortens no later one.
+  // Unlike a plain extension, a delayed duplicate of this request can't shorten a later lease.
   if (on.shorten !== undefined) return await on.shorten(claim);
   const [reply] = await on.extend([claim]);
   if (reply instanceof LockBackendError) throw reply;

@@ -7,23 +7,23 @@ import type {
 
 import { UNCERTAIN_MS } from "../child/suspension.ts";
 
-/** How long before the end of the lease the last SIGKILL is sent, as it may be late. */
+/** How long before the lease expires SIGKILL is sent at the latest, because it may be delayed. */
 export const SPARE_MS = 500;
-/** A timer that is later than this shows that this program was suspended. */
+/** If a timer fires more than this late, the process was probably suspended. */
 const LATE_MS = 100;
-/** How long a renewal gets to be answered after that. */
+/** How long to wait for the reply to a renewal after a suspension. */
 const RENEWAL_MS = 500;
-/** How often to look at the clocks: no timer tells that the machine has slept. */
+/** How often to compare the clocks, which is the only way to notice that the machine has slept. */
 const POLL_MS = 250;
 
 /** By how much the wall clock is ahead of the monotonic one. */
 const aheadMs = () => Date.now() - performance.now();
-/** Also a sleep before the first look shortens the lease. */
+/** This is measured at startup, because a sleep before the first check also shortens the lease. */
 const AHEAD_AT_START_MS = aheadMs();
 
 /**
- * Calls `then` once: when the lock is lost, or `neededMs` before its lease ends without a
- * renewal. Returns a function that ends the watch.
+ * Calls `onLost` once, either when the lock is lost or when only `neededMs` of its lease are left.
+ * Returns a function that stops watching.
  */
 export function watchLease(
   lock: DistributedLock,
@@ -32,10 +32,10 @@ export function watchLease(
 ): () => void {
   let timer: ReturnType<typeof setTimeout>;
   let isOver = false;
-  // The first look counts as late: this program may have been suspended before it.
+  // The first check counts as late, because lock-cli may have been suspended before it.
   let checkAt = -Infinity;
   let wasAheadMs = AHEAD_AT_START_MS;
-  // The renewal after a sleep has failed: the network may come back later.
+  // This is set if the renewal after a sleep fails, because the network may come back later.
   let shouldRenew = false;
   const checkIn = (ms: number) => {
     wasAheadMs = aheadMs();
@@ -58,20 +58,21 @@ export function watchLease(
       end();
       return onLost(reason);
     }
-    // The state is uncertain, and the server is being asked.
+    // The lock is uncertain, and the library is checking with the server.
     if (leftMs === 0) return checkIn(UNCERTAIN_MS);
-    // A sleep of the machine, or a set clock, shortens the lease, but hastens no renewal.
+    // If the machine sleeps or its clock is set, the lease shrinks, but the library's next renewal
+    // doesn't come any sooner.
     const hasSlept = aheadMs() - wasAheadMs > LATE_MS;
     if (hasSlept || shouldRenew) {
       shouldRenew = false;
       lock.extend().catch(() => shouldRenew = true);
     }
-    // However little is left, that renewal gets a part of it.
+    // That renewal gets time to finish, however little of the lease is left.
     if (hasSlept) return checkIn(Math.min(RENEWAL_MS, leftMs / 2));
     if (leftMs > neededMs) {
       return checkIn(Math.min(leftMs - neededMs, POLL_MS));
     }
-    // If this timer is late, so is that of the renewal.
+    // If this timer is late, the renewal's timer is late too, so we wait for the renewal.
     const isLate = performance.now() - checkAt > LATE_MS;
     if (isLate && leftMs > RENEWAL_MS + SPARE_MS) return checkIn(RENEWAL_MS);
     end();

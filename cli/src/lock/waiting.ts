@@ -14,29 +14,29 @@ import {
 import type { Servers } from "../servers/connected.ts";
 import { columnsOf, cut, plain, showDuration } from "../terminal/text.ts";
 
-/** How often to ask for the holder. */
+/** How often to poll for the current holder. */
 const POLL_MS = 1_000;
 /** Shorter waits are not shown. */
 const SHOW_AFTER_MS = 150;
-/** If the position is unknown for longer than this, there is none, as on a quorum. */
+/** If no position is known after this time, we assume that there is no queue, as on a quorum. */
 const POSITION_MS = 5_000;
 const SHORTEST_KEY = 8;
 
-/** The state of a wait, for its line. */
+/** What the status line shows about a wait. */
 export interface Wait {
   readonly key: string;
-  /** Unknown if the server refuses locks, or does not answer. */
+  /** The holder is unknown if the server refuses locks or is unresponsive. */
   readonly holder: string | undefined;
   /** For how long the holder has held the lock. */
   readonly heldMs?: number | undefined;
-  /** The position in the queue, from 1. Unknown on a quorum. */
+  /** The position in the queue, where 1 is next. It is unknown on a quorum. */
   readonly position?: number | undefined;
   readonly waitedMs: number;
 }
 
 /**
- * The line for a wait, of at most `columns`. If it is too long, the key is shortened
- * first, as holder, position and time matter more.
+ * Formats the status line to fit in `columns`. If it is too long, the key is shortened first,
+ * because the holder, position and time matter more.
  */
 export function waitingLine(wait: Wait, columns: number): string {
   const { key, holder, heldMs, position, waitedMs } = wait;
@@ -65,7 +65,7 @@ export function waitingLine(wait: Wait, columns: number): string {
     cut(short.trim(), columns);
 }
 
-/** The first held lock of `keys`. */
+/** Finds the first of `keys` whose lock is held. */
 export async function findHeld(
   keys: readonly string[],
   { on }: Servers,
@@ -77,7 +77,7 @@ export async function findHeld(
   return undefined;
 }
 
-/** One wait for a lock. */
+/** Tracks one wait for a lock, and reports its progress. */
 export class Waiting {
   readonly #keys: readonly string[];
   readonly #mayWait: boolean;
@@ -98,7 +98,7 @@ export class Waiting {
     this.#reporter = reporter;
   }
 
-  /** The time so far, in whole milliseconds. */
+  /** How long the wait has taken, in whole milliseconds. */
   get ms(): number {
     return Math.round((this.#endedAt ?? performance.now()) - this.#startedAt);
   }
@@ -132,7 +132,7 @@ export class Waiting {
     this.#reporter.endLine();
   }
 
-  /** The observer of the lock. */
+  /** Receives the library's events, which contain the position in the queue. */
   onEvent(event: LockEvent): void {
     if (event.type !== "waiting" || this.#endedAt !== undefined) return;
     const { key, place } = event;
@@ -148,7 +148,7 @@ export class Waiting {
 
   /** Prints the line once, for a terminal that can't redraw it. */
   #printOnce(): void {
-    // With `--verbose` it was reported before.
+    // With `--verbose`, `onEvent()` has already reported the wait.
     if (this.#reporter.isVerbose) return;
     const { key, holder, position } = this.#wait();
     const where = position === undefined ? "" : `, position ${position}`;

@@ -13,7 +13,7 @@ export interface PostgresAddress {
   readonly name: string;
   readonly url: string;
   readonly isSocket: boolean;
-  /** What programs pass to `postgres()` as that option. This program does not add it. */
+  /** The `keyPrefix` that programs pass to `postgres()`. lock-cli doesn't add it to keys. */
   readonly keyPrefix?: string | null;
 }
 
@@ -28,7 +28,7 @@ export interface RedisAddress {
   readonly password?: string;
   readonly db: number;
   readonly isSecure: boolean;
-  /** What ioredis would put before each key, given this URL. This program does not. */
+  /** The prefix that ioredis would add to each key for this URL. lock-cli doesn't add it. */
   readonly keyPrefix?: string | null;
 }
 
@@ -41,7 +41,10 @@ export interface GivenURL {
 /** The variables that may name the servers. The first one that is set counts. */
 const VARIABLES = ["LOCK_SERVER", "REDIS_URL"];
 
-/** Blanks, or a comma before the next URL, as passwords may contain commas. */
+/**
+ * URLs are separated by spaces or commas. A comma only counts before a space or another URL,
+ * because passwords may contain commas.
+ */
 const BETWEEN_URLS = /,?\s+|,(?=\w+:\/\/)/;
 
 const ONE_HOST =
@@ -54,7 +57,8 @@ export function readAddresses(given: readonly GivenURL[]): Address[] {
     const name = VARIABLES.find((name) => env[name] !== undefined);
     if (name === undefined) return [readAddress("redis://localhost", "")];
     const urls = unquoted(env[name]!).split(BETWEEN_URLS).filter(Boolean);
-    // If a secret is missing in CI, each host would lock on a server of its own.
+    // With a fallback to localhost, a missing CI secret would make each host lock on its own
+    // server.
     if (urls.length === 0) {
       failUsage(
         `${name} is set but empty; set it to the server's URL, or unset it ` +
@@ -85,19 +89,18 @@ export function readAddresses(given: readonly GivenURL[]): Address[] {
 }
 
 /**
- * The value of a variable without the quotation marks around it: `docker run --env-file`
- * passes them on, unlike a shell.
+ * Removes the quotes around a variable's value. Unlike a shell, `docker run --env-file` keeps them.
  */
 function unquoted(value: string): string {
   return value.trim().replace(/^(["'])(.*)\1$/s, "$2").trim();
 }
 
-/** Reads one URL. Errors do not show it, as it may contain a password. */
+/** Parses one URL. Error messages never show it, because it may contain a password. */
 function readAddress(url: string, source: string): Address {
   const isPostgres = /^postgres(?:ql)?:/i.test(url);
   try {
     const address = isPostgres ? readPostgres(url, source) : readRedis(url);
-    // Without its `?`, a parameter is a part of the name, which messages show.
+    // If the `?` is missing, a password parameter becomes part of the name, which messages show.
     if (!/(?:password|pwd)=/i.test(address.name)) return address;
   } catch (error) {
     // Other errors mean a malformed URL, and may quote it.
@@ -111,7 +114,7 @@ function readAddress(url: string, source: string): Address {
 }
 
 function readRedis(url: string): RedisAddress {
-  // A URL without its protocol is no path.
+  // This is a URL that lacks its protocol, not the path of a socket.
   if (url.startsWith("//")) throw new URIError();
   const socket = /^(?:unix:\/\/(?:([^/@]*)@)?)?(\/[^?]*)(?:\?(.*))?$/.exec(url);
   if (socket !== null) {
@@ -122,7 +125,7 @@ function readRedis(url: string): RedisAddress {
     const params = new URLSearchParams(query);
     const db = readDb(params.get("db") ?? "0");
     const secrets = readLogin(username, password, params);
-    // What looks like a login may be one that came there by mistake.
+    // A login may have ended up in the path by mistake, so we hide anything that looks like one.
     const shown = plain(path.replace(/^.*:.*@/s, "***@"));
     const name = shown + (db === 0 ? "" : `?db=${db}`);
     const keyPrefix = params.get("keyPrefix");
@@ -149,17 +152,21 @@ function readRedis(url: string): RedisAddress {
   };
 }
 
-/** Clients spell it in many ways. An unknown value means yes, as that protects the password. */
+/**
+ * Whether a URL parameter turns TLS on. Clients spell it in many ways. An unknown value counts as
+ * on, because that protects the password.
+ */
 function requiresTls([name, value]: [string, string]): boolean {
   return /^(?:tls|ssl|ssl[-_.]?mode)$/i.test(name) &&
     !/^(?:|0|false|no|none|off|disabled?|allow|prefer|preferred)$/i.test(value);
 }
 
-/** The client reads the URL again, with all parameters. */
+/** Checks a PostgreSQL URL and derives its name. The client later parses the whole URL again. */
 function readPostgres(given: string, source: string): PostgresAddress {
   const { PGHOST, PGPORT } = process.env;
   const defaultHost = PGHOST || "localhost";
-  // The client can't read a URL with a user and no host. The parameter `host` comes first.
+  // The client can't parse a URL that has a user but no host, so we insert the default host. A
+  // `host` parameter still takes precedence.
   const url = given.replace(
     /^[^/]*\/\/[^/@]*@(?=\/)/,
     (login) => login + encodeURIComponent(defaultHost),
@@ -172,12 +179,12 @@ function readPostgres(given: string, source: string): PostgresAddress {
   // The password contains a `/`, `?` or `#`, which ended the host there.
   if (/@/.test(pathname + search + hash)) throw new URIError();
   const { searchParams } = parsed;
-  // Only to reject malformed escapes.
+  // This call only serves to reject malformed escapes.
   readLogin(username, password);
   const host = searchParams.get("host") ??
     (decodeURIComponent(hostname) || defaultHost);
   if (host.includes(",")) failUsage(`${source}: ${ONE_HOST}`);
-  // The client would ignore them, and lock on another server or database.
+  // The client would ignore these parameters, and lock on another server or database.
   const ignored = ["hostaddr", "service", "dbname"].find((name) =>
     searchParams.has(name)
   );
@@ -193,7 +200,7 @@ function readPostgres(given: string, source: string): PostgresAddress {
   return { name, url, isSocket, keyPrefix: searchParams.get("keyPrefix") };
 }
 
-/** User and password, which may also be parameters, as for the clients of Python. */
+/** Reads the user and password. They may also be parameters, which Python's clients allow. */
 function readLogin(
   username: string,
   password: string,

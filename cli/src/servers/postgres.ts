@@ -13,22 +13,22 @@ import { userName } from "./user_name.ts";
 
 /** How long to wait for a connection. */
 const CONNECT_MS = 5_000;
-/** So that a statement without an answer does not hold up the next one. */
+/** With a second connection, a statement that gets no reply doesn't block the next one. */
 const MOST_CONNECTIONS = 2;
 /**
- * After how long without an answer a connection is replaced. No sooner, or no renewal of a
- * slow server would count; and no later than `whenReady()` waits for a first failure.
+ * How long to wait for a reply before replacing the connection. With less, every renewal on a slow
+ * server would time out. With more, `retryUntilReady()` would give up before the first failure.
  */
 const REPLY_MS = 10_000;
 
-/** The SQLSTATEs that mean a mistake in the URL if they refuse a login. */
+/** The SQLSTATEs that indicate a mistake in the URL when they occur during the login. */
 const URL_ERRORS: Record<string, string> = {
   "22023": "the server rejects the value of a parameter, such as a role",
   "28000": "the server does not admit this user, or needs ?sslmode=require",
   "42704": "the server does not know a parameter in the URL",
 };
 
-/** What this program uses of a `Pool` of `pg`. */
+/** The members of a pg `Pool` that lock-cli uses. */
 interface Pool extends PgPool {
   readonly waitingCount: number;
   connect(): Promise<{ release(): void }>;
@@ -41,10 +41,10 @@ export async function connectToPostgres(
   cacert: string | undefined,
   onEvent: ((event: LockEvent) => void) | undefined,
 ): Promise<Servers> {
-  // Such as that a later version of the client won't read ~/.pgpass.
+  // This hides warnings of the client, for example that a future version won't read ~/.pgpass.
   process.noDeprecation = true;
   const { default: { defaults, Pool } } = await import("pg");
-  // As for psql. The client takes that of $USER, which cron does not set.
+  // Like psql, we default to the system user. The client would read $USER, which cron doesn't set.
   defaults.user ||= userName();
   const pool: Pool = new Pool({
     connectionString: withTls(address, cacert),
@@ -55,9 +55,9 @@ export async function connectToPostgres(
     min: 1,
     query_timeout: REPLY_MS,
   });
-  // The next statement opens another connection.
+  // A broken idle connection is harmless, because the next statement opens another one.
   pool.on("error", () => {});
-  // The pool does not listen to a connection that it has handed out.
+  // The pool doesn't handle the errors of a connection that is checked out.
   pool.on("connect", (client) => client.on("error", () => {}));
   try {
     (await pool.connect()).release();

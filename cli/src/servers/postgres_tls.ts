@@ -8,13 +8,13 @@ import process from "../process.ts";
 
 /** A parameter of the URL. */
 interface Setting {
-  /** Where its value is from if the URL has none. */
+  /** The environment variable to read if the URL lacks the parameter. */
   readonly variable?: string;
-  /** The values that are supported, if not all. */
+  /** The supported values. By default, any value is allowed. */
   readonly values?: readonly string[];
 }
 
-/** The modes that all mean `verify-full` here. `pg` warns of them. */
+/** The modes that lock-cli treats as `verify-full`. `pg` prints a warning for each of them. */
 const CHECKED = ["prefer", "require", "verify-ca"];
 
 /** The `sslmode` that each value of `ssl` stands for. */
@@ -41,7 +41,7 @@ const SETTINGS = {
   sslrootcert: { variable: "PGSSLROOTCERT" },
   sslcert: { variable: "PGSSLCERT" },
   sslkey: { variable: "PGSSLKEY" },
-  // The client knows none of the following. These values ask for no more than it does anyway.
+  // The client ignores the following settings, so we accept only values that it satisfies anyway.
   gssencmode: { variable: "PGGSSENCMODE", values: ["disable", "prefer"] },
   requiressl: { variable: "PGREQUIRESSL", values: ["0"] },
   sslcertmode: { variable: "PGSSLCERTMODE", values: ["allow"] },
@@ -59,10 +59,10 @@ const SETTINGS = {
 type Settings = { [name in keyof typeof SETTINGS]?: string };
 
 /**
- * The URL with the parameters for TLS that the client needs.
+ * Returns the URL with its TLS settings in the form that the client needs.
  *
- * @param cacert The file with the certificates to trust, if not those of the system.
- * @throws {Failure} A setting is not supported, or two contradict each other.
+ * @param cacert The file with the certificates to trust, instead of the system's.
+ * @throws {Failure} A setting is not supported, or two settings contradict each other.
  */
 export function withTls(
   { url, isSocket }: PostgresAddress,
@@ -103,7 +103,7 @@ function readSettings(
   for (const [name, setting] of Object.entries<Setting>(SETTINGS)) {
     const { variable, values } = setting;
     const inUrl = parameters.getAll(name).at(-1);
-    // A socket has no TLS, and an empty name of a file means none.
+    // A Unix socket has no TLS, and an empty file name means that there is no file.
     const isUnset = isSocket && variable?.startsWith("PGSSL") ||
       inUrl === "" && !values?.length;
     const value = inUrl || variable && !isUnset && process.env[variable];
@@ -124,11 +124,11 @@ function modeOf(
   cacert: string | undefined,
 ): string {
   const { tls, ssl = tls, sslmode, sslrootcert, sslcert, sslkey } = settings;
-  // `allow` leaves it to the other settings, and the URL comes before the environment.
+  // With `allow`, the other settings decide. The URL takes precedence over the environment.
   const named = sslmode === "allow" ? undefined : sslmode;
   const isNamedInUrl = named && parameters.getAll("sslmode").at(-1);
   const mode = ssl && !isNamedInUrl ? MODES_OF_SSL[ssl] : named;
-  // The client can't insist on channel binding, so the certificate has to prove who is there.
+  // The client can't enforce channel binding, so the certificate has to authenticate the server.
   const strict = settings.channel_binding === "require"
     ? "channel_binding=require"
     : sslrootcert === "system"

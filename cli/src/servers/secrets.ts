@@ -8,11 +8,11 @@ import process from "../process.ts";
 const ARG_START = 45;
 
 /**
- * Replaces the arguments of the process by `title`. Returns whether that worked, as far
- * as it can be checked.
+ * Replaces the process's arguments with `title`. Returns whether that worked, as far as we can
+ * check.
  *
- * Node and Deno overwrite the arguments when they set a title. Bun does not, so this
- * function does it: on Linux, a process can write to its own memory.
+ * Node and Deno overwrite the arguments when they set a title. Bun doesn't, so this function writes
+ * to the process's own memory, which Linux allows.
  */
 export function hideArguments(title: string): boolean {
   process.title = title;

@@ -17,7 +17,7 @@ export const CLOSED = "the connection was closed";
 const WRONG_LOGIN = "the server rejected the user name or password";
 const NO_PASSWORD = "the server requires a password";
 
-/** By the code of a system error, or by the first word of a Redis error reply. */
+/** Explanations for the code of a system error, or the first word of a Redis error reply. */
 const BY_CODE: Record<string, string> = {
   ECONNREFUSED: "connection refused",
   ENOENT: "the socket does not exist",
@@ -42,7 +42,7 @@ const BY_CODE: Record<string, string> = {
   MISCONF: "the server refuses writes because it cannot save to disk",
 };
 
-/** For errors that have no code of their own. The first match applies. */
+/** Explanations for errors that have no code of their own. The first match applies. */
 const BY_TEXT: readonly (readonly [RegExp, string])[] = [
   [/^NOPERM /, "this user lacks permission to select the database"],
   [/db index|invalid db|^ERR .*\bselect\b/i, "the database does not exist"],
@@ -111,7 +111,10 @@ export function unavailable(
   return new Failure(EXIT.unavailable, reasons);
 }
 
-/** Describes an error of the library or a client. Never quotes a client, which may show a password. */
+/**
+ * Describes an error of the library or a client. It never quotes a client's message, which may
+ * contain a password.
+ */
 export function reasonOf(error: unknown): string {
   if (!(error instanceof LockBackendError)) return explain(error) ?? CLOSED;
   const { message, reply, cause } = error;

@@ -6,8 +6,8 @@ import { attempt } from "../failure.ts";
 import process from "../process.ts";
 
 /**
- * The name of the user. Not from $USER, as Bun does: cron does not set it, and `su` keeps
- * it.
+ * Returns the user's name. Bun's `userInfo()` reads $USER, which cron doesn't set and `su` doesn't
+ * change, so we try /etc/passwd first.
  */
 export function userName(): string | undefined {
   const passwd = attempt(() => readFileSync("/etc/passwd", "utf8")) ?? "";

@@ -47,7 +47,7 @@ export class Reporter {
     return !this.#json && stderr.isTTY === true && isInForeground();
   }
 
-  /** Always reports. */
+  /** Reports regardless of `--verbose` and `--quiet`. */
   warn(text: string, event: JsonEvent): void {
     this.endLine();
     report(text, event, this.#json);
@@ -65,7 +65,7 @@ export class Reporter {
     if (this.isVerbose) this.warn(text, event);
   }
 
-  /** Redraws a line of at most `columns`, until `endLine()`. */
+  /** Shows a status line of at most `columns`, and keeps redrawing it until `endLine()`. */
   live(line: (columns: number) => string): void {
     this.#line = line;
     this.#render();
@@ -81,8 +81,8 @@ export class Reporter {
   }
 
   /**
-   * Waits for a moment until all is written. Otherwise the end of a redrawn line could erase,
-   * or run into, what is printed next by other means.
+   * Waits briefly until stderr is flushed. Otherwise, clearing the status line could erase the
+   * command's first output, or get mixed into it.
    */
   finish(): Promise<unknown> {
     const limit = new Promise((done) => setTimeout(done, FINISH_MS));
@@ -90,10 +90,10 @@ export class Reporter {
   }
 
   #render(): void {
-    // In the background, the line belongs to the prompt of the shell.
+    // While lock-cli is in the background, the shell's prompt is using the line.
     this.#isShown = isInForeground();
     if (!this.#isShown || this.#line === undefined) return;
-    // One column for the cursor, and two more as some terminals draw `…` in two.
+    // We leave one column for the cursor, and two because some terminals draw `…` twice as wide.
     const columns = (stderr.columns || 80) - 3;
     stderr.write(`\r\x1b[K${this.#line(columns)}`);
   }
@@ -104,7 +104,7 @@ export function canRedraw(): boolean {
   return process.env.TERM !== "dumb";
 }
 
-/** The holder and its time: `root@web-3 pid 7: sync.sh for 2m 3s`. */
+/** Describes the holder, for example `root@web-3 pid 7: sync.sh for 2m 3s`. */
 export function showHolder(info: LockInfo | undefined): string {
   if (info === undefined || !info.held) return "somebody";
   const who = nameOf(info);
@@ -121,7 +121,7 @@ export function showGuard({ guardPid }: LockInfo): string {
   return `an open transaction keeps the lock; to roll it back, ${how}`;
 }
 
-/** The same with the time of day at which it acquired the lock. */
+/** Describes the holder like `showHolder()`, and adds the time at which it acquired the lock. */
 export function showHolderSince(info: LockInfo | undefined): string {
   const holder = showHolder(info);
   const heldMs = info && heldMsOf(info);
@@ -130,12 +130,12 @@ export function showHolderSince(info: LockInfo | undefined): string {
     : `${holder}, since ${showSince(heldMs)}`;
 }
 
-/** For how long the holder has held the lock, or the first of several. */
+/** How long the holder has held the lock. If there are several holders, the first one counts. */
 export function heldMsOf({ heldMs, holders }: LockInfo): number | undefined {
   return heldMs ?? holders?.[0]?.heldMs;
 }
 
-/** The label of the holder, or of the first of several, or a replacement for it. */
+/** The holder's label, or a description if it has none. Of several holders, the first is named. */
 export function nameOf(
   { label, isForeign, holders: [first, ...others] = [] }: Pick<
     LockInfo,
@@ -160,7 +160,7 @@ export const BECAUSE: Readonly<Record<LossReason, string>> = {
   "max-hold": "because it was held for too long",
 };
 
-/** What is said of a key that {@linkcode isEndless}. */
+/** The end of the message about a key for which {@linkcode hasNoExpiry} is true. */
 export const NO_EXPIRY =
   "has no expiry, so it may hold data rather than a lock";
 

@@ -19,10 +19,10 @@ const { Deno: deno } = globalThis as {
   Deno?: { stderr: { write(bytes: Uint8Array): Promise<number> } };
 };
 const isBun = "Bun" in globalThis;
-/** How soon to try again if another program has made the pipe non-blocking. */
+/** The pause before retrying a write, if another program has made the pipe non-blocking. */
 const RETRY_MS = 10;
 
-/** Writes to a descriptor, and leaves it as it is. */
+/** A stream that writes to a file descriptor without changing its blocking mode. */
 class Plain extends Writable {
   readonly #fd: 1 | 2;
   readonly isTTY: boolean;
@@ -33,7 +33,7 @@ class Plain extends Writable {
     this.isTTY = isatty(fd);
   }
 
-  /** The width of the terminal; 0 without one. */
+  /** The width of the terminal, or 0 if the stream isn't one. */
   get columns(): number {
     return this.isTTY ? process[nameOf(this.#fd)].columns : 0;
   }
@@ -60,14 +60,14 @@ function nameOf(fd: 1 | 2): "stdout" | "stderr" {
 
 /** Resolves with how many of `bytes` were written. */
 function writeSome(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
-  // Under Deno, only stderr comes here: see `open()`.
+  // Under Deno, `open()` uses this function only for stderr.
   if (deno !== undefined) return deno.stderr.write(bytes);
   return new Promise((resolve, reject) =>
     write(fd, bytes, (error, count) => error ? reject(error) : resolve(count))
   );
 }
 
-/** What this program uses of a stream. The size is only known of a terminal. */
+/** The members of a stream that lock-cli uses. Only a terminal has a size. */
 export type Output =
   & Pick<Writable, "write" | "on" | "emit">
   & Partial<Pick<WriteStream, "isTTY" | "columns" | "rows">>;
@@ -77,7 +77,7 @@ function open(fd: 1 | 2): Output {
   if (fd === 1 && (deno !== undefined || isatty(fd))) return process.stdout;
   const stream = new Plain(fd);
   if (!stream.isTTY && !isBun && deno === undefined) {
-    // Parts of Node itself read these, too.
+    // Node's internals also read these properties, which would make the pipe non-blocking.
     Object.defineProperty(process, nameOf(fd), {
       value: stream,
       configurable: true,
@@ -89,7 +89,7 @@ function open(fd: 1 | 2): Output {
 export const stdout: Output = open(1);
 export const stderr: Output = open(2);
 
-/** The first error of `print()`. After one, the stdout of Deno calls nobody back. */
+/** The first error of `print()`. After an error, Deno's stdout never calls a callback again. */
 let printError: NodeJS.ErrnoException | undefined;
 
 /** Writes to stdout. Resolves with the error if that fails. */
@@ -103,28 +103,28 @@ export function print(
     try {
       stdout.write(text, done);
     } catch (error) {
-      // That of Deno throws instead.
+      // Deno's stdout throws the error instead of passing it to the callback.
       done(error as Error);
       stdout.emit("error", error);
     }
   });
 }
 
-/** Resolves when all is written that `stream` was given. */
+/** Resolves when `stream` has written all pending output. */
 export function flush(stream: Output): Promise<unknown> {
   if (stream === stdout && printError !== undefined) return Promise.resolve();
   return new Promise((done) => stream.write("", done));
 }
 
-/** Why output was lost, if it was. The reader of a pipe may close it, which is not an error. */
+/** Returns the error code if output was lost. A pipe that its reader has closed doesn't count. */
 export function outputError(): string | undefined {
   const why = printError?.code ?? printError?.name;
   return why === "EPIPE" ? undefined : why;
 }
 
 /**
- * Loads a module that uses the package `debug`. That looks for colours on stderr, and prints
- * passwords at a `DEBUG=*` that is meant for the command.
+ * Loads a module that depends on the `debug` package. That package reads `process.stderr` to detect
+ * color support, and would print passwords if `DEBUG=*` is set for the command.
  */
 export async function loadQuietly<T>(load: () => Promise<T>): Promise<T> {
   const { env } = process;

@@ -9,7 +9,7 @@ const UNITS: readonly [names: RegExp, ms: number][] = [
   [/^w(?:eeks?)?$/, 604_800_000],
 ];
 
-/** The longest time that a timer supports. With a longer one it fires at once. */
+/** The longest delay that a timer supports. With a longer one, it fires immediately. */
 export const LONGEST_TIMER_MS = 2 ** 31 - 1;
 
 /**
@@ -28,7 +28,7 @@ export function readDuration(text: string): number | undefined {
   return Math.round(ms);
 }
 
-/** Shows a duration in its two greatest units: `850ms`, `2m 3s`, `4d`. */
+/** Formats a duration in its two largest units, for example `850ms`, `2m 3s` or `4d`. */
 export function showDuration(ms: number): string {
   if (ms < 1_000) return `${Math.round(ms)}ms`;
   const seconds = Math.floor(ms / 1_000);
@@ -54,25 +54,23 @@ export function showSince(ms: number, now: Date = new Date()): string {
   return day(then) === day(now) ? time : `${day(then)} ${time}`;
 }
 
-/**
- * A key for a terminal. Control characters and line ends are replaced by `?`.
- */
+/** Makes text safe to print, by replacing control characters and line breaks with `?`. */
 export function plain(text: string): string {
   // deno-lint-ignore no-control-regex
   return text.replace(/[\x00-\x1f\x7f-\x9f\u2028\u2029]/g, "?");
 }
 
-/** A label for a terminal, without passwords in URLs. */
+/** Makes a label safe to print, and hides the password of each URL in it. */
 export function safe(text: string): string {
   return plain(hideInWords(text));
 }
 
-/** An argument for a terminal, without the password if it is a URL. */
+/** Makes an argument safe to print, and hides its password if it is a URL. */
 export function redact(text: string): string {
   return plain(hide(text));
 }
 
-/** Arguments for a terminal, quoted as in a shell. */
+/** Formats arguments as a shell command line, without passwords. */
 export function toLine(words: readonly string[]): string {
   return words.map(redact).map((word) =>
     /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`
@@ -88,12 +86,12 @@ export function jsonLine(value: unknown): string {
 
 /** Hides user and password, if `text` is a URL. */
 function hide(text: string): string {
-  // Up to the last `@`, as a password may contain blanks and slashes.
+  // This matches up to the last `@`, because a password may contain spaces and slashes.
   return text.replace(/(\w:\/\/).*@/gs, "$1***@")
     .replace(/([?&]\w*password=)[^&]*/gs, "$1***");
 }
 
-/** The same for each word of `text`. */
+/** Hides the user and password of each URL in `text`. */
 function hideInWords(text: string): string {
   return text.replace(/[^ "']+/g, hide);
 }
@@ -116,7 +114,7 @@ export function columnsOf(text: string): number {
   return columns;
 }
 
-/** `text`, shortened to `columns` if it is wider. */
+/** Shortens `text` to `columns` with an ellipsis, if it is wider. */
 export function cut(text: string, columns: number): string {
   if (columnsOf(text) <= columns) return text;
   if (columns < 1) return "";
@@ -134,7 +132,7 @@ function pad(text: string, columns: number): string {
   return text + " ".repeat(Math.max(0, columns - columnsOf(text)));
 }
 
-/** The least width of a column that is shortened. */
+/** A table's column is never shortened to less than this. */
 const NARROWEST = 6;
 
 /** Formats rows as a table. The `elastic` columns are shortened to fit `width`. */
@@ -144,7 +142,7 @@ export function table(
   elastic: readonly number[],
 ): string[] {
   const columns = rows[0].map((_, i) =>
-    // No spread of all rows, as a call takes some 100,000 arguments at most.
+    // `Math.max(...rows)` would fail, because a call takes only about 100,000 arguments.
     rows.reduce((most, row) => Math.max(most, columnsOf(row[i])), 0)
   );
   let excess = columns.reduce((sum, one) => sum + one + 2, -2) - width;
@@ -163,8 +161,7 @@ export function table(
 }
 
 /**
- * Whether `typed` is `word` with a typing error: a letter that is missing, superfluous or
- * wrong, or two in the wrong order.
+ * Whether `typed` is `word` with one typo: a missing, extra or wrong letter, or two swapped ones.
  */
 export function isTypo(typed: string, word: string): boolean {
   let start = 0;

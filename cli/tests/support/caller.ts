@@ -1,4 +1,6 @@
-/** The program many times in one process, call by call: cli.ts's `asked()`. */
+/**
+ * Runs many calls of lock-cli in one process, one after another, for `callShared()` in `cli.ts`.
+ */
 import process from "node:process";
 
 import { lines, say } from "../../../tests/support/child.ts";
@@ -10,20 +12,20 @@ import {
   stdout as stdoutOfCli,
 } from "../../src/terminal/streams.ts";
 
-/** One call, and what else is in its environment. */
+/** The arguments of one call, and its additional environment variables. */
 export interface Call {
   readonly args: readonly string[];
   readonly env: Record<string, string>;
 }
 
-/** What came of it. */
+/** The exit code and output of a call. */
 export interface Outcome {
   readonly code: number;
   readonly stdout: string;
   readonly stderr: string;
 }
 
-// Not the server of whoever runs this.
+// The tests must never use the developer's own server.
 delete process.env.REDIS_URL;
 delete process.env.LOCK_SERVER;
 for await (const { args, env } of lines<Call>()) {
@@ -40,10 +42,10 @@ for await (const { args, env } of lines<Call>()) {
   }
   say(outcome);
 }
-// As the program does: no connection is waited for.
+// Like lock-cli itself, this script doesn't wait for open connections.
 process.exit();
 
-/** Keeps what is written there, until it is asked for. */
+/** Captures the output of `stream`. The returned function stops capturing and returns the text. */
 function capture(stream: Output): () => string {
   const { write } = stream;
   let output = "";

@@ -1,8 +1,8 @@
-/** A certificate that nobody signed but itself, for a server of a test. */
+/** Generates self-signed certificates for test servers. */
 import { Buffer } from "node:buffer";
 import { generateKeyPairSync, randomBytes, sign } from "node:crypto";
 
-/** One value of DER: what it is, how long, and what is in it. */
+/** Encodes one DER value as its tag, length and contents. */
 function der(tag: number, ...parts: (Uint8Array | number[])[]): Buffer {
   const body = Buffer.concat(parts.map((part) => Uint8Array.from(part)));
   const length = body.length < 128
@@ -21,7 +21,7 @@ const ALGORITHM = der(
   der(6, [0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02]),
 );
 
-/** A key and its certificate for `host`, in PEM. */
+/** Generates a key and a certificate for `host`, in PEM format. */
 export function certificateFor(host: string): { key: string; cert: string } {
   const { privateKey, publicKey } = generateKeyPairSync("ec", {
     namedCurve: "P-256",
@@ -36,7 +36,7 @@ export function certificateFor(host: string): { key: string; cert: string } {
   const names = der(SEQUENCE, der(0x82, text(host)));
   const extensions = der(
     SEQUENCE,
-    // Subject alternative name, and that it may sign: itself.
+    // The extensions are the subject alternative name, and the CA flag that lets it sign itself.
     der(SEQUENCE, der(6, [0x55, 0x1d, 0x11]), der(4, names)),
     der(
       SEQUENCE,

@@ -1,4 +1,4 @@
-/** The program as a person would start it, under the runtime at hand. */
+/** Starts lock-cli as a user would, under the runtime that runs the tests. */
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -29,15 +29,15 @@ process.on("exit", cleanUp);
 // With --parallel, Bun gives each file its own globals, and emits no "exit" in them.
 if (process.env.BUN_TEST_WORKER_ID !== undefined) after(cleanUp);
 
-// By this, the program would take itself for started by `nohup` if the tests were.
+// If the tests run under `nohup`, this variable would make lock-cli think that it does too.
 delete process.env._;
 
-/** A path for a file of a test's own; gone when all are done. */
+/** Returns a path for a temporary file, which is removed after the tests. */
 export function scratchFile(name: string): string {
   return join(scratch, name);
 }
 
-/** What the runtime is started with. Node gets what its users get: one file, built. */
+/** The runtime's arguments for starting lock-cli. Node runs the same bundle as its users do. */
 export const START: readonly string[] = {
   deno: () => ["run", "-A", "--no-check", "--quiet", join(ROOT, "cli/mod.ts")],
   bun: () => [join(ROOT, "cli/mod.ts")],
@@ -56,14 +56,14 @@ function build(): string {
 let compiled = process.env.CLI_BINARY;
 
 /**
- * What starts the program. Where the gate has built the binary, it is that, which costs
- * a third of the sources at each start; `npm run test:full` takes the sources.
+ * The command that starts lock-cli. It is the binary if the test runner has built one, because that
+ * starts in a third of the time. `npm run test:full` always uses the sources.
  */
 export const PROGRAM: readonly string[] = compiled === undefined || isFull
   ? [process.execPath, ...START]
   : [compiled];
 
-/** The program that needs no runtime; built now, unless the gate has done that. */
+/** Returns the path of the standalone binary, and builds it unless the test runner already has. */
 export function binary(): string {
   if (compiled === undefined) {
     compiled = scratchFile("lock-cli");
@@ -73,41 +73,41 @@ export function binary(): string {
   return compiled;
 }
 
-/** How it is to be started. */
+/** Options for starting a program. */
 export interface CliOptions {
   env?: Record<string, string>;
-  /** What it reads; nothing unless given. */
+  /** The program's input. By default, it is empty. */
   stdin?: string | undefined;
   /** Leaves stdin open, for `write()`. */
   isOpen?: true | undefined;
 }
 
-/** The program, started. */
+/** A running program. */
 export interface Cli extends AsyncDisposable {
   readonly pid: number;
   readonly stdout: string;
   readonly stderr: string;
-  /** As a shell has it: 128 and so many for a signal. */
+  /** The exit code. As in a shell, it is 128 plus the signal's number if a signal killed it. */
   readonly exited: Promise<number>;
   kill(signal: NodeJS.Signals): void;
   write(text: string): void;
-  /** Resolves once `look` finds something in what it said. */
+  /** Resolves once stdout or stderr matches `pattern`. */
   waitForOutput(pattern: RegExp): Promise<void>;
 }
 
-/** Tests side by side, but few at a time: each start of it is costly. */
+/** Runs tests concurrently, but only a few at a time, because starting lock-cli is expensive. */
 export function testFew(tests: Parameters<typeof test.sideBySide>[0]): void {
-  // Who has waited in line with the library listens on for a moment.
+  // After a wait, the library stays subscribed for a moment, so its timers need time to finish.
   test.sideBySide(tests, timersEnd, { atOnce: 6 });
 }
 
-/** What a program finds in its environment: no server of whoever runs this. */
+/** The environment for a program, without the variables that name the developer's own server. */
 export function ownEnvironment(): NodeJS.ProcessEnv {
   const { REDIS_URL: _, LOCK_SERVER: __, ...others } = process.env;
   return { ...others, NO_COLOR: "1" };
 }
 
-/** Starts it with these arguments, without a terminal. */
+/** Starts lock-cli with these arguments, without a terminal. */
 export function lockCli(
   args: readonly (string | number)[],
   { env = {}, stdin, isOpen }: CliOptions = {},
@@ -116,7 +116,7 @@ export function lockCli(
   return launch(program, words, { env, stdin, isOpen });
 }
 
-/** Starts any program like that. */
+/** Starts any program without a terminal, and captures its output. */
 export function launch(
   program: string,
   args: readonly string[],
@@ -124,7 +124,7 @@ export function launch(
 ): Cli {
   const child = spawn(program, args, {
     cwd: ROOT,
-    // A session without a terminal, also where a person runs the tests at one.
+    // A new session has no terminal, even if the tests are run from one.
     detached: true,
     env: { ...ownEnvironment(), ...env },
   });
@@ -148,7 +148,8 @@ export function launch(
       stderr += error.message;
       resolve(-1);
     });
-    // By itself, not by its streams: a command may outlive it, and hold them.
+    // We wait for `exit` rather than `close`, because a command may outlive it and hold its
+    // streams.
     child.on("exit", (code, signal) => {
       running.delete(child);
       hasEnded = true;
@@ -158,7 +159,7 @@ export function launch(
       Promise.race([closed, limit]).then(() => resolve(result));
     });
   });
-  // Its last words may be read after the event of its end.
+  // The last output may arrive after the `exit` event.
   let isRead = false;
   void exited.then(() => isRead = true);
   return {
@@ -170,7 +171,7 @@ export function launch(
       return stderr;
     },
     exited,
-    // Not by the child's own kill(): Deno then takes that for how it ended.
+    // After `child.kill()`, Deno would report the signal as the cause of the exit.
     kill(signal) {
       if (!hasEnded) process.kill(child.pid!, signal);
     },
@@ -186,8 +187,8 @@ export function launch(
       );
     },
     async [Symbol.asyncDispose]() {
-      // Its command goes first: killed, it could not see to that by itself.
-      // It may be gone before the event of its end.
+      // SIGTERM comes first, so that lock-cli can stop its command. The process may already be
+      // gone, even if its `exit` event hasn't arrived.
       if (!hasEnded) send(child.pid!, "SIGTERM");
       const limit = new Promise((done) => setTimeout(done, 2_000));
       await Promise.race([exited, limit]);
@@ -197,7 +198,7 @@ export function launch(
   };
 }
 
-/** Runs it to its end. */
+/** Runs lock-cli in its own process until it exits. */
 export async function runToExit(
   args: readonly (string | number)[],
   options?: CliOptions,
@@ -212,9 +213,8 @@ let last: Promise<unknown> = Promise.resolve();
 after(async () => await caller?.[Symbol.asyncDispose]());
 
 /**
- * The same without a process of its own, which costs more than most calls: one
- * serves all of them, in turn. For what is soon over, and whose command, if there
- * is one, neither reads nor writes.
+ * Like `runToExit()`, but all calls take turns in one shared process, because starting a process
+ * costs more than most calls. Use it for short calls whose command, if any, has no input or output.
  */
 export function callShared(
   args: readonly (string | number)[],
@@ -230,7 +230,7 @@ export function callShared(
     try {
       return await caller.next(undefined, 45_000) as Message & Outcome;
     } catch (error) {
-      // What is said to this call after all is no answer to the next.
+      // A late reply to this call must not be mistaken for the reply to the next one.
       await caller[Symbol.asyncDispose]();
       caller = undefined;
       throw error;
@@ -240,7 +240,7 @@ export function callShared(
   return outcome;
 }
 
-/** Whether there is such a process, and no mere memory of it. */
+/** Whether the process exists and isn't a zombie. */
 export function isAlive(pid: number): boolean {
   try {
     process.kill(pid, 0);
@@ -255,7 +255,7 @@ export function isAlive(pid: number): boolean {
   }
 }
 
-/** Whether there is a guard, which ends the command if the program is killed. */
+/** Whether the lock-cli process with the pid `cli` has a running watchdog. */
 export function hasWatchdog(cli: number): boolean {
   const list = execFileSync("ps", ["-A", "-ww", "-o", "args="]);
   return `${list}`.includes(`guard of ${cli} `);

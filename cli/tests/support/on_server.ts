@@ -1,4 +1,4 @@
-/** The program on a Redis server of its own, which serves all tests of a file. */
+/** Runs lock-cli against a Redis server that all tests of one file share. */
 import {
   type RedisServer,
   startRedis,
@@ -10,29 +10,29 @@ import { callShared, type Cli, lockCli, runToExit } from "./cli.ts";
 
 type Args = (string | number)[];
 
-/** The program while it runs a command under a lock. */
+/** A lock-cli process that is running a command under a lock. */
 export interface Holder extends Cli {
-  /** The process of the command. */
+  /** The command's pid. */
   readonly command: number;
-  /** Lets the command end. Resolves with the exit code of the program. */
+  /** Lets the command finish. Resolves with the exit code of lock-cli. */
   end(): Promise<number>;
 }
 
-/** The program with a server as its `REDIS_URL`. */
+/** Ways to run lock-cli with the test server as its `REDIS_URL`. */
 export interface OnServer {
-  /** The environment of the program. It is complete when the tests run. */
+  /** The environment for lock-cli. The URL is filled in before the first test runs. */
   readonly env: { REDIS_URL: string };
   /** Sends a command to the server. */
   readonly redis: RedisServer["command"];
-  /** Runs the program to its end, in a shared process: not for long or many commands. */
+  /** Runs lock-cli in the shared process. Don't use it for slow commands, or for many of them. */
   invoke(...args: Args): Promise<Outcome>;
-  /** Runs the program to its end, in a process of its own. */
+  /** Runs lock-cli in its own process until it exits. */
   call(...args: Args): Promise<Outcome>;
-  /** Starts the program. */
+  /** Starts lock-cli without waiting for it to exit. */
   start(...args: Args): Cli;
   /** Runs a command under a lock, until it gets a line of input or a signal. */
   hold(...args: Args): Promise<Holder>;
-  /** Waits until the queue for `key` has so many requests. */
+  /** Waits until the queue for `key` has `count` requests. */
   queued(key: string, count: number): Promise<void>;
 }
 
@@ -62,9 +62,9 @@ export function onServer(): OnServer {
 }
 
 /**
- * Starts `run` or `once` with these options, and waits until its command runs.
+ * Starts `run` or `once` with these options, and waits until its command is running.
  *
- * @param shell The command, which has to print `up` and its process.
+ * @param shell The command, which has to print `up` and its pid.
  */
 export async function holdOn(
   env: Record<string, string>,

@@ -1,6 +1,6 @@
 /**
- * A real terminal for a program: `script` of util-linux opens one, and we read
- * what comes out as the eye would, and type what we like.
+ * Runs a program in a real terminal, which `script` from util-linux opens. Tests can read the
+ * screen as a user would see it, and type input.
  */
 import { execFileSync, spawn } from "node:child_process";
 
@@ -8,31 +8,31 @@ import { until } from "../../../tests/support/until.ts";
 
 import { ownEnvironment, ROOT } from "./cli.ts";
 
-/** Why there is no terminal to be had, or undefined where there is. */
+/** Returns why this machine can't open a terminal, or `undefined` if it can. */
 export function terminalMissing(): string | undefined {
   try {
     const version = execFileSync("script", ["--version"], { encoding: "utf8" });
     if (version.includes("util-linux")) return undefined;
   } catch {
-    // None, or one of another family.
+    // `script` is missing, or isn't the one from util-linux.
   }
   return "no script(1) of util-linux on PATH";
 }
 
 /** A terminal with something running in it. */
 export interface Terminal extends AsyncDisposable {
-  /** What is to be seen, line by line, without blanks at the end. */
+  /** The lines on the screen, without trailing spaces. */
   readonly lines: string[];
-  /** All that came so far, as it came. */
+  /** All output so far, including escape sequences. */
   readonly raw: string;
-  /** The exit code of what runs there. */
+  /** The exit code of the command. */
   readonly exited: Promise<number>;
   type(text: string): void;
-  /** Resolves once `look` finds something among the lines. */
+  /** Resolves once the screen matches `pattern`. */
   shows(pattern: RegExp): Promise<void>;
 }
 
-/** Opens one and runs `command` there, a line for a shell. */
+/** Opens a terminal, and runs the shell command `command` in it. */
 export function openTerminal(
   command: string,
   { env = {}, columns = 80, rows = 24 }: {
@@ -87,7 +87,7 @@ export function openTerminal(
   };
 }
 
-/** As much of a terminal as our programs ask for. */
+/** Emulates the few terminal features that our programs use. */
 export class Screen {
   readonly #rows: number;
   #lines: string[] = [""];
@@ -151,7 +151,7 @@ export class Screen {
   }
 }
 
-/** `text` as one word of a shell. */
+/** Quotes `text` as a single shell word. */
 export function word(text: string): string {
   return `'${text.replaceAll("'", `'\\''`)}'`;
 }
