@@ -482,7 +482,7 @@ testFew([
       [`lock@${here}/lock?requiressl=1`, 64, "requiressl is not supported"],
       [`lock@${here}/lock?gssencmode=disable`, 1, ""],
       [`lock@${here}/lock?options=-crole=nobody`, 69, "such as a role"],
-      [`lock@${here}/lock?options=-cnone=1`, 69, "not know a parameter"],
+      [`lock@${here}/lock?options=-cnone=1`, 69, "not recognize a parameter"],
       [`lock@127.0.0.1:${plain}/x?channel_binding=require`, 69, "has no TLS"],
       [
         `lock@${here}/lock?channel_binding=require&sslmode=disable`,

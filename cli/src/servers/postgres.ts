@@ -23,9 +23,9 @@ const REPLY_MS = 10_000;
 
 /** The SQLSTATEs that indicate a mistake in the URL when they occur during the login. */
 const URL_ERRORS: Record<string, string> = {
-  "22023": "the server rejects the value of a parameter, such as a role",
-  "28000": "the server does not admit this user, or needs ?sslmode=require",
-  "42704": "the server does not know a parameter in the URL",
+  "22023": "the server rejected the value of a parameter, such as a role",
+  "28000": "the server rejected this user, or requires ?sslmode=require",
+  "42704": "the server does not recognize a parameter in the URL",
 };
 
 /** The members of a pg `Pool` that lock-cli uses. */
@@ -80,7 +80,9 @@ export async function connectToPostgres(
 function failUnlessReplied(error: unknown, { name }: PostgresAddress): void {
   const { syscall, path, code, severity } = Object(error);
   if (syscall === "open") {
-    failUsage(`cannot read ${redact(`${path}`)}, which a TLS setting names`);
+    failUsage(
+      `cannot read ${redact(`${path}`)}, which is named in a TLS setting`,
+    );
   }
   const mistake = URL_ERRORS[code];
   if (severity !== undefined && mistake === undefined) return;
