@@ -211,10 +211,7 @@ export class Subscription {
    * Returns the verdict of a release that enqueues no next request, and passes any grants for this
    * process to the listener.
    */
-  protected async relay(
-    key: string,
-    releasing: Promise<Release>,
-  ): Promise<Verdict> {
+  async relay(key: string, releasing: Promise<Release>): Promise<Verdict> {
     let release: Release | undefined;
     try {
       release = await releasing;

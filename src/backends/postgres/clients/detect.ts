@@ -7,7 +7,7 @@ import { type PgPool, pgPool } from "./pg.ts";
 import { type PgLite, pgLite } from "./pglite.ts";
 import { type SqlFunction, sqlFunction } from "./sql_function.ts";
 
-export type { PgLite, PgPool, PostgresAdapter, SqlFunction };
+export type { PostgresAdapter };
 
 /** A supported PostgreSQL client: a `Pool` of `pg`, postgres.js, `Bun.sql` or PGlite. */
 export type PostgresClient = PgPool | SqlFunction | PgLite;
