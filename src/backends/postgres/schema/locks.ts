@@ -1,322 +1,338 @@
 /** The SQL functions that a client calls to acquire, extend and release locks. */
 export const LOCKS: string = String.raw`
--- One attempt.
+-- Makes one attempt, without joining the queue.
 CREATE OR REPLACE FUNCTION dreamer_lock.acquire(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE q jsonb := a::jsonb; o text := q->>'owner'; k text := q->>'key';
-  i text := dreamer_lock.id(k);
-  t float8 := dreamer_lock.ms(); h jsonb; r record; x record;
+DECLARE request jsonb := a::jsonb; requester text := request->>'owner';
+  lock_key text := request->>'key'; lock_id text := dreamer_lock.id(lock_key); lock_row record;
+  now_ms float8 := dreamer_lock.ms(); live_holders jsonb; new_holders jsonb; outcome record;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  SELECT l.gen, l.n, l.waiting, l.holders INTO r FROM dreamer_lock.locks l WHERE l.id = i
-    ORDER BY l.gen DESC LIMIT 1;
-  h := dreamer_lock.live(coalesce(r.holders, '{}'), t);
-  IF h <> '{}' AND NOT jsonb_exists(h, o) AND (dreamer_lock.permits(o) = 0 OR dreamer_lock.is_exclusive(h)) THEN
-    RETURN jsonb_build_object('granted', false, 'retryAfterMs', dreamer_lock.left_ms(h, o, t));
+  SELECT l.gen, l.n, l.waiting, l.holders INTO lock_row FROM dreamer_lock.locks l
+    WHERE l.id = lock_id ORDER BY l.gen DESC LIMIT 1;
+  live_holders := dreamer_lock.live(coalesce(lock_row.holders, '{}'), now_ms);
+  IF live_holders <> '{}' AND NOT jsonb_exists(live_holders, requester)
+    AND (dreamer_lock.permits(requester) = 0 OR dreamer_lock.is_exclusive(live_holders)) THEN
+    RETURN jsonb_build_object('granted', false,
+      'retryAfterMs', dreamer_lock.left_ms(live_holders, requester, now_ms));
   END IF;
-  -- The usual cases by one statement: nobody has the lock, or ever had.
-  IF NOT (q->>'fencing')::boolean AND NOT dreamer_lock.is_withdrawn(i, q) THEN
-    h := jsonb_build_object(o, jsonb_build_array(t, t + (q->>'ttlMs')::float8, NULL));
-    IF r.gen IS NULL THEN
-      PERFORM pg_advisory_xact_lock(hashtextextended(i, 7161206134023003));
+  -- The usual cases need only one write: the key has no row yet, or no holders and no waiters.
+  IF NOT (request->>'fencing')::boolean AND NOT dreamer_lock.is_withdrawn(lock_id, request) THEN
+    new_holders := jsonb_build_object(requester,
+      jsonb_build_array(now_ms, now_ms + (request->>'ttlMs')::float8, NULL));
+    IF lock_row.gen IS NULL THEN
+      PERFORM pg_advisory_xact_lock(hashtextextended(lock_id, 7161206134023003));
       INSERT INTO dreamer_lock.locks (id, gen, key, holders, used)
-        SELECT i, floor(t)::bigint, k, h, t
-        WHERE NOT EXISTS (SELECT FROM dreamer_lock.locks l WHERE l.id = i)
-          AND NOT dreamer_lock.is_withdrawn(i, q);
+        SELECT lock_id, floor(now_ms)::bigint, lock_key, new_holders, now_ms
+        WHERE NOT EXISTS (SELECT FROM dreamer_lock.locks l WHERE l.id = lock_id)
+          AND NOT dreamer_lock.is_withdrawn(lock_id, request);
       IF FOUND THEN RETURN '{"granted": true}'; END IF;
-    ELSIF r.waiting = 0 AND r.holders = '{}' THEN
-      -- Unless the row has changed meanwhile, as by a withdrawal.
+    ELSIF lock_row.waiting = 0 AND lock_row.holders = '{}' THEN
+      -- This matches nothing if the row has changed since, for example through a withdrawal.
       UPDATE dreamer_lock.locks l
-        SET holders = h, used = t, gen = l.gen + l.n / 31, n = (l.n + 1) % 32
-        WHERE l.id = i AND l.gen = r.gen AND l.n = r.n;
+        SET holders = new_holders, used = now_ms, gen = l.gen + l.n / 31, n = (l.n + 1) % 32
+        WHERE l.id = lock_id AND l.gen = lock_row.gen AND l.n = lock_row.n;
       IF FOUND THEN RETURN '{"granted": true}'; END IF;
     END IF;
   END IF;
-  x := dreamer_lock.request(q, true);
-  IF NOT x.is_change THEN PERFORM dreamer_lock.hurry(); END IF;
-  RETURN x.answer;
+  outcome := dreamer_lock.request(request, true);
+  IF NOT outcome.is_change THEN PERFORM dreamer_lock.hurry(); END IF;
+  RETURN outcome.answer;
 END $$;
 
--- Several keys, or none. Here and below, in the order of the keys, so that two calls can't
--- block each other.
+-- Acquires all keys or none. Like every function that locks several rows, it goes through the keys
+-- in order, so that two calls can't deadlock.
 CREATE OR REPLACE FUNCTION dreamer_lock.acquire_all(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE each record; q jsonb; o text; r dreamer_lock.locks; x record; t float8;
-  answers jsonb[]; refusal jsonb; is_passed_on boolean;
+DECLARE item record; request jsonb; requester text; lock_row dreamer_lock.locks; outcome record;
+  now_ms float8; replies jsonb[]; refusal jsonb; is_passed_on boolean;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  -- A block of its own, or a refusal would undo what check_transaction() has set.
+  -- Without this inner block, a refusal would also undo the setting from check_transaction().
   BEGIN
-    FOR each IN SELECT value, ordinality FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
+    FOR item IN SELECT value, ordinality FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
       ORDER BY dreamer_lock.id(value->>'key') COLLATE "C" LOOP
-      q := each.value;
-      o := q->>'owner';
-      r := dreamer_lock.open(q->>'key', true);
-      t := dreamer_lock.ms();
-      r.holders := dreamer_lock.present(r.id, r.holders, t);
+      request := item.value;
+      requester := request->>'owner';
+      lock_row := dreamer_lock.open(request->>'key', true);
+      now_ms := dreamer_lock.ms();
+      lock_row.holders := dreamer_lock.present(lock_row.id, lock_row.holders, now_ms);
       is_passed_on := false;
-      IF r.holders = '{}' THEN
-        x := dreamer_lock.grant_next(r, NULL, NULL);
-        r := x.r;
-        is_passed_on := x.granted > 0 AND NOT jsonb_exists(r.holders, o);
+      IF lock_row.holders = '{}' THEN
+        outcome := dreamer_lock.grant_next(lock_row, NULL, NULL);
+        lock_row := outcome.r;
+        is_passed_on := outcome.granted > 0 AND NOT jsonb_exists(lock_row.holders, requester);
       END IF;
-      IF dreamer_lock.is_withdrawn(r.id, q) OR NOT jsonb_exists(r.holders, o) AND r.holders <> '{}' THEN
-        refusal := jsonb_build_object('granted', false, 'index', each.ordinality - 1,
-          'retryAfterMs', dreamer_lock.left_ms(r.holders, o, t));
-        -- Undoes what was granted in this block.
+      IF dreamer_lock.is_withdrawn(lock_row.id, request)
+        OR NOT jsonb_exists(lock_row.holders, requester) AND lock_row.holders <> '{}' THEN
+        refusal := jsonb_build_object('granted', false, 'index', item.ordinality - 1,
+          'retryAfterMs', dreamer_lock.left_ms(lock_row.holders, requester, now_ms));
+        -- This undoes all grants in this block.
         RAISE EXCEPTION USING ERRCODE = 'LOCK1';
       END IF;
-      IF jsonb_exists(r.holders, o) THEN
-        -- It is sent again: the same token, and no shorter lease.
-        r.holders := jsonb_set(r.holders, ARRAY[o, '1'],
-          to_jsonb(greatest((r.holders->o->>1)::float8, t + (q->>'ttlMs')::float8)));
+      IF jsonb_exists(lock_row.holders, requester) THEN
+        -- A repeated request keeps its token, and never shortens the lease.
+        lock_row.holders := jsonb_set(lock_row.holders, ARRAY[requester, '1'],
+          to_jsonb(greatest((lock_row.holders->requester->>1)::float8,
+            now_ms + (request->>'ttlMs')::float8)));
       ELSE
-        r := dreamer_lock.hold(r, o, (q->>'ttlMs')::float8, (q->>'fencing')::boolean);
+        lock_row := dreamer_lock.hold(lock_row, requester,
+          (request->>'ttlMs')::float8, (request->>'fencing')::boolean);
       END IF;
-      PERFORM dreamer_lock.save(r);
-      answers[each.ordinality] := dreamer_lock.answer(r, q);
+      PERFORM dreamer_lock.save(lock_row);
+      replies[item.ordinality] := dreamer_lock.answer(lock_row, request);
     END LOOP;
-    RETURN dreamer_lock.numbered(answers);
+    RETURN dreamer_lock.numbered(replies);
   EXCEPTION WHEN SQLSTATE 'LOCK1' THEN NULL;
   END;
-  -- The grant to a waiter was undone, too. One that is stopped would be in the way for ever.
+  -- A grant to a waiter was undone too. Repeat it, or a stopped waiter would block us forever.
   IF is_passed_on THEN
-    r := dreamer_lock.open(q->>'key', false);
-    r.holders := dreamer_lock.present(r.id, r.holders, dreamer_lock.ms());
-    x := dreamer_lock.grant_next(r, NULL, NULL);
-    PERFORM dreamer_lock.save(x.r);
+    lock_row := dreamer_lock.open(request->>'key', false);
+    lock_row.holders := dreamer_lock.present(lock_row.id, lock_row.holders, dreamer_lock.ms());
+    outcome := dreamer_lock.grant_next(lock_row, NULL, NULL);
+    PERFORM dreamer_lock.save(outcome.r);
   ELSE
     PERFORM dreamer_lock.hurry();
   END IF;
   RETURN refusal;
 END $$;
 
--- Many requests that wait. Those for one key are taken in the order of its queue.
+-- Grants or enqueues each request. The requests for one key are handled in the order of its queue.
 CREATE OR REPLACE FUNCTION dreamer_lock.enqueue(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE each record; x record; is_change boolean := false;
-  before jsonb; answer jsonb; answers jsonb[];
+DECLARE item record; outcome record; is_change boolean := false;
+  previous jsonb; reply jsonb; replies jsonb[];
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  FOR each IN SELECT value AS q, ordinality AS nth,
+  FOR item IN SELECT value AS request, ordinality AS nth,
       count(*) OVER (PARTITION BY (value->>'key') COLLATE "C") = 1 AS is_alone
     FROM jsonb_array_elements(a::jsonb) WITH ORDINALITY
     ORDER BY dreamer_lock.id(value->>'key') COLLATE "C", (value->>'ticket')::bigint, ordinality LOOP
-    answer := CASE WHEN each.is_alone THEN dreamer_lock.repeat_alone(each.q)
-      WHEN each.q->'key' = before->'key' THEN dreamer_lock.repeat_behind(each.q, before, answer) END;
-    IF answer IS NULL THEN
-      x := dreamer_lock.request(each.q, false);
-      is_change := is_change OR x.is_change;
-      answer := x.answer;
+    reply := CASE WHEN item.is_alone THEN dreamer_lock.repeat_alone(item.request)
+      WHEN item.request->'key' = previous->'key'
+        THEN dreamer_lock.repeat_behind(item.request, previous, reply) END;
+    IF reply IS NULL THEN
+      outcome := dreamer_lock.request(item.request, false);
+      is_change := is_change OR outcome.is_change;
+      reply := outcome.answer;
     END IF;
-    answers[each.nth] := answer;
-    before := each.q;
+    replies[item.nth] := reply;
+    previous := item.request;
   END LOOP;
   IF NOT is_change THEN PERFORM dreamer_lock.hurry(); END IF;
-  RETURN dreamer_lock.numbered(answers);
+  RETURN dreamer_lock.numbered(replies);
 END $$;
 
--- Releases the lock to the next request. Before that, the request next is enqueued. A crash
--- may undo it if isHurried: then the process makes sure of it after the answer.
+-- Enqueues the request in "next", if there is one, and passes the lock to the first waiter.
+-- "isHurried" in the reply means that a crash may undo the release, so the client flushes it later.
 CREATE OR REPLACE FUNCTION dreamer_lock.release(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE q jsonb := a::jsonb; o text := q->>'owner'; next jsonb := q->'next';
-  i text := dreamer_lock.id(q->>'key');
-  r dreamer_lock.locks; x record; t float8 := dreamer_lock.ms();
+DECLARE request jsonb := a::jsonb; holder text := request->>'owner'; next_request jsonb := request->'next';
+  lock_id text := dreamer_lock.id(request->>'key');
+  lock_row dreamer_lock.locks; outcome record; now_ms float8 := dreamer_lock.ms();
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  IF next IS NULL AND NOT dreamer_lock.is_bound(i, o) THEN
-    -- The usual case: nobody waits.
+  IF next_request IS NULL AND NOT dreamer_lock.is_bound(lock_id, holder) THEN
+    -- In the usual case, nobody is waiting.
     UPDATE dreamer_lock.locks l
-      SET holders = '{}', used = t, gen = l.gen + l.n / 31, n = (l.n + 1) % 32
-      WHERE l.id = i AND l.gen =
-          (SELECT m.gen FROM dreamer_lock.locks m WHERE m.id = i ORDER BY m.gen DESC LIMIT 1)
-        AND l.waiting = 0 AND jsonb_exists(l.holders, o) AND l.holders - o = '{}'
-        AND (l.holders->o->>1)::float8 > t;
+      SET holders = '{}', used = now_ms, gen = l.gen + l.n / 31, n = (l.n + 1) % 32
+      WHERE l.id = lock_id AND l.gen =
+          (SELECT m.gen FROM dreamer_lock.locks m WHERE m.id = lock_id ORDER BY m.gen DESC LIMIT 1)
+        AND l.waiting = 0 AND jsonb_exists(l.holders, holder) AND l.holders - holder = '{}'
+        AND (l.holders->holder->>1)::float8 > now_ms;
     IF FOUND THEN
       PERFORM dreamer_lock.hurry();
       RETURN '{"verdict": "done", "isHurried": true}';
     END IF;
   END IF;
-  r := dreamer_lock.open(q->>'key', false);
-  t := dreamer_lock.ms();
-  r.holders := dreamer_lock.present(r.id, r.holders, t);
-  IF coalesce((r.holders->o->>1)::float8, 0) <= t THEN
+  lock_row := dreamer_lock.open(request->>'key', false);
+  now_ms := dreamer_lock.ms();
+  lock_row.holders := dreamer_lock.present(lock_row.id, lock_row.holders, now_ms);
+  IF coalesce((lock_row.holders->holder->>1)::float8, 0) <= now_ms THEN
     PERFORM dreamer_lock.hurry();
-    RETURN jsonb_build_object('verdict', dreamer_lock.verdict(dreamer_lock.live(r.holders, t), o));
+    RETURN jsonb_build_object('verdict',
+      dreamer_lock.verdict(dreamer_lock.live(lock_row.holders, now_ms), holder));
   END IF;
-  r.holders := dreamer_lock.without(r.id, r.holders, o);
-  IF next IS NOT NULL AND NOT dreamer_lock.is_withdrawn(r.id, next) THEN
-    r := dreamer_lock.enter(r, next, NULL);
+  lock_row.holders := dreamer_lock.without(lock_row.id, lock_row.holders, holder);
+  IF next_request IS NOT NULL AND NOT dreamer_lock.is_withdrawn(lock_row.id, next_request) THEN
+    lock_row := dreamer_lock.enter(lock_row, next_request, NULL);
   END IF;
-  x := dreamer_lock.grant_next(r, next->>'owner', q->>'inbox');
-  IF x.granted = 0 THEN PERFORM dreamer_lock.hurry(), dreamer_lock.tell_of_bound(x.r); END IF;
-  PERFORM dreamer_lock.save(x.r);
-  RETURN jsonb_build_object('verdict', 'done', 'notes', x.notes, 'isHurried', x.granted = 0,
-    'next', CASE WHEN next IS NOT NULL THEN dreamer_lock.answer(x.r, next) END);
+  outcome := dreamer_lock.grant_next(lock_row, next_request->>'owner', request->>'inbox');
+  IF outcome.granted = 0 THEN PERFORM dreamer_lock.hurry(), dreamer_lock.tell_of_bound(outcome.r); END IF;
+  PERFORM dreamer_lock.save(outcome.r);
+  RETURN jsonb_build_object('verdict', 'done', 'notes', outcome.notes, 'isHurried', outcome.granted = 0,
+    'next', CASE WHEN next_request IS NOT NULL THEN dreamer_lock.answer(outcome.r, next_request) END);
 END $$;
 
--- Takes a request back, also one that is yet to arrive, and releases what it was granted.
+-- Withdraws a request, even if it hasn't arrived yet, and releases the lock if it was granted.
 CREATE OR REPLACE FUNCTION dreamer_lock.withdraw(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE q jsonb := a::jsonb; o text := q->>'owner'; r dreamer_lock.locks; x record;
-  was_held boolean;
+DECLARE request jsonb := a::jsonb; requester text := request->>'owner'; lock_row dreamer_lock.locks;
+  outcome record; was_held boolean;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  r := dreamer_lock.open(q->>'key', true);
-  was_held := jsonb_exists(r.holders, o);
-  PERFORM dreamer_lock.remember_withdrawal(r.id, o, (q->>'seq')::float8);
-  x := dreamer_lock.leave(r, o);
-  r := x.r;
-  r.holders := dreamer_lock.present(r.id, dreamer_lock.without(r.id, r.holders, o), dreamer_lock.ms());
-  x := dreamer_lock.grant_next(r, NULL, NULL);
-  IF x.granted = 0 THEN PERFORM dreamer_lock.tell_of_bound(x.r); END IF;
-  -- Nobody would release it again after a crash.
-  IF x.granted = 0 AND NOT was_held THEN PERFORM dreamer_lock.hurry(); END IF;
-  PERFORM dreamer_lock.save(x.r);
+  lock_row := dreamer_lock.open(request->>'key', true);
+  was_held := jsonb_exists(lock_row.holders, requester);
+  PERFORM dreamer_lock.remember_withdrawal(lock_row.id, requester, (request->>'seq')::float8);
+  outcome := dreamer_lock.leave(lock_row, requester);
+  lock_row := outcome.r;
+  lock_row.holders := dreamer_lock.present(lock_row.id,
+    dreamer_lock.without(lock_row.id, lock_row.holders, requester), dreamer_lock.ms());
+  outcome := dreamer_lock.grant_next(lock_row, NULL, NULL);
+  IF outcome.granted = 0 THEN PERFORM dreamer_lock.tell_of_bound(outcome.r); END IF;
+  -- If this released a lock, wait for the disk, because nobody would repeat it after a crash.
+  IF outcome.granted = 0 AND NOT was_held THEN PERFORM dreamer_lock.hurry(); END IF;
+  PERFORM dreamer_lock.save(outcome.r);
   RETURN 'null';
 END $$;
 
--- Makes each lock last its ttlMs from now; with atLeast it shortens none. Nor does it if
--- it arrives after a later extension. A row is written once, however many hold it.
+-- Makes each lock expire ttlMs from now, and writes each row only once. It never shortens a lease
+-- if "atLeast" is set, or if the request arrives after a later extension.
 CREATE OR REPLACE FUNCTION dreamer_lock.extend(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE q jsonb := a::jsonb; at_least boolean := (q->>'atLeast')::boolean; each record; r record;
-  t float8; h jsonb; until float8; changes jsonb; answers jsonb[];
+DECLARE request jsonb := a::jsonb; at_least boolean := (request->>'atLeast')::boolean; claim record;
+  lock_row record; now_ms float8; lease jsonb; until_ms float8; changes jsonb; replies jsonb[];
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  FOR each IN SELECT i, nth, c->>'owner' AS o, (c->>'ttlMs')::float8 AS ttl, (c->>'seq')::float8 AS seq,
-      i IS DISTINCT FROM lead(i) OVER (ORDER BY i) AS is_last
-    FROM jsonb_array_elements(q->'claims') WITH ORDINALITY claims (c, nth),
-      LATERAL (SELECT dreamer_lock.id(c->>'key') COLLATE "C" AS i) ids ORDER BY i LOOP
+  FOR claim IN SELECT id, nth, element->>'owner' AS owner, (element->>'ttlMs')::float8 AS ttl,
+      (element->>'seq')::float8 AS seq, id IS DISTINCT FROM lead(id) OVER (ORDER BY id) AS is_last
+    FROM jsonb_array_elements(request->'claims') WITH ORDINALITY claims (element, nth),
+      LATERAL (SELECT dreamer_lock.id(element->>'key') COLLATE "C" AS id) ids ORDER BY id LOOP
     IF changes IS NULL THEN
-      -- A copy, so that many holders are not unpacked again for each.
-      SELECT l.gen, l.holders || '{}' AS holders INTO r FROM dreamer_lock.locks l WHERE l.id = each.i
-        ORDER BY l.gen DESC LIMIT 1 FOR NO KEY UPDATE;
-      t := dreamer_lock.ms();
+      -- Copy the holders, so that a large value isn't unpacked again for each claim.
+      SELECT l.gen, l.holders || '{}' AS holders INTO lock_row FROM dreamer_lock.locks l
+        WHERE l.id = claim.id ORDER BY l.gen DESC LIMIT 1 FOR NO KEY UPDATE;
+      now_ms := dreamer_lock.ms();
       changes := '{}';
     END IF;
-    h := coalesce(changes->each.o, r.holders->each.o);
-    until := (h->>1)::float8;
-    IF until > t THEN
-      until := CASE WHEN at_least OR each.seq < (h->>3)::float8
-        THEN greatest(until, t + each.ttl) ELSE t + each.ttl END;
-      changes := changes || jsonb_build_object(each.o,
-        jsonb_build_array(h->0, until, h->2, greatest((h->>3)::float8, each.seq)));
-      answers[each.nth] := '"done"';
+    lease := coalesce(changes->claim.owner, lock_row.holders->claim.owner);
+    until_ms := (lease->>1)::float8;
+    IF until_ms > now_ms THEN
+      until_ms := CASE WHEN at_least OR claim.seq < (lease->>3)::float8
+        THEN greatest(until_ms, now_ms + claim.ttl) ELSE now_ms + claim.ttl END;
+      changes := changes || jsonb_build_object(claim.owner,
+        jsonb_build_array(lease->0, until_ms, lease->2, greatest((lease->>3)::float8, claim.seq)));
+      replies[claim.nth] := '"done"';
     ELSE
-      answers[each.nth] := to_jsonb(dreamer_lock.verdict(dreamer_lock.live(r.holders, t), each.o));
+      replies[claim.nth] :=
+        to_jsonb(dreamer_lock.verdict(dreamer_lock.live(lock_row.holders, now_ms), claim.owner));
     END IF;
-    CONTINUE WHEN NOT each.is_last;
+    CONTINUE WHEN NOT claim.is_last;
     UPDATE dreamer_lock.locks l
-      SET holders = r.holders || changes, used = t, gen = l.gen + l.n / 31, n = (l.n + 1) % 32
-      WHERE l.id = each.i AND l.gen = r.gen AND changes <> '{}';
+      SET holders = lock_row.holders || changes, used = now_ms, gen = l.gen + l.n / 31, n = (l.n + 1) % 32
+      WHERE l.id = claim.id AND l.gen = lock_row.gen AND changes <> '{}';
     changes := NULL;
   END LOOP;
-  RETURN dreamer_lock.numbered(answers);
+  RETURN dreamer_lock.numbered(replies);
 END $$;
 
 -- Adds ms, which may be negative, to what is left of the lease. It shortens nothing if it
 -- arrives after a later extension.
 CREATE OR REPLACE FUNCTION dreamer_lock.prolong(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE q jsonb := a::jsonb; o text := q->>'owner';
-  r dreamer_lock.locks := dreamer_lock.open(q->>'key', false);
-  t float8 := dreamer_lock.ms(); h jsonb := dreamer_lock.live(r.holders, t);
-  v text := dreamer_lock.verdict(h, o);
-  seq float8 := (q->>'seq')::float8; last_seq float8 := (h->o->>3)::float8;
-  ms float8 := (q->>'ms')::float8;
-  left_ms float8 := greatest(0, coalesce((h->o->>1)::float8 - t, 0) +
+DECLARE request jsonb := a::jsonb; holder text := request->>'owner';
+  lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
+  now_ms float8 := dreamer_lock.ms(); live_holders jsonb := dreamer_lock.live(lock_row.holders, now_ms);
+  verdict text := dreamer_lock.verdict(live_holders, holder);
+  seq float8 := (request->>'seq')::float8; last_seq float8 := (live_holders->holder->>3)::float8;
+  ms float8 := (request->>'ms')::float8;
+  left_ms float8 := greatest(0, coalesce((live_holders->holder->>1)::float8 - now_ms, 0) +
     CASE WHEN seq < last_seq THEN greatest(0, ms) ELSE ms END);
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  IF v = 'done' AND left_ms > 0 THEN
-    r.holders := r.holders || jsonb_build_object(o,
-      jsonb_build_array(h->o->0, t + left_ms, h->o->2, greatest(seq, last_seq)));
-    PERFORM dreamer_lock.save(r);
+  IF verdict = 'done' AND left_ms > 0 THEN
+    lock_row.holders := lock_row.holders || jsonb_build_object(holder,
+      jsonb_build_array(live_holders->holder->0, now_ms + left_ms,
+        live_holders->holder->2, greatest(seq, last_seq)));
+    PERFORM dreamer_lock.save(lock_row);
   END IF;
-  RETURN jsonb_build_object('verdict', v, 'leftMs', left_ms);
+  RETURN jsonb_build_object('verdict', verdict, 'leftMs', left_ms);
 END $$;
 
 CREATE OR REPLACE FUNCTION dreamer_lock.rename(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE q jsonb := a::jsonb; o text := q->>'owner';
-  r dreamer_lock.locks := dreamer_lock.open(q->>'key', false);
-  h jsonb := dreamer_lock.live(r.holders, dreamer_lock.ms()); v text := dreamer_lock.verdict(h, o);
+DECLARE request jsonb := a::jsonb; holder text := request->>'owner';
+  lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
+  live_holders jsonb := dreamer_lock.live(lock_row.holders, dreamer_lock.ms());
+  verdict text := dreamer_lock.verdict(live_holders, holder);
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  -- Sent twice, it may have been done.
-  IF jsonb_exists(h, q->>'to') THEN RETURN '"done"'; END IF;
-  IF dreamer_lock.is_withdrawn(r.id, q || jsonb_build_object('owner', q->'to')) THEN
+  -- If the request was sent twice, the first copy may have renamed the lock already.
+  IF jsonb_exists(live_holders, request->>'to') THEN RETURN '"done"'; END IF;
+  IF dreamer_lock.is_withdrawn(lock_row.id, request || jsonb_build_object('owner', request->'to')) THEN
     RETURN '"absent"';
   END IF;
-  IF v = 'done' THEN
-    -- The former owner may have a request under way.
-    PERFORM dreamer_lock.remember_withdrawal(r.id, o, 'Infinity') WHERE (q->>'isDrawn')::boolean;
-    -- Without the seq of its last extension, which is by the clock of another process.
-    r.holders := dreamer_lock.without(r.id, r.holders, o) || jsonb_build_object(q->>'to', (h->o) - 3);
-    PERFORM dreamer_lock.save(r);
+  IF verdict = 'done' THEN
+    -- A delayed request of the former owner may still arrive, and must be refused.
+    PERFORM dreamer_lock.remember_withdrawal(lock_row.id, holder, 'Infinity')
+      WHERE (request->>'isDrawn')::boolean;
+    -- Drop the seq of the last extension, because it comes from the clock of another process.
+    lock_row.holders := dreamer_lock.without(lock_row.id, lock_row.holders, holder)
+      || jsonb_build_object(request->>'to', (live_holders->holder) - 3);
+    PERFORM dreamer_lock.save(lock_row);
   END IF;
-  RETURN to_jsonb(v);
+  RETURN to_jsonb(verdict);
 END $$;
 
--- Makes the last fencing token at least as great, for a quorum.
+-- Raises the key's last fencing token to at least the given one. A quorum needs this.
 CREATE OR REPLACE FUNCTION dreamer_lock.raise_fence(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE q jsonb := a::jsonb; r dreamer_lock.locks := dreamer_lock.open(q->>'key', false);
-  t float8 := dreamer_lock.ms();
-  v text := dreamer_lock.verdict(dreamer_lock.live(r.holders, t), q->>'owner');
+DECLARE request jsonb := a::jsonb; lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
+  now_ms float8 := dreamer_lock.ms();
+  verdict text := dreamer_lock.verdict(dreamer_lock.live(lock_row.holders, now_ms), request->>'owner');
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  IF v = 'done' THEN
-    r.token := greatest(r.token, (q->>'token')::bigint);
-    r.token_until := t + 86400000;
-    PERFORM dreamer_lock.save(r);
+  IF verdict = 'done' THEN
+    lock_row.token := greatest(lock_row.token, (request->>'token')::bigint);
+    lock_row.token_until := now_ms + 86400000;
+    PERFORM dreamer_lock.save(lock_row);
   END IF;
-  RETURN to_jsonb(v);
+  RETURN to_jsonb(verdict);
 END $$;
 
--- Releases the lock of these owners, or of all, and tells those that wait for notifications.
+-- Releases the lock of the given owners, and notifies those that have an inbox.
 CREATE OR REPLACE FUNCTION dreamer_lock.force_release(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE q jsonb := a::jsonb; r dreamer_lock.locks := dreamer_lock.open(q->>'key', false);
-  h jsonb := dreamer_lock.live(r.holders, dreamer_lock.ms()); o text; x record;
+DECLARE request jsonb := a::jsonb; lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
+  live_holders jsonb := dreamer_lock.live(lock_row.holders, dreamer_lock.ms()); holder text; outcome record;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
-  FOR o IN SELECT jsonb_object_keys(r.holders) LOOP
-    CONTINUE WHEN NOT jsonb_exists(q->'owners', o);
-    PERFORM pg_notify('lock:inbox:' || dreamer_lock.inbox(o), 'end ' || o)
-      WHERE dreamer_lock.inbox(o) IS NOT NULL AND octet_length(o) < 7900;
-    r.holders := dreamer_lock.without(r.id, r.holders, o);
+  FOR holder IN SELECT jsonb_object_keys(lock_row.holders) LOOP
+    CONTINUE WHEN NOT jsonb_exists(request->'owners', holder);
+    PERFORM pg_notify('lock:inbox:' || dreamer_lock.inbox(holder), 'end ' || holder)
+      WHERE dreamer_lock.inbox(holder) IS NOT NULL AND octet_length(holder) < 7900;
+    lock_row.holders := dreamer_lock.without(lock_row.id, lock_row.holders, holder);
   END LOOP;
-  x := dreamer_lock.grant_next(r, NULL, NULL);
-  PERFORM dreamer_lock.save(x.r), dreamer_lock.tell_of_bound(x.r);
-  RETURN to_jsonb(h <> '{}');
+  outcome := dreamer_lock.grant_next(lock_row, NULL, NULL);
+  PERFORM dreamer_lock.save(outcome.r), dreamer_lock.tell_of_bound(outcome.r);
+  RETURN to_jsonb(live_holders <> '{}');
 END $$;
 
--- In a transaction of the user: fails if the lock is lost, and nobody else gets the lock
--- before that transaction ends.
+-- Runs in the application's transaction, and fails if the lock is lost. If it succeeds, nobody else
+-- can acquire the lock until that transaction ends.
 CREATE OR REPLACE FUNCTION dreamer_lock.guard(k text, o text) RETURNS boolean LANGUAGE plpgsql AS $$
-DECLARE h jsonb; i text := dreamer_lock.id(k);
+DECLARE lock_key ALIAS FOR k; holder ALIAS FOR o;
+  all_holders jsonb; lock_id text := dreamer_lock.id(lock_key);
 BEGIN
-  -- True for a statement on its own, unless the client prepared it. The clock of
-  -- PGlite is too coarse to tell.
+  -- The two times are equal outside a transaction, unless the client prepared the statement.
+  -- PGlite is exempt, because its clock is too coarse for this test.
   IF now() = statement_timestamp() AND version() !~* 'wasm|emscripten' THEN
     RAISE EXCEPTION 'guard() needs a transaction: begin one, and pass it'
       USING ERRCODE = 'no_active_sql_transaction';
   END IF;
-  -- Its rows may be behind, and the primary does not see its advisory locks.
+  -- A replica's rows may be out of date, and the primary doesn't see its advisory locks.
   IF pg_is_in_recovery() THEN
     RAISE EXCEPTION 'guard() needs the primary, and this server is a replica'
       USING ERRCODE = 'read_only_sql_transaction';
   END IF;
-  -- Before the row is read: see is_bound().
-  PERFORM pg_advisory_xact_lock_shared(dreamer_lock.binding(i, o));
-  -- The end of the subtransaction unlocks row and table. Or nobody could renew this lock,
-  -- and all others would wait behind a VACUUM FULL.
+  -- Bind the transaction before reading the row, so the holder can't be removed after the check.
+  PERFORM pg_advisory_xact_lock_shared(dreamer_lock.binding(lock_id, holder));
+  -- Rolling back this block unlocks the row and the table. Otherwise nobody could renew this lock,
+  -- and a VACUUM FULL that waits for the table would block all other locks.
   BEGIN
     IF current_setting('transaction_isolation') = 'read committed' THEN
-      SELECT l.holders INTO h FROM dreamer_lock.locks l WHERE l.id = i ORDER BY l.gen DESC LIMIT 1;
+      SELECT l.holders INTO all_holders FROM dreamer_lock.locks l WHERE l.id = lock_id
+        ORDER BY l.gen DESC LIMIT 1;
     ELSE
-      -- Fails with 40001 if the row has changed since the snapshot of this transaction.
-      SELECT l.holders INTO h FROM dreamer_lock.locks l WHERE l.id = i
+      -- This fails with 40001 if the row has changed since the snapshot of this transaction.
+      SELECT l.holders INTO all_holders FROM dreamer_lock.locks l WHERE l.id = lock_id
         ORDER BY l.gen DESC LIMIT 1 FOR SHARE;
     END IF;
     RAISE EXCEPTION USING ERRCODE = 'LOCK2';
   EXCEPTION WHEN SQLSTATE 'LOCK2' THEN NULL;
   END;
-  IF (h->o->>1)::float8 > dreamer_lock.ms() THEN RETURN true; END IF;
-  RAISE EXCEPTION 'The lock "%" is lost: it is not held in the database "%"', k, current_database()
+  IF (all_holders->holder->>1)::float8 > dreamer_lock.ms() THEN RETURN true; END IF;
+  RAISE EXCEPTION 'The lock "%" is lost: it is not held in the database "%"', lock_key, current_database()
     USING ERRCODE = 'LOCK4';
 END $$;
 `;

@@ -18,34 +18,34 @@ DO $$ BEGIN
   IF to_regnamespace('dreamer_lock') IS NULL THEN CREATE SCHEMA dreamer_lock; END IF;
 END $$;
 
--- Times are in ms since 1970, by the clock of the server. The collation is named, as an
--- index of another one would not be used, and be corrupt after an upgrade of the system.
+-- Times are in ms since 1970, by the server's clock. We name the collation, because an index with
+-- another one would not be used, and an upgrade of the operating system could corrupt it.
 
--- One row for each key that was used in the last minute, or has something to remember.
+-- One row for each key that was used in the last minute, or still stores a token, result or value.
 -- There is no unique index: open() lets one transaction at a time insert a key.
 CREATE TABLE IF NOT EXISTS dreamer_lock.locks (
-  id           text   NOT NULL COLLATE "C",  -- the key; of a long one its start and hash
-  gen          bigint NOT NULL,              -- greater after every 32 versions of the row
+  id           text   NOT NULL COLLATE "C",  -- the key, or the start and hash of a long key
+  gen          bigint NOT NULL,              -- grows after every 32 versions of the row
   n            int    NOT NULL DEFAULT 0,    -- the number of the version in this gen
   key          text   NOT NULL,
   holders      jsonb  NOT NULL DEFAULT '{}', -- owner: [since, until, fencing token, seq]
-  waiting      int    NOT NULL DEFAULT 0,    -- the requests in the queue
+  waiting      int    NOT NULL DEFAULT 0,    -- the number of requests in the queue
   head         bigint NOT NULL DEFAULT 0,    -- no request has a smaller ticket
-  ticket       bigint NOT NULL DEFAULT 0,    -- the last one
+  ticket       bigint NOT NULL DEFAULT 0,    -- the last ticket that was issued
   token        bigint NOT NULL DEFAULT 0,    -- the last fencing token
   token_until  float8 NOT NULL DEFAULT 0,
-  result       text,                         -- of once()
+  result       text,                         -- the result of once()
   result_until float8 NOT NULL DEFAULT 0,
-  value        text,                         -- of fencedSet()
+  value        text,                         -- the value of fencedSet()
   value_token  bigint NOT NULL DEFAULT 0,
   value_until  float8 NOT NULL DEFAULT 0,
-  used         float8 NOT NULL DEFAULT 0     -- when it was last written
+  used         float8 NOT NULL DEFAULT 0     -- when the row was last written
 ) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000);
--- Read from its end, where the newest version is. While a long transaction is open, older
--- versions can't be removed, but nobody meets more than 32 of them.
+-- This index is read from its end, where the newest version of a row is. While a long transaction
+-- is open, older versions can't be removed, but no reader has to scan more than 32 of them.
 ${index("locks_by_id", "locks (id, gen)")}
 
--- The wait queues. The smallest ticket is the next.
+-- The wait queues. The request with the smallest ticket is next.
 CREATE TABLE IF NOT EXISTS dreamer_lock.queue (
   id     text    NOT NULL COLLATE "C",
   owner  text    NOT NULL COLLATE "C",
@@ -53,17 +53,17 @@ CREATE TABLE IF NOT EXISTS dreamer_lock.queue (
   lease  float8  NOT NULL,
   fenced boolean NOT NULL,
   since  float8  NOT NULL,
-  asked  float8  NOT NULL,                   -- when the request was last repeated
+  asked  float8  NOT NULL,                   -- the time of the request's last poll
   PRIMARY KEY (owner, id)
 ) WITH (fillfactor = 70, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000);
 ${index("queue_by_ticket", "queue (id, ticket)")}
 
--- Requests that were withdrawn. Each statement may take another connection of a pool, so
+-- Requests that were withdrawn. Each statement may use another connection of a pool, so
 -- a request can arrive after its withdrawal.
 CREATE TABLE IF NOT EXISTS dreamer_lock.withdrawn (
   owner text   NOT NULL COLLATE "C",
   id    text   NOT NULL COLLATE "C",
-  seq   float8 NOT NULL,                     -- a request with a greater one is a new one
+  seq   float8 NOT NULL,                     -- a request with a greater seq is a new request
   at    float8 NOT NULL,
   PRIMARY KEY (owner, id)
 );
@@ -71,12 +71,12 @@ CREATE TABLE IF NOT EXISTS dreamer_lock.withdrawn (
 CREATE TABLE IF NOT EXISTS dreamer_lock.swept (at float8 NOT NULL);
 INSERT INTO dreamer_lock.swept SELECT 0 WHERE NOT EXISTS (SELECT FROM dreamer_lock.swept);
 
--- Tables without a primary key need this to be written to, once somebody publishes all
--- tables of the database. Only if it is missing, as it waits for all who use locks.
-DO $$ DECLARE t regclass; BEGIN
-  FOR t IN SELECT oid FROM pg_class WHERE relreplident <> 'f'
+-- If a publication includes all tables, those without a primary key can only be changed with this
+-- setting. We set it only where it is missing, because ALTER TABLE waits for all users of locks.
+DO $$ DECLARE target regclass; BEGIN
+  FOR target IN SELECT oid FROM pg_class WHERE relreplident <> 'f'
     AND oid IN ('dreamer_lock.locks'::regclass, 'dreamer_lock.swept'::regclass) LOOP
-    EXECUTE format('ALTER TABLE %s REPLICA IDENTITY FULL', t);
+    EXECUTE format('ALTER TABLE %s REPLICA IDENTITY FULL', target);
   END LOOP;
 END $$;
 `;
