@@ -2,10 +2,10 @@
 
 import type { Clock } from "../../core/util/clock.ts";
 
-/** Expired values are dropped once there are this many: at first, and at least. */
+/** Expired values are not removed until the map has at least this many entries. */
 const FIRST_SWEEP = 64;
 
-/** Values by key. There is no timer, which would keep running when it has no use. */
+/** A map whose values expire. It uses no timer, which would keep running after its last use. */
 export class Expiring<Value> {
   readonly #clock: Clock;
   readonly #all = new Map<string, { value: Value; expiresAt: number }>();
@@ -15,7 +15,7 @@ export class Expiring<Value> {
     this.#clock = clock;
   }
 
-  /** The value and the rest of its time, unless it has expired. */
+  /** Returns the value and its remaining time, unless it has expired. */
   get(key: string): { value: Value; leftMs: number } | undefined {
     const entry = this.#all.get(key);
     if (entry === undefined) return undefined;
@@ -23,7 +23,7 @@ export class Expiring<Value> {
     return leftMs > 0 ? { value: entry.value, leftMs } : undefined;
   }
 
-  /** Keeps `value` for `ms`. */
+  /** Stores `value` for `ms` milliseconds. */
   set(key: string, value: Value, ms: number): void {
     const now = this.#clock.now();
     this.#all.set(key, { value, expiresAt: now + ms });

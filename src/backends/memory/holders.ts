@@ -8,7 +8,7 @@ import { permitsOf } from "../../core/common/owners.ts";
 export interface Holder {
   readonly since: number;
   readonly expiresAt: number;
-  /** The token that was drawn when the queue let it in. */
+  /** The token that was issued when the queue granted the lock. */
   readonly fencingToken?: number | undefined;
 }
 
@@ -20,9 +20,9 @@ interface Ends {
 
 /** The holders by owner, in the order of their grants. */
 export class Holders extends Map<string, Holder> {
-  /** No lease ends before that. */
+  /** No lease ends before this time. */
   #safeUntil = Infinity;
-  /** Kept until the next change. */
+  /** Caches `ends` until the next change. */
   #ends: Ends | undefined;
 
   override set(owner: string, holder: Holder): this {
@@ -37,7 +37,7 @@ export class Holders extends Map<string, Holder> {
     return wasThere;
   }
 
-  /** Makes the lease of `owner`, who is a holder, end then. */
+  /** Sets the end of the lease of `owner`, who must be a holder. */
   setEnd(owner: string, expiresAt: number): void {
     this.set(owner, { ...this.get(owner)!, expiresAt });
   }
@@ -49,7 +49,7 @@ export class Holders extends Map<string, Holder> {
     return this.has(to);
   }
 
-  /** Drops those whose lease is over. */
+  /** Removes the holders whose leases have expired. */
   expire(now: number): void {
     if (now < this.#safeUntil) return;
     for (const [owner, { expiresAt }] of this) {
@@ -68,7 +68,7 @@ export class Holders extends Map<string, Holder> {
     return this.#ends = { first, last };
   }
 
-  /** Whether one holds it who shares with nobody. */
+  /** Whether the lock has an exclusive holder. */
   get isExclusive(): boolean {
     return this.size === 1 && permitsOf([...this.keys()][0]) === 0;
   }

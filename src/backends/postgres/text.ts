@@ -1,20 +1,20 @@
 /** Encodes the keys, labels and values of users for PostgreSQL, and decodes them again. */
 
-/** PostgreSQL has no character 0 in its texts. */
+/** Escapes backslashes and the NUL character, which PostgreSQL can't store in a text. */
 export function encode(text: string): string {
   return /[\\\0]/.test(text)
     ? text.replaceAll("\\", "\\\\").replaceAll("\0", "\\0")
     : text;
 }
 
-/** The text that was encoded. */
+/** Reverses `encode()`. */
 export function decode(text: string): string {
   return text.includes("\\")
     ? text.replace(/\\([\\0])/g, (_, sign) => sign === "0" ? "\0" : "\\")
     : text;
 }
 
-/** The same JSON for a database with any encoding, at up to three times the size. */
+/** Rewrites JSON in ASCII, which fits any database encoding. That can triple its size. */
 export function inAscii(json: string): string {
   return json.replace(
     /[\u0080-\uffff]/g,
@@ -24,11 +24,11 @@ export function inAscii(json: string): string {
 
 const DIGITS = "0123456789abcdef";
 
-/** A literal that no setting of the server, and no client, reads in another way. */
+/** Returns SQL for `text` that means the same with every client and every server setting. */
 export function literal(text: string): string {
   if (/^[\w.:@#&*/-]*$/.test(text)) return `'${text}'`;
   const bytes = new TextEncoder().encode(text);
-  // Without a string for each byte: a result of `once()` may have megabytes.
+  // Avoid a string for each byte, because a result of `once()` may have megabytes.
   const digits = new Uint8Array(2 * bytes.length);
   for (let i = 0; i < bytes.length; i++) {
     digits[2 * i] = DIGITS.charCodeAt(bytes[i] >> 4);
@@ -38,5 +38,5 @@ export function literal(text: string): string {
   return `convert_from(decode('${hex}', 'hex'), 'UTF8')`;
 }
 
-/** Begins each query, or Pgpool-II would send those that only read to a standby. */
+/** Starts each query. Without the comment, Pgpool-II would send reading queries to a standby. */
 export const SELECT = "/*NO LOAD BALANCE*/SELECT";

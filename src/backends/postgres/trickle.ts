@@ -6,47 +6,50 @@
 import type { Registry } from "../../core/hold/registry.ts";
 import { systemClock, within } from "../../core/util/clock.ts";
 
-/** How many may be under way. Withdrawals for one key take about a millisecond each. */
-const MOST = 100;
-/** The same while no lock is held. New calls have to get through within their time limit. */
-const MOST_IF_IDLE = 1_000;
-/** After how long one makes room without an answer, as its connection may be dead. */
-const SILENT_MS = 1_000;
+/** The limit on statements in progress. Withdrawals for one key take about a millisecond each. */
+const LIMIT = 100;
+/** The limit while no lock is held. New calls must still get through before they time out. */
+const IDLE_LIMIT = 1_000;
+/** A statement stops counting after this long without a reply. Its connection may be dead. */
+const TIMEOUT_MS = 1_000;
 
-/** The background statements of one client, which are sent in their order. */
+/** Sends the background statements of one client in order. */
 export class Trickle {
   readonly #registry: Pick<Registry, "holdsAny" | "isClosed">;
   readonly #waiting: (() => void)[] = [];
-  #underWay = 0;
+  #inProgress = 0;
 
   constructor(registry: Pick<Registry, "holdsAny" | "isClosed">) {
     this.#registry = registry;
   }
 
-  /** The result of `statement`, which is called at once if there is room. */
+  /** Calls `statement` as soon as the limit allows, and returns its result. */
   send<T>(statement: () => Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       const send = () => statement().then(resolve, reject);
       const makeRoom = () => {
-        this.#underWay--;
+        this.#inProgress--;
         this.#sendNext();
       };
       this.#waiting.push(() => {
-        this.#underWay++;
-        within(systemClock, SILENT_MS, send).then(makeRoom, makeRoom);
+        this.#inProgress++;
+        within(systemClock, TIMEOUT_MS, send).then(makeRoom, makeRoom);
       });
       this.#sendNext();
     });
   }
 
-  /** A client that is about to be closed finishes only what it was given by then. */
+  /**
+   * Whether to send all waiting statements now. After `close()`, their number doesn't matter,
+   * because a client that is closing only finishes the statements that it already has.
+   */
   get #maySendAll(): boolean {
-    const isFew = this.#underWay + this.#waiting.length <= MOST_IF_IDLE;
+    const isFew = this.#inProgress + this.#waiting.length <= IDLE_LIMIT;
     return (isFew || this.#registry.isClosed) && !this.#registry.holdsAny();
   }
 
   #sendNext(): void {
-    const room = this.#maySendAll ? Infinity : MOST - this.#underWay;
+    const room = this.#maySendAll ? Infinity : LIMIT - this.#inProgress;
     for (const send of this.#waiting.splice(0, room)) send();
   }
 }

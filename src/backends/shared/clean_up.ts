@@ -13,7 +13,7 @@ import { systemClock, whenLate, within } from "../../core/util/clock.ts";
 const FIRST_PAUSE_MS = 10;
 const LAST_PAUSE_MS = 200;
 /** A try counts as failed after this long without a reply. A later success still counts. */
-const SILENT_MS = 1_000;
+const TIMEOUT_MS = 1_000;
 
 /** One clean-up in progress. */
 interface CleanUp {
@@ -23,7 +23,7 @@ interface CleanUp {
   /** When an expiry makes the clean-up unnecessary. */
   readonly until: number;
   /** Resolves when all tries so far have succeeded or failed. */
-  answered: Promise<void> | undefined;
+  settled: Promise<void> | undefined;
 }
 
 /** Runs the clean-ups of one client. */
@@ -60,7 +60,7 @@ export class CleanUps {
     const earlier = this.#open.get(name);
     if (earlier !== undefined) this.#failed.delete(earlier);
     const until = systemClock.now() + forMs;
-    const cleanUp = { name, send, until, answered: undefined };
+    const cleanUp = { name, send, until, settled: undefined };
     this.#open.set(name, cleanUp);
     await this.#try(cleanUp);
   }
@@ -72,7 +72,7 @@ export class CleanUps {
   cancel(name: string): Promise<void> | undefined {
     const cleanUp = this.#open.get(name);
     if (cleanUp !== undefined) this.#end(cleanUp);
-    return cleanUp?.answered;
+    return cleanUp?.settled;
   }
 
   /**
@@ -102,11 +102,11 @@ export class CleanUps {
    * Makes one try, and returns whether it succeeded. A failed clean-up is queued for another turn.
    */
   async #try(cleanUp: CleanUp): Promise<boolean> {
-    const earlier = cleanUp.answered;
+    const earlier = cleanUp.settled;
     const sent = cleanUp.send().then(() => this.#end(cleanUp));
-    cleanUp.answered = sent.then(() => earlier, () => earlier);
+    cleanUp.settled = sent.then(() => earlier, () => earlier);
     try {
-      await within(systemClock, SILENT_MS, () => sent);
+      await within(systemClock, TIMEOUT_MS, () => sent);
       return true;
     } catch {
       this.#failed.delete(cleanUp);
@@ -121,7 +121,7 @@ export class CleanUps {
     this.#isTakingTurns = true;
     let pauseMs = FIRST_PAUSE_MS;
     while (this.#failed.size > 0) {
-      await new Promise<void>((go) => systemClock.setTimer(go, pauseMs));
+      await new Promise<void>((wake) => systemClock.setTimer(wake, pauseMs));
       pauseMs = Math.min(2 * pauseMs, LAST_PAUSE_MS);
       this.#giveUpExpired();
       const [next] = this.#failed;
@@ -142,7 +142,7 @@ export class CleanUps {
     for (const cleanUp of this.#failed) {
       if (now < cleanUp.until) continue;
       this.#failed.delete(cleanUp);
-      void cleanUp.answered!.then(() => this.#end(cleanUp));
+      void cleanUp.settled!.then(() => this.#end(cleanUp));
     }
   }
 

@@ -55,7 +55,7 @@ export class Subscription {
   readonly #hasStar: boolean;
   readonly #watch: SubscriptionWatch;
   #listener: QueueListener | undefined;
-  #drawnName: string | undefined;
+  #generatedName: string | undefined;
   #state: "closed" | "connecting" | "subscribed" | "disconnected" = "closed";
   #givenUpAt = -Infinity;
   #disconnectedAt = -Infinity;
@@ -92,7 +92,7 @@ export class Subscription {
    * random numbers are not available, for example outside a request in a Cloudflare Worker.
    */
   get #name(): string {
-    return this.#drawnName ??= generateOwner().slice(0, INBOX_LENGTH) +
+    return this.#generatedName ??= generateOwner().slice(0, INBOX_LENGTH) +
       (this.#hasStar ? "*" : "");
   }
 
@@ -103,10 +103,10 @@ export class Subscription {
 
   /** The name under which the server notifies this process, or `undefined` if it can't. */
   get inbox(): string | undefined {
-    const isAway = this.#adapter.listen === undefined ||
+    const isUnreachable = this.#adapter.listen === undefined ||
       this.#state === "disconnected" ||
       this.#state === "closed" && this.#isGivenUp;
-    return isAway ? undefined : this.#name;
+    return isUnreachable ? undefined : this.#name;
   }
 
   /** Whether the subscription is active. */
@@ -190,10 +190,10 @@ export class Subscription {
    */
   check(
     requests: readonly QueueRequest[],
-    answers: readonly (QueueGrant | QueuePosition)[],
+    replies: readonly (QueueGrant | QueuePosition)[],
     round: number = this.round,
   ): void {
-    this.#watch.check(requests, answers, round);
+    this.#watch.check(requests, replies, round);
     if (this.#state !== "disconnected") return;
     // Some client versions stop reconnecting without reporting it.
     const now = systemClock.now();
@@ -252,7 +252,7 @@ export class Subscription {
       };
     const listener: Listener = {
       onMessage: ifCurrent((message) => this.#receive(message)),
-      onReady: ifCurrent(() => this.#isReady()),
+      onReady: ifCurrent(() => this.#onReady()),
       onFail: ifCurrent((reason) => this.giveUp(reason)),
       onCut: ifCurrent((refusal) => {
         this.#watch.onCut();
@@ -284,7 +284,7 @@ export class Subscription {
     }
   }
 
-  #isReady(): void {
+  #onReady(): void {
     this.#endSteps();
     if (this.#isFlapping()) return this.#onReconnected();
     const isFirst = this.#state === "connecting";

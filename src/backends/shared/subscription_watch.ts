@@ -57,22 +57,22 @@ export class SubscriptionWatch {
   /** Checks the replies to requests that were sent during `round`. */
   check(
     requests: readonly QueueRequest[],
-    answers: readonly (QueueGrant | QueuePosition)[],
+    replies: readonly (QueueGrant | QueuePosition)[],
     round: number,
   ): void {
     let wasDropped = false;
-    for (let i = 0; i < answers.length; i++) {
-      const answer = answers[i];
+    for (let i = 0; i < replies.length; i++) {
+      const reply = replies[i];
       const { owner, replaces, ticket } = requests[i];
       // A request that is new to the server can't have been dropped or notified.
       const isNew = ticket === undefined || replaces !== undefined;
-      if (!answer.granted) {
+      if (!reply.granted) {
         // A poll that arrives after its owner has held and released the lock also finds its request
         // gone.
-        if (answer.wasDropped) {
+        if (reply.wasDropped) {
           wasDropped ||= !isNew && !this.#knows(owner);
         }
-      } else if (isNew || !answer.wasOurs) this.onGrant(owner);
+      } else if (isNew || !reply.wasOurs) this.onGrant(owner);
       else if (!this.#knows(owner)) this.#expect(owner);
     }
     // Commands that were in flight together report the same drop, so count it only once.

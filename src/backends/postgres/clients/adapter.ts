@@ -13,16 +13,16 @@ export interface PostgresAdapter {
   run(sql: string): Promise<string | null | undefined>;
   /** How many statements the client can run concurrently. Without it, no calls are combined. */
   readonly poolSize?: number | undefined;
-  /** Listens on a channel by a connection of its own. Absent if the client can't. */
+  /** Listens on a channel, on a separate connection. Absent if the client can't listen. */
   listen?(channel: string, listener: Listener): () => void;
   /**
-   * Whether others can't see that it listens. For that, the session that listens has to
-   * hold an advisory lock.
+   * Whether other sessions can't see that the client listens. They can only see that if the
+   * listening session holds an advisory lock.
    */
   readonly isUnseen?: boolean | undefined;
-  /** Whether its clock is too coarse for a statement to tell that it is in a transaction. */
+  /** Whether the server's clock is too coarse for a statement to detect a transaction. */
   readonly hasCoarseClock?: boolean | undefined;
-  /** Whether the server had let in the connection that failed with `error`, if that is known. */
+  /** Whether the connection that failed with `error` had logged in, if that is known. */
   isAfterLogin?(error: unknown): boolean;
   /** Whether the client was closed. */
   isClosed?(): boolean;
@@ -41,26 +41,26 @@ export function poolSizeOf(pool: object): number {
   return Number((pool as { options?: { max?: unknown } }).options?.max) || 10;
 }
 
-/** One row of an answer. */
+/** One row of a result. */
 type Row = Readonly<Record<string, string | null>>;
 
-/** The answer to one statement: an object with the rows, or the rows. */
+/** The result of one statement. Some clients return the rows, and others wrap them in an object. */
 type Result = { readonly rows: readonly Row[] } | readonly Row[];
 
-/** The one value in the answer to a statement. Not by its name: some clients change that. */
+/** Returns the only value in a result. It ignores the column's name, which some clients change. */
 export function valueOf(result: unknown): string | null {
-  const answer = result as Result;
-  const [row = {}] = "rows" in answer ? answer.rows : answer;
+  const reply = result as Result;
+  const [row = {}] = "rows" in reply ? reply.rows : reply;
   return Object.values(row)[0] ?? null;
 }
 
-/** The same of the last of several statements. */
+/** Returns the only value in the result of the last of several statements. */
 export function lastOf(results: unknown): string | null {
-  // Clients give a list of results, or the result itself if there was one statement.
+  // Clients return a list of results, or the result itself if there was one statement.
   const last = Array.isArray(results) ? results.at(-1) : undefined;
   const isList = Array.isArray(last) || last?.rows !== undefined;
   return valueOf(isList ? last : results);
 }
 
-/** For rejections that nobody waits for. */
+/** Ignores a rejection or an event that nobody waits for. */
 export function ignore(): void {}

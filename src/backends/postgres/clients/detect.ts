@@ -22,7 +22,7 @@ export function adapterOf(client: PostgresClient): PostgresAdapter {
   const all = Object(client) as Record<string, unknown>;
   const has = (...names: string[]) =>
     names.every((name) => typeof all[name] === "function");
-  // What is locked in a transaction is unknown to others until that ends.
+  // Other sessions wouldn't see a lock that is acquired in a transaction until it commits.
   const isSingle = has("savepoint") || has("release") || has("rollback");
   if (!isSingle) {
     if (has("beginDistributed")) checkBun(globalThis);
@@ -47,8 +47,8 @@ export function adapterOf(client: PostgresClient): PostgresAdapter {
 }
 
 /**
- * Refuses `Bun.sql` before 1.4. Under load it gives statements the answers to others, and sends
- * them in the transactions of others: either way, two hold a lock.
+ * Refuses `Bun.sql` before 1.4. Under load, it mixes up the replies to statements, and sends
+ * statements in the transactions of other callers. Either fault can give a lock to two holders.
  */
 export function checkBun(global: object): void {
   const { version = "" } = (global as { Bun?: { version?: string } }).Bun ?? {};
@@ -61,7 +61,8 @@ export function checkBun(global: object): void {
 
 /**
  * Refuses postgres.js before 3.4.8. It resolves a statement before its commit, so a crash or a
- * failover can undo a grant. It does not tell its version, but `sslnegotiation` came with 3.4.8.
+ * failover can undo a grant. The client doesn't expose its version, so we look for the option
+ * `sslnegotiation`, which 3.4.8 introduced.
  */
 function checkPostgresJs(options: object): void {
   if (!("max_pipeline" in options) || "sslnegotiation" in options) return;

@@ -24,7 +24,7 @@ export interface PgPool {
   readonly totalCount: number;
 }
 
-/** What is not in all type declarations, or differs between versions. */
+/** The members of a pool that some type declarations lack, or that differ between versions. */
 interface Internals extends Omit<PgPool, "connect"> {
   connect(
     callback: (error: unknown, client: Pooled) => void,
@@ -38,13 +38,13 @@ interface Internals extends Omit<PgPool, "connect"> {
 }
 
 interface Client {
-  /** Known once it has logged in. */
+  /** The process ID of the session, which is set once the client has logged in. */
   readonly processID?: number;
   readonly connection?: { readonly stream?: { destroy?(): void } };
   connect(): Promise<unknown>;
   query(sql: string): Promise<{ rows: { is_direct: boolean }[] }[]>;
   end(): Promise<void>;
-  /** Has it not keep the process alive. */
+  /** Stops the connection from keeping the process alive. */
   unref?(): void;
   on(event: string, callback: (event: { payload: string }) => void): unknown;
 }
@@ -62,16 +62,17 @@ interface Pooled extends Events<unknown> {
   release(isBroken: boolean): void;
 }
 
-/** What the server says after a statement if no transaction is open. */
+/** The status that the server reports after a statement if no transaction is open. */
 const IDLE = "I";
 /** The SQLSTATE for a statement that must not be in a transaction. */
 const IN_TRANSACTION = "25001";
 
 /**
- * Subscribes, unless there is a pooler between client and server: LISTEN and the advisory
- * lock would stay behind on a connection of others. That lock shows that the process is
- * there. If its machine loses power, the server notices that within 11 seconds. Not all
- * versions have all of these settings.
+ * The SQL that listens on a channel, and holds an advisory lock to show that this process is alive.
+ * It does nothing behind a pooler, where both would stay on a connection that others use.
+ *
+ * With these settings, the server notices within 11 seconds if our machine loses power. The join
+ * skips the settings that the server's version doesn't have.
  */
 const listenTo = (channel: string, pid: number) => `
 DO $$ BEGIN
@@ -85,12 +86,12 @@ DO $$ BEGIN
   END IF;
 END $$`;
 
-/** The errors of statements, unlike those of connections that could not be opened. */
+/** The errors of statements, as opposed to those of connections that could not be opened. */
 const afterLogin = new WeakSet<object>();
 
 /** When we sent the statement that a connection is running. */
 const sentAt = new WeakMap<object, number>();
-/** After how long without a reply the server is to blame for a busy connection. */
+/** If a statement has no reply after this long, we blame the server rather than the pool. */
 const SLOW_MS = 500;
 
 /** Creates the adapter for a `Pool` of `pg`. */
@@ -104,7 +105,7 @@ export function pgPool(client: PgPool): PostgresAdapter {
     isClosed: () => isClosed(pool),
     describeTimeout: (when) =>
       isExhausted(pool) ? noFreeConnection(when) : undefined,
-    // A wrapper may not show how to open a connection.
+    // A wrapper around a pool may not expose the class that opens a connection.
     ..."Client" in client && {
       listen: (channel, listener) =>
         keepListening({
@@ -117,10 +118,10 @@ export function pgPool(client: PgPool): PostgresAdapter {
 }
 
 /**
- * As `pool.query()`, but sure to be committed. An application may have given a connection back
- * in the middle of a transaction, as after a ROLLBACK that timed out. A lock that was granted
- * in there would be gone with the next ROLLBACK. So such a connection is closed, which undoes
- * the statement.
+ * Works like `pool.query()`, but only resolves if the statement was committed. An application may
+ * have returned a connection to the pool in the middle of a transaction, for example after a
+ * ROLLBACK timed out. The next ROLLBACK would undo a grant in that transaction. So we close such a
+ * connection, which undoes the statement, and reject.
  */
 function query(
   pool: Internals,
@@ -128,17 +129,17 @@ function query(
   values?: unknown[],
 ): Promise<unknown> {
   return new Promise((resolve, reject) => {
-    let answer: Promise<unknown> | undefined;
+    let reply: Promise<unknown> | undefined;
     const send = (client: Pooled) =>
-      resolve(answer ??= queryBy(client, sql, values));
-    // By a callback: until a promise is taken up, nobody would listen for an error. A wrapper
-    // of a pool may take none.
+      resolve(reply ??= queryOn(client, sql, values));
+    // Use a callback, because with a promise the connection would briefly have no error listener.
+    // A wrapper around a pool may ignore the callback and return a promise.
     pool.connect((error, client) => error ? reject(error) : send(client))
       ?.then((client) => client && send(client), reject);
   });
 }
 
-async function queryBy(
+async function queryOn(
   client: Pooled,
   sql: string,
   values: unknown[] | undefined,
@@ -147,14 +148,14 @@ async function queryBy(
   const onReady = (message: { status: string }) =>
     void (status = message.status);
   client.connection?.on("readyForQuery", onReady);
-  // Without a listener the process would crash. The statement is rejected, too.
+  // Without a listener, an error would crash the process. It also rejects the statement.
   client.on("error", ignore);
-  let isSound = false;
+  let isReusable = false;
   sentAt.set(client, systemClock.now());
   try {
     const result = await client.query(sql, values);
-    isSound = status === IDLE;
-    if (isSound) return result;
+    isReusable = status === IDLE;
+    if (isReusable) return result;
     const error = new Error("The connection was in a transaction");
     throw Object.assign(error, { code: IN_TRANSACTION });
   } catch (error) {
@@ -163,7 +164,7 @@ async function queryBy(
   } finally {
     sentAt.delete(client);
     client.connection?.off("readyForQuery", onReady);
-    client.release(!isSound);
+    client.release(!isReusable);
     client.off("error", ignore);
   }
 }
@@ -184,12 +185,12 @@ function isClosed({ ending, ended }: Internals): boolean {
   return Boolean(ending || ended);
 }
 
-/** The number of the advisory lock for a channel: the 16 hexadecimal digits at its end. */
+/** Returns the number of a channel's advisory lock, from the last 16 hex digits of its name. */
 function numberOf(channel: string): string {
   return BigInt.asIntN(64, BigInt(`0x${channel.slice(-16)}`)).toString();
 }
 
-/** Listens by a new connection. Returns a function that closes it. */
+/** Listens on a new connection. Returns a function that closes it. */
 function listenAt(
   pool: Internals,
   channel: string,
@@ -215,13 +216,13 @@ function listenAt(
     }
   };
   listen().catch((error) => {
-    // After a fatal error, and without one, the connection is lost.
+    // Only an ordinary error from the server leaves the connection open.
     if (Object(error).severity === "ERROR") on.onFail(error);
     else cut(error);
   });
   return () => {
     client.end().catch(ignore);
-    // Before its login it keeps the process alive, until the server has hung up, too.
+    // Before the login, the socket would keep the process alive until the server closes its end.
     if (!client.processID) client.connection?.stream?.destroy?.();
   };
 }

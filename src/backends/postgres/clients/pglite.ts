@@ -24,7 +24,7 @@ export function pgLite(client: PgLite): PostgresAdapter {
     run: async (sql) => lastOf(await client.exec(sql)),
     isClosed: () => client.closed,
     hasCoarseClock: true,
-    // The only session there is can't hold a lock against itself.
+    // PGlite has only one session, and an advisory lock never blocks its own session.
     isUnseen: true,
     listen: (channel, listener) => {
       const listening = client.listen(`"${channel}"`, listener.onMessage);
