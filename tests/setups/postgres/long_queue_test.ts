@@ -36,9 +36,9 @@ after(async () => {
 
 /** The answers of a function that takes several requests. */
 async function call(name: string, argument: object) {
-  const text = `SELECT dreamer_lock.${name}($1)::jsonb AS answers`;
+  const text = `SELECT dreamer_lock.${name}($1)::jsonb AS replies`;
   const { rows } = await client.query(text, [JSON.stringify(argument)]);
-  return Object.values<Record<string, number>>(rows[0].answers);
+  return Object.values<Record<string, number>>(rows[0].replies);
 }
 
 /** By how much `work` raises a counter of `table`. */
@@ -68,8 +68,8 @@ const requestOf = (key: string, permits: number) => (
 /** Enqueues new requests, and returns them as they are repeated. */
 async function enqueue(key: string, permits: number[]) {
   const requests = permits.map((each) => requestOf(key, each));
-  const answers = await call("enqueue", requests);
-  return requests.map((it, i) => ({ ...it, ticket: answers[i].ticket }));
+  const replies = await call("enqueue", requests);
+  return requests.map((it, i) => ({ ...it, ticket: replies[i].ticket }));
 }
 
 test("waiters that poll together don't each count from the head of the queue", async () => {
@@ -79,9 +79,9 @@ test("waiters that poll together don't each count from the head of the queue", a
     waiting = await enqueue("queue", Array(MANY).fill(2));
   });
   const repeating = await count("idx_tup_fetch", "queue", async () => {
-    const answers = await call("enqueue", waiting.toReversed());
+    const replies = await call("enqueue", waiting.toReversed());
     assertEquals(
-      answers.map(({ position }) => position),
+      replies.map(({ position }) => position),
       waiting.map((_, i) => MANY - i),
     );
   });
@@ -100,22 +100,22 @@ test("waiters that poll together are told what each would be told alone", async 
   const drop =
     "WITH gone AS (DELETE FROM dreamer_lock.queue WHERE owner = $1) " +
     "UPDATE dreamer_lock.locks SET waiting = waiting - 1 WHERE id = 'mixed'";
-  const ask = async (batches: object[][]) => {
+  const poll = async (batches: object[][]) => {
     await client.query(drop, [all[7].owner]);
     await client.query("UPDATE dreamer_lock.queue SET asked = asked - 1000");
-    const answers = [];
-    for (const batch of batches) answers.push(...await call("enqueue", batch));
-    return answers.map(({ ticket, position, wasDropped, retryAfterMs }) => (
+    const replies = [];
+    for (const batch of batches) replies.push(...await call("enqueue", batch));
+    return replies.map(({ ticket, position, wasDropped, retryAfterMs }) => (
       { ticket, position, wasDropped, isLong: retryAfterMs > 60_000 }
     ));
   };
-  const alone = await ask(ours.map((each) => [each]));
+  const alone = await poll(ours.map((each) => [each]));
   const { rows: [{ since }] } = await client.query(
     "SELECT dreamer_lock.ms() AS since",
   );
-  assertEquals(await ask([ours]), alone);
-  const asked = "SELECT FROM dreamer_lock.queue WHERE asked >= $1";
-  assertEquals((await client.query(asked, [since])).rowCount, ours.length);
+  assertEquals(await poll([ours]), alone);
+  const polled = "SELECT FROM dreamer_lock.queue WHERE asked >= $1";
+  assertEquals((await client.query(polled, [since])).rowCount, ours.length);
 });
 
 test("holders that are renewed together have their row written once", async () => {

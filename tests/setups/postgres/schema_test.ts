@@ -147,9 +147,9 @@ test("an application needs USAGE on the schema, and nothing else", async () => {
   await assertRejects(() => app.query("SELECT * FROM dreamer_lock.locks"));
   for (const setting of ["role=lock", "log_statement=all"]) {
     const url = urlOf("app", name, `-c ${setting}`);
-    await using asking = await pgKind.open(url);
+    await using withSetting = await pgKind.open(url);
     await assertRejects(
-      () => lockAndRelease(asking),
+      () => lockAndRelease(withSetting),
       LockBackendError,
       "this user may not set a role or parameter",
     );

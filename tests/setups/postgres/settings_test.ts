@@ -209,8 +209,8 @@ test("a key that the encoding lacks fails its own call only", async () => {
       ...claimOf(key),
       fencing: false,
     }));
-    const answers = await queue!.enqueue(requests);
-    return answers.map((it) => it instanceof LockBackendError && it.key);
+    const replies = await queue!.enqueue(requests);
+    return replies.map((it) => it instanceof LockBackendError && it.key);
   };
   assertEquals(await keysOfErrors(), [false, "李", false]);
   await app.close();

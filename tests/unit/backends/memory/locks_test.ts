@@ -27,14 +27,14 @@ const keys = Array.from({ length: MANY }, (_, i) => `k${i}`);
 test("memory() looks at no other holder before a lease may be over", () => {
   const holders = new Holders();
   const first = { since: 0, expiresAt: 500 };
-  const looks = countReads(first, "expiresAt");
+  const reads = countReads(first, "expiresAt");
   holders.set("first", first);
   for (const [now, owner] of keys.entries()) {
     holders.expire(now);
     holders.set(owner, { since: now, expiresAt: 1_000 + now });
   }
   for (const _ of keys) assertEquals(holders.ends, { first: 500, last: 1_199 });
-  assertFew(looks);
+  assertFew(reads);
   holders.setEnd("k199", 300);
   holders.expire(300);
   assertEquals(holders.ends, { first: 500, last: 1_198 });
@@ -52,7 +52,7 @@ test("memory() finds a request without a look at the first", () => {
       since: 0,
     });
   }
-  const looks = countReads(requests.all[0], "owner");
+  const reads = countReads(requests.all[0], "owner");
   assertEquals(keys.map((owner) => requests.indexOf(owner)), [...keys.keys()]);
-  assertFew(looks);
+  assertFew(reads);
 });

@@ -22,10 +22,10 @@ testInFakeTime(
           return Promise.resolve("[]");
         }
         const isRelease = /release/.test(sql);
-        const answer = isRelease
+        const result = isRelease
           ? { verdict: "done", isHurried: true }
           : { granted: true };
-        return Promise.resolve(JSON.stringify(answer));
+        return Promise.resolve(JSON.stringify(result));
       },
       run: () => Promise.resolve(undefined),
     };
@@ -143,8 +143,8 @@ testInFakeTime(
     await until("a statement is under way", () => flushes.length === 1);
     await backend.release({ key: "last", owner: "o" });
     const ending = backend.discarded();
-    for (const answer of flushes) {
-      answer();
+    for (const finish of flushes) {
+      finish();
       await settle();
     }
     await ending;

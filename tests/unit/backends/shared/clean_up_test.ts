@@ -14,7 +14,7 @@ function away(count: number) {
   const tries = new Map<string, number>();
   const cleanUps = new CleanUps(() => false);
   const names = Array.from({ length: count }, (_, i) => `${i}`);
-  const owe = (name: string, forMs = 60_000) =>
+  const addCleanUp = (name: string, forMs = 60_000) =>
     cleanUps.add(name, forMs, () => {
       tries.set(name, (tries.get(name) ?? 0) + 1);
       most = Math.max(most, ++inOneGo);
@@ -34,7 +34,7 @@ function away(count: number) {
     cleanUps,
     names,
     tries,
-    owe,
+    addCleanUp,
     sum,
     busiest,
     back: () => isAway = false,
@@ -44,8 +44,8 @@ function away(count: number) {
 testInFakeTime(
   "a server that is down gets one clean-up at a time",
   async () => {
-    const { names, owe, sum, busiest, back, cleanUps } = away(50);
-    for (const name of names) owe(name);
+    const { names, addCleanUp, sum, busiest, back, cleanUps } = away(50);
+    for (const name of names) addCleanUp(name);
     assertEquals(busiest(), 50);
     await until("it was asked again", () => sum() >= 53);
     // Each in its turn, with a pause before the next.
@@ -56,8 +56,8 @@ testInFakeTime(
 );
 
 testInFakeTime("all clean-ups are sent as soon as one succeeds", async () => {
-  const { names, tries, owe, sum, busiest, back, cleanUps } = away(20);
-  for (const name of names) owe(name);
+  const { names, tries, addCleanUp, sum, busiest, back, cleanUps } = away(20);
+  for (const name of names) addCleanUp(name);
   await until("it was asked again", () => sum() > 20);
   busiest();
   back();
@@ -67,13 +67,13 @@ testInFakeTime("all clean-ups are sent as soon as one succeeds", async () => {
 });
 
 testInFakeTime("an expired clean-up is not retried", async () => {
-  const { cleanUps, owe, tries } = away(2);
-  owe("soon", 30);
-  owe("later");
+  const { cleanUps, addCleanUp, tries } = away(2);
+  addCleanUp("soon", 30);
+  addCleanUp("later");
   await until("the first is over", () => tries.get("later")! > 6);
-  const asked = tries.get("soon")!;
+  const triesBefore = tries.get("soon")!;
   await until("the other is asked for", () => tries.get("later")! > 8);
-  assertEquals(tries.get("soon"), asked);
+  assertEquals(tries.get("soon"), triesBefore);
   cleanUps.cancel("later");
   assert(cleanUps.isEmpty);
 });
@@ -101,24 +101,26 @@ testInFakeTime("clean-ups stop when the client is closed", async () => {
   });
   await until("it was asked again", () => tries > 1);
   isClosed = true;
-  const sofar = tries;
+  const triesBefore = tries;
   await until("it is let go of", () => cleanUps.isEmpty);
-  assertEquals(tries, sofar);
+  assertEquals(tries, triesBefore);
 });
 
 testInFakeTime(
   "a clean-up without a reply does not block the others",
   async () => {
-    const { cleanUps, owe, back, tries } = away(0);
-    let isSilent = false;
+    const { cleanUps, addCleanUp, back, tries } = away(0);
+    let isUnresponsive = false;
     cleanUps.add(
       "silent",
       60_000,
       () =>
-        isSilent ? new Promise(() => {}) : Promise.reject(new Error("away")),
+        isUnresponsive
+          ? new Promise(() => {})
+          : Promise.reject(new Error("away")),
     );
-    isSilent = true;
-    owe("other");
+    isUnresponsive = true;
+    addCleanUp("other");
     back();
     await until("the other is done", () => tries.get("other")! >= 2);
     cleanUps.cancel("silent");
@@ -130,40 +132,40 @@ testInFakeTime(
   async () => {
     const { cleanUps } = away(0);
     let times = 0;
-    let answer = () => {};
+    let reply = () => {};
     cleanUps.add("k", 60_000, () => {
       times++;
-      return new Promise<void>((go) => answer = go);
+      return new Promise<void>((resolve) => reply = resolve);
     });
-    const first = answer;
+    const first = reply;
     await until("it is made again", () => times === 2);
-    const calledOff = cleanUps.cancel("k");
+    const cancelled = cleanUps.cancel("k");
     let isSettled = false;
-    void calledOff!.then(() => isSettled = true);
-    answer();
+    void cancelled!.then(() => isSettled = true);
+    reply();
     await settle();
     assertEquals(isSettled, false, "the first may be done yet");
     first();
-    await calledOff;
+    await cancelled;
   },
 );
 
 testInFakeTime(
   "done() with a time limit does not wait for a server that is down",
   async () => {
-    const { owe, back, cleanUps } = away(0);
-    let isSilent = true;
+    const { addCleanUp, back, cleanUps } = away(0);
+    let isUnresponsive = true;
     cleanUps.add(
       "silent",
       60_000,
-      () => isSilent ? new Promise(() => {}) : Promise.resolve(),
+      () => isUnresponsive ? new Promise(() => {}) : Promise.resolve(),
     );
     await cleanUps.done(1);
-    owe("k");
+    addCleanUp("k");
     await settle();
     // It is known to be away, so there is nothing to wait for.
     await cleanUps.done(2 ** 30);
-    isSilent = false;
+    isUnresponsive = false;
     back();
     await cleanUps.done();
     assert(cleanUps.isEmpty);
@@ -173,8 +175,9 @@ testInFakeTime(
 test("a clean-up continues however many connections of a pool are unresponsive", async () => {
   using clock = installFakeTime();
   const cleanUps = new CleanUps(() => false);
-  let silent = 5;
-  const attempt = () => new Promise<void>((go) => silent-- > 0 || go());
+  let unresponsive = 5;
+  const attempt = () =>
+    new Promise<void>((resolve) => unresponsive-- > 0 || resolve());
   cleanUps.add("k", 600_000, attempt);
   await clock.tickAsync(40_000);
   assert(cleanUps.isEmpty);
@@ -191,7 +194,7 @@ test("few clean-ups are sent twice while they wait in a busy client", async () =
       sent.push(nth);
       busyUntil = Math.max(busyUntil, performance.now()) + 100;
       const ms = busyUntil - performance.now();
-      return new Promise((go) => isLost || setTimeout(go, ms));
+      return new Promise((resolve) => isLost || setTimeout(resolve, ms));
     });
   }
   await clock.tickAsync(12_000);

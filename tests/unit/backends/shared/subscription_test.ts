@@ -23,7 +23,7 @@ function queueOf(port: RedisAdapter): RedisQueue {
 }
 
 /** A port that subscribes when it is told to, and what was asked of it. */
-function listening(answer = "") {
+function listening(reply = "") {
   const it = {
     listener: undefined as Listener | undefined,
     channels: [] as string[],
@@ -31,7 +31,7 @@ function listening(answer = "") {
   };
   const port: RedisAdapter = {
     setIfAbsent: () => Promise.reject(new Error("not asked for")),
-    eval: () => Promise.resolve([answer]),
+    eval: () => Promise.resolve([reply]),
     listen(channel, listener) {
       it.channels.push(channel);
       it.listener = listener;
@@ -42,21 +42,21 @@ function listening(answer = "") {
 }
 
 /** A listener that notes what it is told. */
-function noting(told: string[]): QueueListener {
+function recording(events: string[]): QueueListener {
   return {
-    onNotified: () => told.push("notified"),
-    onForceReleased: () => told.push("force-released"),
-    onResync: () => told.push("resync"),
-    onDisconnected: () => told.push("disconnected"),
-    onClosed: () => told.push("closed"),
+    onNotified: () => events.push("notified"),
+    onForceReleased: () => events.push("force-released"),
+    onResync: () => events.push("resync"),
+    onDisconnected: () => events.push("disconnected"),
+    onClosed: () => events.push("closed"),
   };
 }
 
 /** One that is subscribed, and what its listener was told. */
 async function subscribed(isCluster = false) {
   const { it, port } = listening();
-  const told: string[] = [];
-  const listener = noting(told);
+  const events: string[] = [];
+  const listener = recording(events);
   const subscription = new Subscription(
     { ...port, isCluster },
     () => ({ type: "resync" }),
@@ -65,21 +65,21 @@ async function subscribed(isCluster = false) {
   it.listener!.onReady();
   await opening;
   assert(subscription.isSubscribed && subscription.inbox !== undefined);
-  return { it, subscription, told, listener };
+  return { it, subscription, events, listener };
 }
 
 testInFakeTime(
   "a process that is disconnected for long can't be notified until it is back",
   async () => {
-    const { it, subscription, told } = await subscribed();
+    const { it, subscription, events } = await subscribed();
     const { inbox } = subscription;
     it.listener!.onCut();
     assertEquals(subscription.inbox, inbox, "most are back at once");
-    await until("it is told", () => told.length > 0);
-    assertEquals([subscription.inbox, told], [undefined, ["disconnected"]]);
+    await until("it is told", () => events.length > 0);
+    assertEquals([subscription.inbox, events], [undefined, ["disconnected"]]);
     it.listener!.onReady();
     assertEquals(subscription.inbox, inbox);
-    assertEquals(told, ["disconnected", "resync"]);
+    assertEquals(events, ["disconnected", "resync"]);
     subscription.unsubscribe();
   },
 );
@@ -87,15 +87,18 @@ testInFakeTime(
 testInFakeTime(
   "a process that reconnects quickly keeps its inbox, and repeats its requests",
   async () => {
-    const { it, subscription, told } = await subscribed();
+    const { it, subscription, events } = await subscribed();
     const { inbox } = subscription;
     it.listener!.onCut();
     it.listener!.onReady();
     // One that is cut off after it, and for long.
     const other = await subscribed();
     other.it.listener!.onCut();
-    await until("the other is told", () => other.told.includes("disconnected"));
-    assertEquals([subscription.inbox, told], [inbox, ["resync"]]);
+    await until(
+      "the other is told",
+      () => other.events.includes("disconnected"),
+    );
+    assertEquals([subscription.inbox, events], [inbox, ["resync"]]);
     subscription.unsubscribe();
     other.subscription.unsubscribe();
   },
@@ -104,18 +107,18 @@ testInFakeTime(
 testInFakeTime(
   "a process that is disconnected repeatedly polls meanwhile",
   async () => {
-    const { it, subscription, told } = await subscribed();
+    const { it, subscription, events } = await subscribed();
     // Each time it is connected, but not subscribed yet.
     const cutting = setInterval(() => it.listener!.onCut(), 20);
-    await until("it is told", () => told.length > 0);
+    await until("it is told", () => events.length > 0);
     clearInterval(cutting);
-    assertEquals([subscription.inbox, told], [undefined, ["disconnected"]]);
+    assertEquals([subscription.inbox, events], [undefined, ["disconnected"]]);
     subscription.unsubscribe();
   },
 );
 
 test("a process whose connection keeps breaking polls until it is stable", async () => {
-  const { it, subscription, told } = await subscribed();
+  const { it, subscription, events } = await subscribed();
   const { inbox } = subscription;
   const clock = installFakeTime();
   try {
@@ -126,13 +129,13 @@ test("a process whose connection keeps breaking polls until it is stable", async
       clock.tick(500);
       subscription.check([], []);
     }
-    assertEquals(told.splice(0), ["disconnected", "resync", "disconnected"]);
+    assertEquals(events.splice(0), ["disconnected", "resync", "disconnected"]);
     assertEquals([subscription.inbox, it.channels.length], [undefined, 1]);
     clock.tick(5_000);
     subscription.check([], []);
     assertEquals(it.channels.length, 2);
     it.listener!.onReady();
-    assertEquals([subscription.inbox, told], [inbox, ["resync"]]);
+    assertEquals([subscription.inbox, events], [inbox, ["resync"]]);
   } finally {
     subscription.unsubscribe();
     clock.uninstall();
@@ -142,28 +145,28 @@ test("a process whose connection keeps breaking polls until it is stable", async
 testInFakeTime(
   "a forbidden subscription is closed, and not retried immediately",
   async () => {
-    const { it, subscription, told, listener } = await subscribed();
+    const { it, subscription, events, listener } = await subscribed();
     it.listener!.onFail(new Error("NOPERM"));
     assertEquals([subscription.inbox, it.closed], [undefined, 1]);
-    assertEquals(told, ["disconnected"]);
+    assertEquals(events, ["disconnected"]);
     await subscription.subscribe(listener);
     assertEquals(it.channels.length, 1);
   },
 );
 
 testInFakeTime("a client that can't subscribe says so", async () => {
-  const told: string[] = [];
+  const events: string[] = [];
   const { port } = listening();
   delete port.listen;
   const subscription = new Subscription(port, () => undefined);
-  await subscription.subscribe(noting(told));
-  assertEquals([subscription.inbox, told], [undefined, ["disconnected"]]);
+  await subscription.subscribe(recording(events));
+  assertEquals([subscription.inbox, events], [undefined, ["disconnected"]]);
 });
 
 testInFakeTime(
   "renew() opens a new connection on the same channel",
   async () => {
-    const { it, subscription, told } = await subscribed();
+    const { it, subscription, events } = await subscribed();
     const former = it.listener!;
     subscription.renew();
     assertEquals([it.closed, it.channels.length], [1, 2]);
@@ -171,7 +174,7 @@ testInFakeTime(
     // Of the former nothing counts any more.
     former.onMessage("late");
     it.listener!.onReady();
-    assertEquals(told, ["resync"]);
+    assertEquals(events, ["resync"]);
     subscription.unsubscribe();
     assertEquals(it.closed, 2);
   },
@@ -183,8 +186,8 @@ testInFakeTime(
     // Each time it was in the queue no more, as nobody heard its notification.
     const { it, port } = listening("0 30000 1 0 5 1 2");
     const queue = queueOf(port);
-    const told: string[] = [];
-    const opening = queue.subscribe(noting(told));
+    const events: string[] = [];
+    const opening = queue.subscribe(recording(events));
     it.listener!.onReady();
     await opening;
     const request = {
@@ -193,15 +196,15 @@ testInFakeTime(
       ttlMs: 1_000,
       ticket: 5,
     };
-    const ask = () => queue.enqueue([{ ...request, fencing: false }]);
-    await ask();
+    const poll = () => queue.enqueue([{ ...request, fencing: false }]);
+    await poll();
     assertEquals(it.channels.length, 1, "as after any cut");
-    await ask();
+    await poll();
     assertEquals(it.channels.length, 2);
     it.listener!.onReady();
-    await ask();
-    await ask();
-    assertEquals(told, ["resync", "disconnected"]);
+    await poll();
+    await poll();
+    assertEquals(events, ["resync", "disconnected"]);
     assertEquals(queue.inbox, undefined);
   },
 );
@@ -215,11 +218,11 @@ testInFakeTime(
     const queue = queueOf(port);
     const notified: string[] = [];
     const opening = queue.subscribe({
-      ...{ onForceReleased() {}, onClosed() {}, onResync() {} },
-      ...{
-        onDisconnected() {},
-        onNotified: ({ owner }) => notified.push(owner),
-      },
+      onForceReleased() {},
+      onClosed() {},
+      onResync() {},
+      onDisconnected() {},
+      onNotified: ({ owner }) => notified.push(owner),
     });
     const { onReady, onMessage } = it.listener!;
     onReady();
@@ -246,12 +249,15 @@ testInFakeTime(
 );
 
 /** A queue that is subscribed, on a server that always answers the same. */
-async function queueAnswering(answer: string) {
-  const { it, port } = listening(answer);
+async function queueReplying(reply: string) {
+  const { it, port } = listening(reply);
   const queue = queueOf(port);
   const opening = queue.subscribe({
-    ...{ onNotified() {}, onForceReleased() {}, onClosed() {} },
-    ...{ onResync() {}, onDisconnected() {} },
+    onNotified() {},
+    onForceReleased() {},
+    onClosed() {},
+    onResync() {},
+    onDisconnected() {},
   });
   it.listener!.onReady();
   await opening;
@@ -261,7 +267,7 @@ async function queueAnswering(answer: string) {
 testInFakeTime(
   "a process that is disconnected repeatedly is still notified",
   async () => {
-    const { it, queue } = await queueAnswering("0 30000 1 0 5 1 2");
+    const { it, queue } = await queueReplying("0 30000 1 0 5 1 2");
     const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
     for (let cuts = 0; cuts < 6; cuts++) {
       it.listener!.onCut();
@@ -286,10 +292,10 @@ const requestOf = (owner: string) => (
 testInFakeTime(
   "requests that were dropped together count as one loss",
   async () => {
-    const { it, queue } = await queueAnswering("0 30000 1 0 5 1 2");
-    const ask = () => queue.enqueue([requestOf(generateOwner())]);
+    const { it, queue } = await queueReplying("0 30000 1 0 5 1 2");
+    const poll = () => queue.enqueue([requestOf(generateOwner())]);
     await queue.prepare("k");
-    await Promise.all(Array.from({ length: 5 }, ask));
+    await Promise.all(Array.from({ length: 5 }, poll));
     assertEquals([it.channels.length, queue.isSubscribed], [1, true]);
     queue.unsubscribe();
   },
@@ -298,16 +304,16 @@ testInFakeTime(
 testInFakeTime(
   "a connection that does not come back is replaced once the server replies",
   async () => {
-    const { it, queue } = await queueAnswering("0 30000 1 0 5 1 0");
+    const { it, queue } = await queueReplying("0 30000 1 0 5 1 0");
     const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
-    const ask = () => queue.enqueue([{ ...request, owner: generateOwner() }]);
+    const poll = () => queue.enqueue([{ ...request, owner: generateOwner() }]);
     it.listener!.onCut();
     await until("it polls", () => queue.inbox === undefined);
-    await ask();
+    await poll();
     assertEquals(it.channels.length, 1, "most clients reconnect by themselves");
     await new Promise((done) => setTimeout(done, 5_000));
-    await ask();
-    await ask();
+    await poll();
+    await poll();
     assertEquals([it.channels.length, it.closed], [2, 1]);
     it.listener!.onReady();
     assert(queue.inbox !== undefined);
@@ -319,7 +325,7 @@ testInFakeTime(
   "a notification is not missing if it arrived, or was meant for a replaced request",
   async () => {
     // It was granted before, and a notification should have come.
-    const { it, queue } = await queueAnswering("2 30000 -");
+    const { it, queue } = await queueReplying("2 30000 -");
     const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
     const replaces = { ...request, owner: generateOwner() };
     await queue.enqueue([{ ...request, owner: generateOwner(), replaces }]);
@@ -337,8 +343,13 @@ testInFakeTime(
 
 const WAS_OURS = { granted: true, leftMs: 1_000, wasOurs: true } as const;
 const WAS_DROPPED = {
-  ...{ granted: false as const, retryAfterMs: 1, serverTime: 0, ticket: 5 },
-  ...{ position: 1, isExternal: false, wasDropped: true },
+  granted: false as const,
+  retryAfterMs: 1,
+  serverTime: 0,
+  ticket: 5,
+  position: 1,
+  isExternal: false,
+  wasDropped: true,
 };
 const turnOf = (owner: string) => (
   { type: "notified", owner, leftMs: 1_000, serverTime: 0 } as const
@@ -363,7 +374,7 @@ const ways: Record<
 async function subscribedToTurns() {
   const { it, port } = listening();
   const subscription = new Subscription(port, turnOf);
-  const opening = subscription.subscribe(noting([]));
+  const opening = subscription.subscribe(recording([]));
   it.listener!.onReady();
   await opening;
   return { it, subscription };
@@ -403,9 +414,9 @@ const granting: Record<
   (port: RedisAdapter, owner: string) => ServerQueue
 > = {
   Redis(port, owner) {
-    const answers = [[1, "", `turn 1000 1 0 - ${owner}`], ["2 1000 -"]];
+    const replies = [[1, "", `turn 1000 1 0 - ${owner}`], ["2 1000 -"]];
     port.eval = (lua) =>
-      Promise.resolve(answers[lua.includes("leaving") ? 0 : 1]);
+      Promise.resolve(replies[lua.includes("leaving") ? 0 : 1]);
     return queueOf(port);
   },
   PostgreSQL({ listen }, owner) {
@@ -426,7 +437,7 @@ for (const [server, queueFor] of Object.entries(granting)) {
       const { it, port } = listening();
       const owner = generateOwner();
       const queue = queueFor(port, owner);
-      const opening = queue.subscribe(noting([]));
+      const opening = queue.subscribe(recording([]));
       it.listener!.onReady();
       await opening;
       await queue.release({ key: "k", owner: generateOwner() }, undefined);
@@ -456,13 +467,13 @@ testInFakeTime(
 testInFakeTime(
   "a client that can't subscribe at all is reported once, and leaves no timer",
   async (clock) => {
-    const told: string[] = [];
+    const events: string[] = [];
     const listen = () => {
       throw new Error("no connection");
     };
     const subscription = new Subscription({ listen }, () => undefined);
-    await subscription.subscribe(noting(told));
-    assertEquals([told, clock.countTimers()], [["disconnected"], 0]);
+    await subscription.subscribe(recording(events));
+    assertEquals([events, clock.countTimers()], [["disconnected"], 0]);
   },
 );
 

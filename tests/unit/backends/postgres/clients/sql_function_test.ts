@@ -47,7 +47,7 @@ for (const step of ["LISTEN", "the first notification"]) {
     using clock = installFakeTime();
     const later = (fn: () => void) => void setTimeout(fn, 0);
     /** Answers come a turn after the timers that are due, as those from a socket do. */
-    const answer = (name: string, fn: () => void) =>
+    const reply = (name: string, fn: () => void) =>
       later(() => {
         later(fn);
         if (name === step) clock.jump(1_050);
@@ -55,13 +55,13 @@ for (const step of ["LISTEN", "the first notification"]) {
     let notify = (_: string) => {};
     const client = {
       unsafe() {
-        answer("the first notification", () => notify("hello"));
+        reply("the first notification", () => notify("hello"));
         return Promise.resolve([]);
       },
       begin() {},
       listen(_: string, onMessage: typeof notify, onListen: () => void) {
         notify = onMessage;
-        answer("LISTEN", onListen);
+        reply("LISTEN", onListen);
         return Promise.resolve({ unlisten: () => Promise.resolve() });
       },
     };
