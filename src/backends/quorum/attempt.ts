@@ -8,14 +8,16 @@ import {
   GRANTED,
   type Refusal,
 } from "../../core/backend/backend.ts";
+import { awaitCleanUps } from "../../core/backend/clean_ups.ts";
 import {
   failureOf,
   isFailure,
   isReply,
   majorityOf,
   type Outcomes,
+  type Quorum,
   type QuorumRequest,
-  type Servers,
+  sendToAll,
   timeoutOf,
 } from "./quorum.ts";
 import { mayBeGranted, type Votes } from "./votes.ts";
@@ -45,12 +47,12 @@ function noteMissing(server: Backend): boolean {
  * The question by which the servers of `quorum` vote on an attempt. If a majority grants it, the
  * result has the greatest of their fencing tokens.
  */
-export function attempting(
-  quorum: Servers,
+export function collectVotes(
+  quorum: Quorum,
   votes: Votes,
   claim: Claim,
   send: QuorumRequest<Vote, Vote>["send"],
-): QuorumRequest<Vote, Vote> {
+): Promise<Vote> {
   const { servers: members, clock } = quorum;
   const majority = majorityOf(members.length);
   const most = members.length - majority;
@@ -68,7 +70,7 @@ export function attempting(
       }
     }
   };
-  return {
+  return sendToAll<Vote, Vote>(quorum, "acquire", claim.key, {
     send,
     onReply(answer, index) {
       const now = clock.now();
@@ -103,7 +105,11 @@ export function attempting(
       const isRefused = refused > most || hasMajorityAnswered && isCleaned;
       return isRefused ? refusalOf(heard) : undefined;
     },
-  };
+  }, claim.ttlMs).then(async (result) => {
+    // The process may exit right after a refusal.
+    if (!result.granted) await awaitCleanUps(quorum);
+    return result;
+  });
 }
 
 function grantOf(heard: Outcomes<Vote>): Grant {

@@ -13,12 +13,11 @@ import {
   type Standing,
   type Verdict,
 } from "../../core/backend/backend.ts";
-import { awaitCleanUps } from "../../core/backend/clean_ups.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
 import type { LockEvent } from "../../core/common/events.ts";
 import type { ExtensionOutcome } from "../../core/hold/renewal.ts";
 import type { Clock } from "../../core/util/clock.ts";
-import { attempting, type Vote } from "./attempt.ts";
+import { collectVotes, type Vote } from "./attempt.ts";
 import { extendAt } from "./extensions.ts";
 import { takeTurns } from "./gate.ts";
 import {
@@ -35,11 +34,10 @@ import {
   majorityOf,
   majorityReaches,
   type Outcome,
-  type QuorumRequest,
   sendToAll,
   verdictOf,
 } from "./quorum.ts";
-import { renaming } from "./rename.ts";
+import { rename } from "./rename.ts";
 import { type OpenRelease, Votes } from "./votes.ts";
 
 /** Options of {@linkcode redlock}. */
@@ -61,6 +59,11 @@ type Extended = readonly ExtensionOutcome[];
 
 /** For how long to clean up after a hold whose lease is unknown. */
 const CLEAN_UP_MS = 30_000;
+
+/** Returns the claim with which to clean up after `hold`. */
+function claimOf({ key, owner, ttlMs }: Hold & Partial<Claim>): Claim {
+  return { key, owner, ttlMs: ttlMs ?? CLEAN_UP_MS };
+}
 
 /** It has an optional member if all its servers have what that needs. */
 export interface QuorumBackend extends Partial<Backend> {}
@@ -100,7 +103,8 @@ export class QuorumBackend implements Backend {
       this.inspectAll = (keys) => inspectAll(this, keys);
     }
     if (can("rename")) {
-      this.rename = (hold, owner) => this.#rename(hold, owner);
+      this.rename = (hold, owner) =>
+        rename(this, this.#votes, claimOf(hold), owner);
     }
     if (can("scan")) {
       const pages = this.scanPages = (...args) => scan(this, ...args);
@@ -132,7 +136,8 @@ export class QuorumBackend implements Backend {
 
   tryAcquire(claim: Claim): Promise<Vote> {
     const vote = { ...claim, isVote: true };
-    return this.#attempt(claim, (member) => member.tryAcquire(vote));
+    this.#freed.delete(claim);
+    return collectVotes(this, this.#votes, claim, (it) => it.tryAcquire(vote));
   }
 
   /**
@@ -145,10 +150,10 @@ export class QuorumBackend implements Backend {
     const { key, ttlMs } = claim;
     const vote = { ...claim, isVote: true };
     const draws: Promise<Vote>[] = [];
-    const drawn = await this.#attempt(
-      claim,
-      (member, index) => draws[index] = member.tryAcquireFenced!(vote),
-    );
+    const send = (member: Backend, index: number) =>
+      draws[index] = member.tryAcquireFenced!(vote);
+    this.#freed.delete(claim);
+    const drawn = await collectVotes(this, this.#votes, claim, send);
     if (!drawn.granted) return drawn;
     const token = drawn.fencingToken!;
     const verdict = await sendToAll(this, "acquire", key, {
@@ -168,21 +173,6 @@ export class QuorumBackend implements Backend {
     const message =
       `Cannot acquire "${key}": the lock was lost before a majority of the servers stored its fencing token`;
     throw new LockBackendError(key, message);
-  }
-
-  /** Asks all for `claim`, and cleans up unless a majority grants it. */
-  #attempt(
-    claim: Claim,
-    ask: QuorumRequest<Vote, Vote>["send"],
-  ): Promise<Vote> {
-    this.#freed.delete(claim);
-    const question = attempting(this, this.#votes, claim, ask);
-    return sendToAll(this, "acquire", claim.key, question, claim.ttlMs)
-      .then(async (answer) => {
-        // The process may end right after it.
-        if (!answer.granted) await awaitCleanUps(this);
-        return answer;
-      });
   }
 
   extend(claims: readonly Claim[], atLeast?: boolean): Promise<Extended> {
@@ -225,11 +215,9 @@ export class QuorumBackend implements Backend {
       this.servers.length - this.#majority;
   }
 
-  release(hold: Hold): Promise<Verdict> {
-    const { key, owner } = hold;
-    const members = this.servers;
-    const { ttlMs } = hold as Partial<Claim>;
-    const claim = { key, owner, ttlMs: ttlMs ?? CLEAN_UP_MS };
+  release(hold: Hold & Partial<Claim>): Promise<Verdict> {
+    const { key, ttlMs } = hold;
+    const claim = claimOf(hold);
     const before = this.#freed.get(hold);
     const release: OpenRelease = { verdicts: [], followUps: [] };
     const { verdicts, followUps } = release;
@@ -242,7 +230,7 @@ export class QuorumBackend implements Backend {
           : member.releaseAsMember?.(hold) ?? member.release(hold),
       onReply: (answer, index) => {
         verdicts[index] = answer;
-        if (isFailure(answer) && isDecided) members[index].discard(claim);
+        if (isFailure(answer) && isDecided) this.servers[index].discard(claim);
         followUps[index]?.forEach((followUp) => followUp(answer));
       },
       decide: (heard) => {
@@ -259,7 +247,7 @@ export class QuorumBackend implements Backend {
         if (verdict === undefined) return undefined;
         isDecided = true;
         for (const [index, answer] of heard.entries()) {
-          if (isFailure(answer)) members[index].discard(claim);
+          if (isFailure(answer)) this.servers[index].discard(claim);
         }
         return verdict;
       },
@@ -298,9 +286,8 @@ export class QuorumBackend implements Backend {
     });
   }
 
-  inquire(hold: Hold): Promise<Standing> {
-    const { key } = hold;
-    const { ttlMs } = hold as Partial<Claim>;
+  inquire(hold: Hold & Partial<Claim>): Promise<Standing> {
+    const { key, ttlMs } = hold;
     return sendToAll<Standing, Standing>(this, "check", key, {
       send: (member) => member.inquire(hold),
       decide: (heard) => {
@@ -314,12 +301,5 @@ export class QuorumBackend implements Backend {
         return { verdict, leftMs: majorityReaches(left, heard.length) };
       },
     }, ttlMs);
-  }
-
-  #rename(hold: Hold, owner: string): Promise<Verdict> {
-    const { key, ttlMs = CLEAN_UP_MS } = hold as Hold & Partial<Claim>;
-    const former = { key, owner: hold.owner, ttlMs };
-    const question = renaming(this.servers, this.#votes, former, owner);
-    return sendToAll(this, "change the owner of", key, question);
   }
 }

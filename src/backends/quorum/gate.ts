@@ -90,15 +90,13 @@ async function waitForTurn(
   const leftMs = () => Math.max(0, until - clock.now());
   const wasJustThere = registryOf(quorum).wasJustThere(clock.now());
   for (let hasFailed = false;; hasFailed = true) {
-    const rest = hasFailed ? { ...options, waitMs: leftMs() } : options;
-    const taken = await acquireTurn(quorum, wanted, terms, rest);
+    const taken = await acquireTurn(quorum, wanted, terms, options, leftMs);
     const { turn, refusal } = taken;
     try {
       // Without the turn it asks once, as only the quorum knows whether the lock is taken.
-      const waitMs = refusal ? 0 : leftMs();
-      const wasAnswered = wasJustThere || taken.wasQueued || hasFailed;
-      const asking = { label: options.label, waitMs, wasAnswered };
-      const answer = await askAgain(quorum, wanted, terms, asking);
+      const rest = { ...options, waitMs: refusal ? 0 : leftMs() };
+      const hadReply = wasJustThere || taken.wasQueued || hasFailed;
+      const answer = await askAgain(quorum, wanted, terms, rest, hadReply);
       if (answer instanceof HoldDriver) {
         answer.setQueueReturn(queueReturnOf(quorum, turn));
         return answer;
@@ -124,9 +122,7 @@ function queueReturnOf(
     async release(_, claim) {
       const releasing = quorum.release(claim);
       // Once it is released the client may be closed, and the turn would stay.
-      const givingBack = releaseTurn(turn);
-      const verdict = await releasing;
-      await givingBack;
+      const [verdict] = await Promise.all([releasing, releaseTurn(turn)]);
       return verdict;
     },
     detach() {
@@ -147,13 +143,11 @@ async function acquireTurn(
   { key, ttlMs }: Wanted,
   terms: Terms,
   options: WaitOptions,
+  leftMs: () => number,
 ): Promise<{ turn?: HoldDriver; refusal?: Refusal; wasQueued: boolean }> {
   const turn = { key: turnOf(key), ttlMs: Math.min(ttlMs, TURN_MS) };
   const { signal } = terms;
   const turnTerms = { ...TURN_TERMS, signal };
-  const { clock } = quorum;
-  const until = clock.now() + options.waitMs;
-  const leftMs = () => Math.max(0, until - clock.now());
   const silentMs = timeoutOf(quorum);
   // Beyond `waitMs`: so that there is time for other servers before the call has to end.
   const replyMs = responseMs(quorum, ttlMs) / 4;
@@ -161,7 +155,7 @@ async function acquireTurn(
   for (const server of byPresence(quorum.servers)) {
     const inTime = <T>(asking: Promise<T>) =>
       within(
-        clock,
+        quorum.clock,
         leftMs() + replyMs,
         () => withReplyTimeout(server, turn.key, silentMs, asking),
       );
@@ -206,12 +200,6 @@ async function acquireTurn(
   return { wasQueued };
 }
 
-/** How a waiter asks the quorum. */
-interface Asking extends Pick<WaitOptions, "label" | "waitMs"> {
-  /** Whether a server has answered this call before, or another just before it. */
-  readonly wasAnswered: boolean;
-}
-
 /**
  * Asks the quorum until it grants the lock, or `waitMs` is over.
  *
@@ -221,7 +209,8 @@ async function askAgain(
   quorum: Quorum,
   wanted: Wanted,
   terms: Terms,
-  { label, waitMs, wasAnswered }: Asking,
+  { label, waitMs }: WaitOptions,
+  hadReply: boolean,
 ): Promise<HoldDriver | Refusal | undefined> {
   const { clock } = quorum;
   const until = clock.now() + waitMs;
@@ -239,7 +228,7 @@ async function askAgain(
         last = answer;
       } catch (error) {
         // Who has had an answer waits for the servers to come back, too.
-        const wasThere = wasAnswered || last !== undefined;
+        const wasThere = hadReply || last !== undefined;
         const isRetryable = isTransient(error) ||
           wasThere && hasNoReply(error) && !isLasting(error) &&
             !quorum.isClosed?.();

@@ -44,9 +44,13 @@ export function timeoutOf(quorum: Servers, ttlMs: number = Infinity): number {
  * How much longer to wait for a server that may take `limitMs` for each answer. One
  * question can take several answers, as the first one through a client does.
  */
-export function leftToReplyMs(server: Backend, limitMs: number): number {
+export function leftToReplyMs(
+  server: Backend,
+  limitMs: number,
+  busyAt = -Infinity,
+): number {
   const { heardAt = -Infinity } = server;
-  return heardAt + limitMs - clockOf(server).now();
+  return Math.max(heardAt, busyAt) + limitMs - clockOf(server).now();
 }
 
 /** How many of `count` servers are a majority. Any two majorities share a server. */
@@ -60,12 +64,6 @@ const answeredAt = new WeakMap<Backend, number>();
 /** Takes in that `server` has answered. */
 export function recordReply(server: Backend): void {
   answeredAt.set(server, clockOf(server).now());
-}
-
-/** How much longer to wait for a server that may be working off earlier questions. */
-function leftForBacklogMs(server: Backend, limitMs: number): number {
-  const at = answeredAt.get(server) ?? -Infinity;
-  return at + limitMs - clockOf(server).now();
 }
 
 /** How many answers of a server one question may take at most. */
@@ -136,10 +134,8 @@ export function sendToAll<Answer, Result>(
       const lacksMajority = count(heard, isReply) < majorityOf(members.length);
       for (const [index, member] of members.entries()) {
         if (heard[index] !== undefined) continue;
-        const leftMs = Math.max(
-          leftToReplyMs(member, limitMs),
-          lacksMajority ? leftForBacklogMs(member, limitMs) : 0,
-        );
+        const busyAt = lacksMajority ? answeredAt.get(member) : undefined;
+        const leftMs = leftToReplyMs(member, limitMs, busyAt);
         if (canWait && leftMs > 0) nextMs = Math.min(nextMs, leftMs);
         else note(timeoutError(member, action, key, limitMs), index);
       }

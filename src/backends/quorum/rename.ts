@@ -1,22 +1,21 @@
 /** Changes the owner of a quorum's lock, and releases any votes left with the former owner. */
 
 import {
-  type Backend,
   type Claim,
   GRANTED,
   type Verdict,
 } from "../../core/backend/backend.ts";
 import { leaseIn } from "../../core/common/owner_lease.ts";
-import { isFailure, type QuorumRequest, verdictOf } from "./quorum.ts";
+import { isFailure, sendToAll, type Servers, verdictOf } from "./quorum.ts";
 import type { Votes } from "./votes.ts";
 
-/** The question by which `members` give the lock of `former` to `owner`. */
-export function renaming(
-  members: readonly Backend[],
+/** Gives the lock of `former` to `owner` on a majority of the servers. */
+export function rename(
+  quorum: Servers,
   votes: Votes,
   former: Claim,
   owner: string,
-): QuorumRequest<Verdict, Verdict> {
+): Promise<Verdict> {
   const claim = { key: former.key, owner, ttlMs: former.ttlMs };
   const open = votes.begin(claim);
   // An owner of the caller's choice may hold the lock again.
@@ -25,9 +24,9 @@ export function renaming(
   // A server that has missed it, or has voted after it, would keep the former owner.
   const cleanUp = (answer: unknown, index: number) => {
     const isMissed = answer !== undefined && answer !== "done";
-    if (isRenamed && isDrawn && isMissed) members[index].discard(former);
+    if (isRenamed && isDrawn && isMissed) quorum.servers[index].discard(former);
   };
-  return {
+  return sendToAll<Verdict, Verdict>(quorum, "change the owner of", claim.key, {
     send: (member) => member.rename!(former, owner),
     onReply(answer, index) {
       cleanUp(answer, index);
@@ -43,5 +42,5 @@ export function renaming(
       heard.forEach(cleanUp);
       return verdict;
     },
-  };
+  });
 }

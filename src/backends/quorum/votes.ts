@@ -18,7 +18,7 @@ import { mapKeyOf } from "../../core/common/map_key.ts";
 import { isFailure } from "./quorum.ts";
 
 /** The votes that are still to come for one owner and key. */
-export interface OpenVotes {
+interface OpenVotes {
   /** How many there are. */
   open: number;
   /** Whether to keep what they grant: not after a release or a failure. */
