@@ -49,9 +49,7 @@ export function callbacks(client: CallbackClient): RedisAdapter {
     isClosed: () => extras.closing === true,
     ...extras.options?.retry_unfulfilled_commands &&
       { resends: socketCounter(extras) },
-    ...extras.on === undefined ? {} : {
-      onReady: (fn) => void extras.on!("ready", fn),
-    },
+    onReady: extras.on && ((fn) => void extras.on!("ready", fn)),
   };
 }
 

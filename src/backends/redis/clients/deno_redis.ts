@@ -35,12 +35,15 @@ interface Connection {
 export function denoRedis(client: DenoRedisClient): RedisAdapter {
   const send: CommandFunction = ([name, ...args]) =>
     client.sendCommand(name, args).catch(rethrow);
-  const hidden = whyHidden(client);
-  if (hidden === undefined) {
-    return single(client as DenoRedisClient & Connection, send);
+  try {
+    void (client as DenoRedisClient & Connection).isClosed;
+  } catch (error) {
+    // Pools and clusters hide their connections. Only a cluster's error says "not implemented".
+    return /not implemented/i.test(String(error))
+      ? cluster(send)
+      : inFull(send);
   }
-  // The error of a cluster says "not implemented", that of a pool does not.
-  return /not implemented/i.test(hidden) ? cluster(send) : inFull(send);
+  return single(client as DenoRedisClient & Connection, send);
 }
 
 /**
@@ -54,16 +57,6 @@ function inFull(send: CommandFunction): RedisAdapter {
   return adapter;
 }
 
-/** The error with which the client hides its connection; `undefined` if it shows it. */
-function whyHidden(client: object): string | undefined {
-  try {
-    void (client as Connection).isClosed;
-    return undefined;
-  } catch (error) {
-    return String(error);
-  }
-}
-
 /**
  * Removes the `-` at the start of its errors, which are raw: `-NOSCRIPT No matching …`.
  */
@@ -71,27 +64,6 @@ function rethrow(error: unknown): never {
   throw error instanceof Error && /^-[A-Z]/.test(error.message)
     ? new Error(error.message.slice(1), { cause: error })
     : error;
-}
-
-/**
- * Watches for logins. Meanwhile the client calls itself connected, and holds nothing back: a
- * command would get the reply to `AUTH`, or run before `SELECT`, in another database.
- *
- * @returns A function that returns the login under way, if there is one.
- */
-function loginsOf(client: Connection): () => Promise<void> | undefined {
-  let login: Promise<void> | undefined;
-  let resolve = () => {};
-  const end = () => {
-    login = undefined;
-    resolve();
-  };
-  client.addEventListener("connect", () => {
-    login ??= new Promise((done) => resolve = done);
-  });
-  client.addEventListener("ready", end);
-  client.addEventListener("close", end);
-  return () => login;
 }
 
 function single(
@@ -102,7 +74,21 @@ function single(
   let connecting: Promise<void> | undefined;
   let connections: number | undefined;
   let hasFailed = false;
-  const login = loginsOf(client);
+  /**
+   * The login in progress. During a login, the client claims to be connected and holds nothing
+   * back, so a command would get the reply to `AUTH`, or run before `SELECT` in another database.
+   */
+  let login: Promise<void> | undefined;
+  let resolveLogin = () => {};
+  const endLogin = () => {
+    login = undefined;
+    resolveLogin();
+  };
+  client.addEventListener("connect", () => {
+    login ??= new Promise((resolve) => resolveLogin = resolve);
+  });
+  client.addEventListener("ready", endLogin);
+  client.addEventListener("close", endLogin);
   client.addEventListener("ready", () => hasFailed = false);
   return {
     ...inFull(async (args) => {
@@ -115,7 +101,7 @@ function single(
         }
         isNew = false;
       }
-      while (login() !== undefined) await login();
+      while (login !== undefined) await login;
       try {
         return await send(args);
       } catch (error) {

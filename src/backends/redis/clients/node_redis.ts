@@ -38,8 +38,7 @@ export interface NodeRedisEval {
 }
 
 /** Members that some node-redis clients lack. */
-interface Extras extends Duplicable, Chaining {
-  readonly isOpen: boolean;
+interface Extras extends NodeRedisClient, Duplicable, Chaining {
   readonly options?: {
     readonly socket?: object;
     readonly keyPrefix?: unknown;
@@ -59,46 +58,42 @@ interface Extras extends Duplicable, Chaining {
 }
 
 /** Creates the adapter for a node-redis client. */
-export function nodeRedis(client: NodeRedisClient): RedisAdapter {
-  const extras = client as unknown as Extras;
-  const adapter = adapterOf(client, extras);
-  if (isSentinel(extras)) return bySentinel(adapter, extras);
-  if (isCluster(extras)) {
+export function nodeRedis(nodeRedisClient: NodeRedisClient): RedisAdapter {
+  const client = nodeRedisClient as Extras;
+  const adapter = adapterOf(client);
+  if (isSentinel(client)) return bySentinel(adapter, client);
+  if (isCluster(client)) {
     const scanNode = (node: object, pattern: string) =>
       scanAt(node as Extras, adapter.keyPrefix!, pattern);
-    return byCluster(adapter, extras, scanNode);
+    return byCluster(adapter, client, scanNode);
   }
-  const best = isPlain(extras) ? { ...adapter, ...byWords(extras) } : adapter;
+  if (isPlain(client)) {
+    const { setIfAbsent, evalSha } = command((args) =>
+      client.sendCommand!(args)
+    );
+    Object.assign(adapter, { setIfAbsent, evalSha });
+  }
   const { commandsQueueMaxLength: most, disableOfflineQueue } =
-    extras.options ?? {};
-  if (!most) return best;
+    client.options ?? {};
+  if (!most) return adapter;
   const isAway = () => adapter.disconnected!() !== undefined;
-  return withBackpressure(best, disableOfflineQueue ? undefined : isAway);
+  return withBackpressure(adapter, disableOfflineQueue ? undefined : isAway);
 }
-
-/** A client that can send raw commands. */
-type Plain = Extras & Required<Pick<Extras, "sendCommand">>;
 
 /**
  * Whether raw commands do the same as typed ones. They do not if the client has a key
  * prefix, or is a pool. Nor if it was made by `withCommandOptions`, as version 5
  * ignores its options for raw commands. Version 4 may need a callback.
  */
-function isPlain(client: Extras): client is Plain {
+function isPlain(client: Extras): boolean {
   return typeof client.sendCommand === "function" &&
     client.duplicate !== undefined && client.destroy !== undefined &&
     client.options?.keyPrefix === undefined &&
     !Object.hasOwn(client, "_commandOptions");
 }
 
-/** The commands of every lock, as raw commands. */
-function byWords(client: Plain): Partial<RedisAdapter> {
-  const { setIfAbsent, evalSha } = command((args) => client.sendCommand(args));
-  return { setIfAbsent, evalSha: evalSha! };
-}
-
-function adapterOf(client: NodeRedisClient, extras: Extras): RedisAdapter {
-  const keyPrefix = String(extras._keyPrefix ?? "");
+function adapterOf(client: Extras): RedisAdapter {
+  const keyPrefix = String(client._keyPrefix ?? "");
   return {
     setIfAbsent: (key, value, unit, amount) =>
       client.set(
@@ -110,20 +105,20 @@ function adapterOf(client: NodeRedisClient, extras: Extras): RedisAdapter {
       client.eval(lua, { keys: [...keys], arguments: [...args] }),
     evalSha: (sha, keys, args) =>
       client.evalSha(sha, { keys: [...keys], arguments: [...args] }),
-    evalAndWait: evalAndWaitBy(extras, keyPrefix),
+    evalAndWait: evalAndWaitBy(client, keyPrefix),
     isClosed: () => !client.isOpen,
     disconnected: () =>
-      client.isOpen && extras.isReady === false ? "" : undefined,
+      client.isOpen && client.isReady === false ? "" : undefined,
     keyPrefix,
     // Pools, clusters and some wrappers don't tell.
-    ...extras.isReady === undefined || extras.masters || !extras.on ? {} : {
-      onReady: (fn) => void extras.on("ready", fn),
+    ...client.isReady === undefined || client.masters || !client.on ? {} : {
+      onReady: (fn) => void client.on("ready", fn),
     },
     // Pools can't be duplicated.
-    ...extras.duplicate === undefined ? {} : {
-      listen: listening(extras, () => [extras], (client) => client),
+    ...client.duplicate === undefined ? {} : {
+      listen: listening(client, () => [client], (node) => node),
     },
-    scan: (pattern) => scanAt(extras, keyPrefix, pattern),
+    scan: (pattern) => scanAt(client, keyPrefix, pattern),
   };
 }
 

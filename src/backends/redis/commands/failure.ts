@@ -108,22 +108,19 @@ export function failure(
   if (isWrongType(cause)) throw cause;
   const reply = replyOf(cause);
   // A client that follows redirections wraps MOVED in an error of its own.
-  const wasRedirected = REDIRECTED.test(String(cause));
-  const isMisled = reply === "MOVED" && !redis.isCluster && !wasRedirected;
-  if (isMisled) {
-    const what = "the server is one node of a Cluster (MOVED); " +
-      "use the Cluster client of your library";
-    const message = `Cannot ${action} "${key}": ${what}`;
-    return asLasting(new LockBackendError(key, message, cause, reply));
-  }
+  const text = String(cause);
+  const isMisled = reply === "MOVED" && !redis.isCluster &&
+    !REDIRECTED.test(text);
   const { name, constructor, code } = Object(cause) as
     & Partial<Error>
     & { code?: string };
-  const text = String(cause);
   const hidden = HIDDEN.find(([pattern]) => pattern.test(text));
-  const what = hidden !== undefined
+  const what = isMisled
+    ? "the server is one node of a Cluster (MOVED); " +
+      "use the Cluster client of your library"
+    : hidden !== undefined
     ? hidden[1]
-    : reply === "MOVED" && wasRedirected
+    : reply === "MOVED" && REDIRECTED.test(text)
     ? "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)"
     : reply === "WRONGTYPE"
     ? `the server replied with WRONGTYPE; ${heldData(action, key, redis)}`
@@ -144,7 +141,7 @@ export function failure(
   if (NO_ROOM.test(text) && !text.includes("AUTHENTICATION_FAILED")) {
     return asTransient(error);
   }
-  if (name === "UnexpectedReply" || cause instanceof RangeError) {
+  if (isMisled || name === "UnexpectedReply" || cause instanceof RangeError) {
     return asLasting(error);
   }
   if (reply !== undefined) return error;
@@ -246,7 +243,7 @@ export function stoppedHalfway({ cause }: LockBackendError): boolean {
 
 /** Whether a command for several keys might succeed if it is sent for each key separately. */
 export function isAboutSome({ reply }: LockBackendError): boolean {
-  return reply === "NOPERM" || reply === "CROSSSLOT" || reply === "ERR";
+  return ["NOPERM", "WRONGTYPE", "CROSSSLOT", "ERR"].includes(reply!);
 }
 
 /**

@@ -16,7 +16,7 @@ import { slotOf, tagFor, tagOf } from "../clients/slots.ts";
  * - `since`: when each hold started
  * - `check`: a scratch key for the probes and for `keysAtRest()`
  */
-export type Derived =
+type Derived =
   | "line"
   | "holders"
   | "fence"

@@ -9,19 +9,6 @@ export function slotIn(redis: RedisAdapter, key: string): number {
 }
 
 /**
- * Returns the address of the master for `key`, or the key's slot if the client doesn't know the
- * master. Returns `undefined` outside a Cluster.
- */
-export function masterOrSlotOf(
-  redis: RedisAdapter,
-  key: string,
-): string | number | undefined {
-  if (!redis.isCluster) return undefined;
-  const slot = slotIn(redis, key);
-  return redis.masterOf?.(slot) ?? slot;
-}
-
-/**
  * Detects a failover of a master that we have used. Clients have no event for that.
  *
  * @returns A function that calls `onReplaced` for each known master that was replaced, and then

@@ -116,12 +116,7 @@ export function run<Result, Keys extends Names, Args extends Names>(
   keys: Values<Keys>,
   args: Values<Args>,
 ): Promise<Result> {
-  return runThen(redis, script, keys, args, (result) => result, rethrow);
-}
-
-/** Throws `cause`. */
-export function rethrow(cause: unknown): never {
-  throw cause;
+  return runThen(redis, script, keys, args, (result) => result);
 }
 
 /**
@@ -134,7 +129,7 @@ export function runThen<Result, Keys extends Names, Args extends Names, Then>(
   keys: Values<Keys>,
   args: Values<Args>,
   then: (result: Result) => Then | Promise<Then>,
-  fail: (cause: unknown) => Then | Promise<Then>,
+  fail = (cause: unknown): Then | Promise<Then> => Promise.reject(cause),
 ): Promise<Then> {
   const decoded = (reply: unknown) => {
     let result: Result;

@@ -35,8 +35,7 @@ export function sendTogether<Item, Result>(
     const error = cause instanceof LockBackendError
       ? cause
       : failure("use", "", cause, redis);
-    const isDivisible = error.reply === "WRONGTYPE" || isAboutSome(error);
-    if (items.length <= 1 || !isDivisible) {
+    if (items.length <= 1 || !isAboutSome(error)) {
       return batch.fail?.(items, cause) ?? Promise.reject(cause);
     }
     if (isAboutSlots(error)) sharded.add(redis);

@@ -37,7 +37,7 @@ import { sendAcrossShards } from "../commands/split.ts";
 import type { Feature } from "../feature.ts";
 import { PRIMARY_ONLY } from "../scripts/primary.ts";
 import { NOTIFY, SEVERAL } from "../scripts/queue.ts";
-import { INDEX, readIndex } from "../scripts/queue_index.ts";
+import { INDEX } from "../scripts/queue_index.ts";
 import { toMs } from "../scripts/queue_replies.ts";
 
 /**
@@ -212,6 +212,17 @@ const TELL = define({
   decode: () => {},
 });
 
+/** The most keys to read from the index of queues, newest first. */
+const MOST_QUEUED = 1_000;
+
+/** Returns the keys in the index of queues. Some of them may no longer have waiters. */
+const QUEUED = define({
+  keys: ["index"],
+  args: [],
+  lua: `return redis.call("ZREVRANGE", index, 0, ${MOST_QUEUED - 1})`,
+  decode: (reply) => (reply as unknown[]).map(String),
+});
+
 /** Adds inspecting, listing and releasing by force. */
 export const inspection: Feature = (redis, backend) => ({
   async inspect(key) {
@@ -223,7 +234,8 @@ export const inspection: Feature = (redis, backend) => ({
     const send = (some: readonly string[]) => inspectTogether(redis, some);
     return sendAcrossShards(redis, keys, { send });
   },
-  queued: () => readIndex(redis).catch(failing("list", INDEX, redis)),
+  queued: () =>
+    run(redis, QUEUED, [INDEX], []).catch(failing("list", INDEX, redis)),
   scan: redis.scan && (async function* (pattern) {
     for await (const keys of scan(backend, redis, pattern, true)) yield* keys;
   }),
@@ -295,12 +307,11 @@ async function* scanUnbroken(
   redis: RedisAdapter,
   pattern: string,
 ): AsyncGenerator<readonly string[]> {
-  const connection = () => redis.onReady && connectionsOf(redis);
   scans: for (let i = 0; i < MOST_RESTARTS; i++) {
     let first: number | undefined;
     for await (const page of redis.scan!(pattern)) {
-      first ??= connection();
-      if (first !== connection()) continue scans;
+      first ??= connectionsOf(redis);
+      if (first !== connectionsOf(redis)) continue scans;
       yield page;
     }
     return;
@@ -340,10 +351,10 @@ async function forceRelease(
   key: string,
   isMeant: (owner: string) => boolean = () => true,
 ): Promise<boolean> {
-  const [lock, , , holders] = keysOf(redis, key);
+  const holders = derivedKey(redis, key, "holders");
   const readOwners = () =>
     afterMove(() =>
-      run(redis, OWNERS, [lock, holders], [])
+      run(redis, OWNERS, [key, holders], [])
         .catch(failing("release", key, redis))
     );
   const owners = await readOwners();

@@ -18,7 +18,7 @@ import { systemClock } from "../../../core/util/clock.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
 import { derivedKey } from "../commands/keys.ts";
-import { masterOrSlotOf } from "../commands/masters.ts";
+import { slotIn } from "../commands/masters.ts";
 import { prepare, type Source } from "../commands/script.ts";
 
 /** How long to rely on an accepted write. The server counts its replicas once a second. */
@@ -80,6 +80,12 @@ export function heedMinReplicas(redis: RedisAdapter, mayBeSet: boolean): void {
   const { eval: evalInFull, evalSha } = redis;
   /** When each master last accepted a write. In a Cluster, each master has its own replicas. */
   const acceptedAt = new Map<unknown, number>();
+  /** Identifies the master of `key` by its address, or by the slot if the client doesn't know it. */
+  const masterOf = (key: string) => {
+    if (!redis.isCluster) return undefined;
+    const slot = slotIn(redis, key);
+    return redis.masterOf?.(slot) ?? slot;
+  };
   const writeAhead = async (key: string) => {
     const now = systemClock.now();
     try {
@@ -91,7 +97,7 @@ export function heedMinReplicas(redis: RedisAdapter, mayBeSet: boolean): void {
       if (!/\b(OOM|NOPERM)\b/.test(String(error))) return;
       await evalInFull(REQUIRE_A_REPLICA, [key], []);
     }
-    acceptedAt.set(masterOrSlotOf(redis, key), now);
+    acceptedAt.set(masterOf(key), now);
   };
   const run = async (
     script: Source,
@@ -109,7 +115,7 @@ export function heedMinReplicas(redis: RedisAdapter, mayBeSet: boolean): void {
       if (inText(reply) !== NOT_RUN) return reply;
       mayBeSet = true;
     }
-    const at = acceptedAt.get(masterOrSlotOf(redis, keys[0])) ?? -Infinity;
+    const at = acceptedAt.get(masterOf(keys[0])) ?? -Infinity;
     if (systemClock.now() - at >= COUNTED_MS) await writeAhead(keys[0]);
     return await send(script);
   };

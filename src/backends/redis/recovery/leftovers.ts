@@ -36,7 +36,7 @@ import {
   RELEASE_TO_NEXT,
   SEVERAL,
 } from "../scripts/queue.ts";
-import { type EndRelease, releaseInFull } from "../scripts/release.ts";
+import { type EndRelease, releaseCommand } from "../scripts/release.ts";
 import { type Ended, MissedReleases } from "./missed_releases.ts";
 
 /**
@@ -230,7 +230,8 @@ export class Leftovers {
     const redis = this.#redis;
     const { key, owner } = hold;
     const isAlone = member === "" && permitsOf(owner) === 0;
-    if (isAlone && await releaseInFull(redis, hold) !== "wanted") return;
+    const release = () => runInFull(redis, ...releaseCommand(redis, hold));
+    if (isAlone && await release() !== "wanted") return;
     const send = this.#hasSentText ? run : runInFull;
     this.#hasSentText = true;
     const keys = keysAtRest(redis, keysOf(redis, key));
@@ -254,7 +255,7 @@ async function find(
     return holds.filter((_, i) => found.includes(i));
   } catch (cause) {
     const error = failure("release", keys[0], cause, redis);
-    if (isAboutSome(error) || error.reply === "WRONGTYPE") return holds;
+    if (isAboutSome(error)) return holds;
     throw error;
   }
 }

@@ -14,8 +14,6 @@ import { define, run } from "../commands/script.ts";
 export const INDEX = "lock:inbox:queues";
 /** How long a key stays in the index unless it is added again. */
 const INDEXED_MS = 30_000;
-/** The most keys to read from the index, newest first. */
-const MOST_READ = 1_000;
 
 const ADD = define({
   keys: ["index"],
@@ -25,13 +23,6 @@ redis.call("ZREMRANGEBYSCORE", index, "-inf", now - ${INDEXED_MS / 1000})
 redis.call("PEXPIRE", index, ${INDEXED_MS})
 return 1`,
   decode: () => {},
-});
-
-const READ = define({
-  keys: ["index"],
-  args: [],
-  lua: `return redis.call("ZREVRANGE", index, 0, ${MOST_READ - 1})`,
-  decode: (reply) => (reply as unknown[]).map(String),
 });
 
 /**
@@ -48,44 +39,32 @@ interface Known {
   addedAt: number;
 }
 
-/** Adds the keys that this process waits for to the index. */
-export class QueueIndex {
-  readonly #redis: RedisAdapter;
+/** Returns a function that indexes the keys of repeated requests, unless it did so recently. */
+export function queueIndexer(redis: RedisAdapter) {
   /** Ordered by when each key was last added. */
-  readonly #known = new Map<string, Known>();
-
-  constructor(redis: RedisAdapter) {
-    this.#redis = redis;
-  }
-
-  /** Adds the keys of repeated requests, unless they were added recently. */
-  add(requests: readonly QueueRequest[], isPolling: boolean): void {
+  const byKey = new Map<string, Known>();
+  return (requests: readonly QueueRequest[], isPolling: boolean): void => {
     const now = systemClock.now();
-    for (const [key, { since, addedAt }] of this.#known) {
+    for (const [key, { since, addedAt }] of byKey) {
       if (now - Math.max(since, addedAt) < INDEXED_MS) break;
-      this.#known.delete(key);
+      byKey.delete(key);
     }
     const keys: string[] = [];
     for (const { key, ticket } of requests) {
       if (ticket === undefined) continue;
-      const known = this.#known.get(key) ??
+      const known = byKey.get(key) ??
         { since: isPolling ? now : now - SHORT_MS, addedAt: -Infinity };
       const isDue = now - known.since >= SHORT_MS &&
         now - known.addedAt > INDEXED_MS / 2;
       if (isDue) {
-        this.#known.delete(key);
+        byKey.delete(key);
         known.addedAt = now;
         keys.push(key);
       }
-      this.#known.set(key, known);
+      byKey.set(key, known);
     }
     if (keys.length === 0) return;
     // Don't wait for the reply. If a key is missing from the index, SCAN still finds it.
-    run(this.#redis, ADD, [INDEX], keys).catch(() => {});
-  }
-}
-
-/** Returns the keys in the index. Some of them may no longer have waiters. */
-export function readIndex(redis: RedisAdapter): Promise<string[]> {
-  return run(redis, READ, [INDEX], []);
+    run(redis, ADD, [INDEX], keys).catch(() => {});
+  };
 }
