@@ -24,16 +24,16 @@ import { mayBeGranted, type Votes } from "./votes.ts";
 
 export type Vote = Grant | Refusal;
 
-/** For how long a failure counts if the server is not asked. */
+/** How long a server's failure is remembered if the server gets no further attempt. */
 const REMEMBERED_MS = 10_000;
 
 /**
- * The servers that have failed an attempt and answered none in time since, and when each was last
- * asked in vain.
+ * The servers that have failed an attempt and have not replied in time since. The value is when the
+ * server last missed an attempt.
  */
 const failedAt = new WeakMap<Backend, number>();
 
-/** Takes in that `server` has not answered yet. Returns whether it has failed lately. */
+/** Records that the vote of `server` is still missing. Returns whether it has failed recently. */
 function noteMissing(server: Backend): boolean {
   const before = failedAt.get(server);
   if (before === undefined) return false;
@@ -44,8 +44,8 @@ function noteMissing(server: Backend): boolean {
 }
 
 /**
- * The question by which the servers of `quorum` vote on an attempt. If a majority grants it, the
- * result has the greatest of their fencing tokens.
+ * Sends an attempt to all servers with `send`, and counts their votes. If a majority grants the
+ * lock, the result has the greatest of their fencing tokens. Otherwise the votes are released.
  */
 export function collectVotes(
   quorum: Quorum,
@@ -53,57 +53,58 @@ export function collectVotes(
   claim: Claim,
   send: QuorumRequest<Vote, Vote>["send"],
 ): Promise<Vote> {
-  const { servers: members, clock } = quorum;
-  const majority = majorityOf(members.length);
-  const most = members.length - majority;
+  const { servers, clock } = quorum;
+  const majority = majorityOf(servers.length);
+  const most = servers.length - majority;
   const open = votes.begin(claim);
   const dueAt = clock.now() + timeoutOf(quorum, claim.ttlMs);
   let isCleaned = false;
-  const cleanUp = (heard: Outcomes<Vote>) => {
+  const cleanUp = (outcomes: Outcomes<Vote>) => {
     if (isCleaned) return;
     isCleaned = true;
     open.isWanted = false;
-    for (const [index, answer] of heard.entries()) {
-      // A server without an answer is told now, and again when it answers.
-      if (answer === undefined || mayBeGranted(answer)) {
-        members[index].discard(claim);
+    for (const [index, vote] of outcomes.entries()) {
+      // A server that has not replied gets a clean-up now, and another one when it replies.
+      if (vote === undefined || mayBeGranted(vote)) {
+        servers[index].discard(claim);
       }
     }
   };
   return sendToAll<Vote, Vote>(quorum, "acquire", claim.key, {
     send,
-    onReply(answer, index) {
+    onReply(vote, index) {
       const now = clock.now();
-      if (now > dueAt) failedAt.set(members[index], now);
-      else if (!isFailure(answer)) failedAt.delete(members[index]);
-      votes.receive(claim, open, answer, index);
+      if (now > dueAt) failedAt.set(servers[index], now);
+      else if (!isFailure(vote)) failedAt.delete(servers[index]);
+      votes.receive(claim, open, vote, index);
     },
-    decide(heard) {
+    decide(outcomes) {
       let granted = 0;
       let refused = 0;
       let failed = 0;
       let doubtful = 0;
-      for (let index = 0; index < heard.length; index++) {
-        const answer = heard[index];
-        if (answer === undefined) {
-          if (noteMissing(members[index])) doubtful++;
-        } else if (isFailure(answer)) {
+      for (let index = 0; index < outcomes.length; index++) {
+        const vote = outcomes[index];
+        if (vote === undefined) {
+          if (noteMissing(servers[index])) doubtful++;
+        } else if (isFailure(vote)) {
           failed++;
-          failedAt.set(members[index], clock.now());
-        } else if (answer.granted) granted++;
+          failedAt.set(servers[index], clock.now());
+        } else if (vote.granted) granted++;
         else refused++;
       }
-      if (granted >= majority) return grantOf(heard);
-      const hasMajorityAnswered = granted + refused >= majority;
-      // Callers who kept split votes until a timeout would keep each other from a free lock:
-      // each vote that comes free goes to a new caller, who is refused the others.
-      const against = refused + failed + (hasMajorityAnswered ? doubtful : 0);
-      if (against > most) cleanUp(heard);
+      if (granted >= majority) return grantOf(outcomes);
+      const hasMajorityReplied = granted + refused >= majority;
+      // Don't wait for a server that has failed recently. Callers that kept split votes until its
+      // timeout would keep each other from a free lock, because each released vote goes to a new
+      // caller, who is refused the other votes.
+      const against = refused + failed + (hasMajorityReplied ? doubtful : 0);
+      if (against > most) cleanUp(outcomes);
       // Too few servers are up to know whether the lock is taken.
-      if (failed > most) throw failureOf("acquire", claim.key, heard);
-      // A majority answered, and refusals are what keeps the lock from us.
-      const isRefused = refused > most || hasMajorityAnswered && isCleaned;
-      return isRefused ? refusalOf(heard) : undefined;
+      if (failed > most) throw failureOf("acquire", claim.key, outcomes);
+      // The lock counts as taken if a majority has replied, but too many of them refused it.
+      const isRefused = refused > most || hasMajorityReplied && isCleaned;
+      return isRefused ? refusalOf(outcomes) : undefined;
     },
   }, claim.ttlMs).then(async (result) => {
     // The process may exit right after a refusal.
@@ -112,26 +113,26 @@ export function collectVotes(
   });
 }
 
-function grantOf(heard: Outcomes<Vote>): Grant {
-  const tokens = heard.filter(isReply)
+function grantOf(outcomes: Outcomes<Vote>): Grant {
+  const tokens = outcomes.filter(isReply)
     .flatMap((vote) => vote.granted ? vote.fencingToken ?? [] : []);
   if (tokens.length === 0) return GRANTED;
   return { granted: true, fencingToken: Math.max(...tokens) };
 }
 
-/** A refusal that says after how long a majority could be free. */
-function refusalOf(heard: Outcomes<Vote>): Refusal {
-  const endless = heard.filter(isReply)
+/** Creates a refusal that says how soon the lock could be free on a majority of the servers. */
+function refusalOf(outcomes: Outcomes<Vote>): Refusal {
+  const endless = outcomes.filter(isReply)
     .filter((vote) => !vote.granted && vote.isEndless);
-  if (heard.length - endless.length < majorityOf(heard.length)) {
+  if (outcomes.length - endless.length < majorityOf(outcomes.length)) {
     return { granted: false, isEndless: true };
   }
-  const left = heard.map((answer) => {
-    if (isFailure(answer)) return Infinity;
-    // What was granted is given back at once; a missing answer may be a grant.
-    return answer?.granted === false ? answer.retryAfterMs ?? Infinity : 0;
+  const left = outcomes.map((vote) => {
+    if (isFailure(vote)) return Infinity;
+    // A granted vote is released immediately, and a missing reply may be a grant too.
+    return vote?.granted === false ? vote.retryAfterMs ?? Infinity : 0;
   }).sort((a, b) => a - b);
-  const retryAfterMs = left[majorityOf(heard.length) - 1];
+  const retryAfterMs = left[majorityOf(outcomes.length) - 1];
   return retryAfterMs > 0 && retryAfterMs < Infinity
     ? { granted: false, retryAfterMs }
     : { granted: false };

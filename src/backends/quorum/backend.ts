@@ -57,7 +57,7 @@ export interface RedlockOptions {
 /** A verdict or an error for each of several claims. */
 type Extended = readonly ExtensionOutcome[];
 
-/** For how long to clean up after a hold whose lease is unknown. */
+/** How long to retry the clean-up of a hold whose lease is unknown. */
 const CLEAN_UP_MS = 30_000;
 
 /** Returns the claim with which to clean up after `hold`. */
@@ -65,10 +65,10 @@ function claimOf({ key, owner, ttlMs }: Hold & Partial<Claim>): Claim {
   return { key, owner, ttlMs: ttlMs ?? CLEAN_UP_MS };
 }
 
-/** It has an optional member if all its servers have what that needs. */
+/** An optional member exists only if all servers have the members that it needs. */
 export interface QuorumBackend extends Partial<Backend> {}
 
-/** Locks on a majority of `members`, whatever these are. */
+/** Keeps each lock on a majority of its servers, which can be backends of any kind. */
 export class QuorumBackend implements Backend {
   readonly name = "redlock";
   readonly clock: Clock;
@@ -79,22 +79,22 @@ export class QuorumBackend implements Backend {
   readonly serverTimeoutMs: number | undefined;
   readonly #majority: number;
   readonly #votes: Votes;
-  /** What each server answered to a release that failed as a whole. */
+  /** The verdict of each server on a release that failed as a whole. */
   readonly #freed = new WeakMap<Hold, OpenRelease["verdicts"]>();
 
-  /** A quorum over `members`, all of which go by the clock of the first. */
-  constructor(members: readonly Backend[], options: RedlockOptions = {}) {
-    this.servers = members;
-    this.#majority = majorityOf(members.length);
+  /** All `servers` must use the same clock as the first. */
+  constructor(servers: readonly Backend[], options: RedlockOptions = {}) {
+    this.servers = servers;
+    this.#majority = majorityOf(servers.length);
     this.serverTimeoutMs = options.serverTimeoutMs;
-    this.clock = clockOf(members[0]);
-    this.#votes = new Votes(members);
-    this.isLocal = members.every(({ isLocal }) => isLocal);
+    this.clock = clockOf(servers[0]);
+    this.#votes = new Votes(servers);
+    this.isLocal = servers.every(({ isLocal }) => isLocal);
     this.onEvent = options.onEvent;
     this.label = options.label;
     takeTurns(this);
     const can = (name: keyof Backend) =>
-      members.every((member) => member[name] !== undefined);
+      servers.every((server) => server[name] !== undefined);
     if (can("tryAcquireFenced") && can("raiseFence")) {
       this.tryAcquireFenced = (claim) => this.#tryAcquireFenced(claim);
     }
@@ -113,7 +113,7 @@ export class QuorumBackend implements Backend {
       };
     }
     if (can("forceRelease")) {
-      // The turn is freed after a failure, too, as the servers may have carried it out.
+      // Free the turn even after a failure, because the servers may have released the lock anyway.
       this.forceRelease = (key, isMeant) =>
         forceRelease(this, key, isMeant)
           .finally(() => freeTurn(this, key));
@@ -122,8 +122,8 @@ export class QuorumBackend implements Backend {
   }
 
   copy(clock: Clock): Backend {
-    const members = this.servers.map((it) => it.copy?.(clock) ?? it);
-    return new QuorumBackend(members, this);
+    const servers = this.servers.map((it) => it.copy?.(clock) ?? it);
+    return new QuorumBackend(servers, this);
   }
 
   get resendCount(): number {
@@ -131,7 +131,7 @@ export class QuorumBackend implements Backend {
   }
 
   shardOf(key: string): string {
-    return this.servers.map((member) => member.shardOf?.(key)).join();
+    return this.servers.map((server) => server.shardOf?.(key)).join();
   }
 
   tryAcquire(claim: Claim): Promise<Vote> {
@@ -141,32 +141,33 @@ export class QuorumBackend implements Backend {
   }
 
   /**
-   * The greatest token of a majority could fall from one hold to the next: A draws
-   * 100 and 50, then B, with another majority, 51 and 40. So A writes 100 back, and
-   * has the lock once a majority remembers it. The majority of the next holder
-   * includes one of these servers, and draws a greater token there.
+   * Makes an attempt with a fencing token, and writes that token back to the servers.
+   *
+   * The greatest token of a majority could otherwise fall from one hold to the next: A gets 100 and
+   * 50, and then B gets 51 and 40 from another majority. So A holds the lock only once a majority
+   * has stored 100. B's majority includes one of those servers, which issues a greater token.
    */
   async #tryAcquireFenced(claim: Claim): Promise<Vote> {
     const { key, ttlMs } = claim;
     const vote = { ...claim, isVote: true };
-    const draws: Promise<Vote>[] = [];
-    const send = (member: Backend, index: number) =>
-      draws[index] = member.tryAcquireFenced!(vote);
+    const attempts: Promise<Vote>[] = [];
+    const send = (server: Backend, index: number) =>
+      attempts[index] = server.tryAcquireFenced!(vote);
     this.#freed.delete(claim);
-    const drawn = await collectVotes(this, this.#votes, claim, send);
-    if (!drawn.granted) return drawn;
-    const token = drawn.fencingToken!;
+    const result = await collectVotes(this, this.#votes, claim, send);
+    if (!result.granted) return result;
+    const token = result.fencingToken!;
     const verdict = await sendToAll(this, "acquire", key, {
-      // Servers without an answer are asked too: one of the first may be down.
-      send: async (member, index): Promise<Verdict> => {
-        const draw = await draws[index];
-        if (!draw.granted) return "taken";
-        if (draw.fencingToken! >= token) return "done";
-        return await member.raiseFence!(claim, token);
+      // Include the servers that have not voted yet, because one that has voted may be down by now.
+      send: async (server, index): Promise<Verdict> => {
+        const own = await attempts[index];
+        if (!own.granted) return "taken";
+        if (own.fencingToken! >= token) return "done";
+        return await server.raiseFence!(claim, token);
       },
-      decide: (heard) => verdictOf("acquire", key, heard),
+      decide: (outcomes) => verdictOf("acquire", key, outcomes),
     }, ttlMs);
-    if (verdict === "done") return drawn;
+    if (verdict === "done") return result;
     this.discard(claim);
     if (verdict === "taken") return { granted: false };
     if (isFailure(verdict)) throw verdict;
@@ -179,28 +180,28 @@ export class QuorumBackend implements Backend {
     const { length } = this.servers;
     const votes = claims.map((claim) => this.#votes.expect(claim, length));
     const verdicts: Outcome<Verdict>[] = claims.map(() => undefined);
-    /** Claims a lock anew on a server that lacks it, once a majority has extended it. */
-    const reclaim = (i: number, answer: Outcome<Extended>, index: number) => {
-      const isAbsent = isReply(answer) && answer[i] === "absent";
+    /** Acquires a lock again on a server that lacks it, once a majority has extended it. */
+    const reclaim = (i: number, outcome: Outcome<Extended>, index: number) => {
+      const isAbsent = isReply(outcome) && outcome[i] === "absent";
       if (isAbsent && verdicts[i] === "done") {
         this.#votes.reclaim(claims[i], votes[i], index);
       }
     };
     const ttlMs = Math.min(...claims.map((claim) => claim.ttlMs));
     return sendToAll<Extended, Extended>(this, "extend", claims[0].key, {
-      send: (member) => extendAt(member, claims, atLeast),
-      onReply: (answer, index) => {
+      send: (server) => extendAt(server, claims, atLeast),
+      onReply: (outcome, index) => {
         for (const [i, claim] of claims.entries()) {
-          reclaim(i, answer, index);
+          reclaim(i, outcome, index);
           this.#votes.settle(claim, votes[i]);
         }
       },
-      decide: (heard) => {
+      decide: (outcomes) => {
         for (const [i, { key }] of claims.entries()) {
           if (verdicts[i] !== undefined) continue;
-          const each = heard.map((it) => isReply(it) ? it[i] : it);
+          const each = outcomes.map((it) => isReply(it) ? it[i] : it);
           const verdict = verdicts[i] = verdictOf("extend", key, each);
-          heard.forEach((answer, index) => reclaim(i, answer, index));
+          outcomes.forEach((outcome, index) => reclaim(i, outcome, index));
           if (isReply(verdict) && verdict !== "done") {
             votes[i].isWanted = false;
           }
@@ -211,7 +212,7 @@ export class QuorumBackend implements Backend {
   }
 
   isClosed(): boolean {
-    return count(this.servers, (member) => member.isClosed?.() ?? false) >
+    return count(this.servers, (server) => server.isClosed?.() ?? false) >
       this.servers.length - this.#majority;
   }
 
@@ -224,21 +225,21 @@ export class QuorumBackend implements Backend {
     this.#votes.refuse(hold, release);
     let isDecided = false;
     return sendToAll<Verdict, Verdict>(this, "release", key, {
-      send: (member, index) =>
+      send: (server, index) =>
         before?.[index] === "done"
           ? Promise.resolve("done")
-          : member.releaseAsMember?.(hold) ?? member.release(hold),
-      onReply: (answer, index) => {
-        verdicts[index] = answer;
-        if (isFailure(answer) && isDecided) this.servers[index].discard(claim);
-        followUps[index]?.forEach((followUp) => followUp(answer));
+          : server.releaseAsMember?.(hold) ?? server.release(hold),
+      onReply: (outcome, index) => {
+        verdicts[index] = outcome;
+        if (isFailure(outcome) && isDecided) this.servers[index].discard(claim);
+        followUps[index]?.forEach((followUp) => followUp(outcome));
       },
-      decide: (heard) => {
-        // After a release that failed, the servers were cleaned up.
-        const answers = before === undefined
-          ? heard
-          : heard.map((answer) => answer === "absent" ? "done" : answer);
-        const verdict = verdictOf("release", key, answers);
+      decide: (outcomes) => {
+        // After a failed release, a clean-up may have removed the lock, so `absent` counts as done.
+        const adjusted = before === undefined
+          ? outcomes
+          : outcomes.map((outcome) => outcome === "absent" ? "done" : outcome);
+        const verdict = verdictOf("release", key, adjusted);
         if (isFailure(verdict)) {
           // The next release may find the lock absent where this one freed it.
           this.#freed.set(hold, verdicts);
@@ -246,24 +247,27 @@ export class QuorumBackend implements Backend {
         }
         if (verdict === undefined) return undefined;
         isDecided = true;
-        for (const [index, answer] of heard.entries()) {
-          if (isFailure(answer)) this.servers[index].discard(claim);
+        for (const [index, outcome] of outcomes.entries()) {
+          if (isFailure(outcome)) this.servers[index].discard(claim);
         }
         return verdict;
       },
     }, ttlMs);
   }
 
-  /** Whether it was freed. It is enough that a majority answers, as that is free now. */
+  /**
+   * Releases the lock of one owner, and returns whether it was held. It is enough that a majority
+   * replies, whatever their verdicts are, because the owner then has no majority left.
+   */
   async #forceReleaseOwner(hold: Hold): Promise<boolean> {
     let mayBeFreed = true;
     try {
       return mayBeFreed = await this.release(hold) === "done";
     } catch (error) {
-      const answers = this.#freed.get(hold)?.filter(isReply) ?? [];
-      if (answers.length < this.#majority) throw error;
+      const replies = this.#freed.get(hold)?.filter(isReply) ?? [];
+      if (replies.length < this.#majority) throw error;
       this.discard({ ...hold, ttlMs: CLEAN_UP_MS });
-      return mayBeFreed = answers.includes("done");
+      return mayBeFreed = replies.includes("done");
     } finally {
       if (mayBeFreed) await freeTurn(this, hold.key);
     }
@@ -271,13 +275,13 @@ export class QuorumBackend implements Backend {
 
   discard(claim: Claim): void {
     this.#votes.refuse(claim);
-    for (const member of this.servers) member.discard(claim);
+    for (const server of this.servers) server.discard(claim);
   }
 
   discarded(limitMs?: number): Promise<unknown> {
-    const all = this.servers.map((member) => member.discarded?.(limitMs));
+    const all = this.servers.map((server) => server.discarded?.(limitMs));
     if (limitMs === undefined) return Promise.all(all);
-    // What is left on a minority, which may hang, keeps nobody from the lock.
+    // Wait only for a majority. The others may hang, and their votes can't block the lock.
     let missing = this.#majority;
     return new Promise<void>((resolve) => {
       for (const one of all) {
@@ -289,16 +293,16 @@ export class QuorumBackend implements Backend {
   inquire(hold: Hold & Partial<Claim>): Promise<Standing> {
     const { key, ttlMs } = hold;
     return sendToAll<Standing, Standing>(this, "check", key, {
-      send: (member) => member.inquire(hold),
-      decide: (heard) => {
-        const each = heard.map((it) => isReply(it) ? it.verdict : it);
+      send: (server) => server.inquire(hold),
+      decide: (outcomes) => {
+        const each = outcomes.map((it) => isReply(it) ? it.verdict : it);
         const verdict = verdictOf("check", key, each);
         if (isFailure(verdict)) throw verdict;
         if (verdict !== "done") return verdict && { verdict, leftMs: 0 };
-        const left = heard.filter(isReply)
-          .filter((answer) => answer.verdict === "done")
-          .map((answer) => answer.leftMs);
-        return { verdict, leftMs: majorityReaches(left, heard.length) };
+        const left = outcomes.filter(isReply)
+          .filter((standing) => standing.verdict === "done")
+          .map((standing) => standing.leftMs);
+        return { verdict, leftMs: majorityReaches(left, outcomes.length) };
       },
     }, ttlMs);
   }

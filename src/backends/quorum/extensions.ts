@@ -10,37 +10,41 @@ import { hasNoReply, LockBackendError } from "../../core/common/errors.ts";
 import { mapKeyOf } from "../../core/common/map_key.ts";
 import type { ExtensionOutcome } from "../../core/hold/renewal.ts";
 
-/** The extensions of each member that may shorten a lease, until they are answered. */
+/** For each server, the extensions that may shorten a lease and have no reply yet. */
 const shortening = new WeakMap<Backend, Set<Claim>>();
-/** How many to remember, as some never are. */
+/** How many of them to remember, because some never get a reply. */
 const MOST = 1_000;
 
-/** As `Backend.extend()`. No lock counts as extended that an earlier command may yet shorten. */
+/**
+ * Works like `Backend.extend()`, except that a lock doesn't count as extended while an earlier
+ * command may still shorten its lease.
+ */
 export async function extendAt(
-  member: Backend,
+  server: Backend,
   claims: readonly Claim[],
   atLeast?: boolean,
 ): Promise<readonly ExtensionOutcome[]> {
-  if (member.shorten !== undefined) {
-    // It keeps a late shortening from having an effect by itself.
+  if (server.shorten !== undefined) {
+    // A backend with `shorten()` makes sure itself that a delayed shortening has no effect.
     const shorten = async (claim: Claim) =>
-      (await member.shorten!(claim)).verdict;
+      (await server.shorten!(claim)).verdict;
     return await (atLeast
-      ? member.extend(claims, true)
+      ? server.extend(claims, true)
       : Promise.all(claims.map(shorten)));
   }
-  const unanswered = shortening.get(member) ?? new Set();
-  shortening.set(member, unanswered);
+  const pending = shortening.get(server) ?? new Set();
+  shortening.set(server, pending);
   const earlier = new Set(
-    [...unanswered].map(({ key, owner }) => mapKeyOf(owner, key)),
+    [...pending].map(({ key, owner }) => mapKeyOf(owner, key)),
   );
-  if (!atLeast) claims.forEach((claim) => unanswered.add(claim));
-  const [oldest] = unanswered;
-  if (unanswered.size > MOST) unanswered.delete(oldest);
-  return (await member.extend(claims, atLeast)).map((answer, i) => {
+  if (!atLeast) claims.forEach((claim) => pending.add(claim));
+  const [oldest] = pending;
+  if (pending.size > MOST) pending.delete(oldest);
+  return (await server.extend(claims, atLeast)).map((outcome, i) => {
     const { key, owner } = claims[i];
-    if (!hasNoReply(answer)) unanswered.delete(claims[i]);
-    if (answer !== "done" || !earlier.has(mapKeyOf(owner, key))) return answer;
+    if (!hasNoReply(outcome)) pending.delete(claims[i]);
+    const mayBeShortened = earlier.has(mapKeyOf(owner, key));
+    if (outcome !== "done" || !mayBeShortened) return outcome;
     const why = "an earlier request to shorten the lease has no reply yet";
     return new LockBackendError(key, `Cannot extend "${key}": ${why}`);
   });

@@ -30,27 +30,27 @@ import {
   avoid,
   byPresence,
   noteFailure,
-  wasSilent,
+  wasUnresponsive,
   whilePresent,
   withReplyTimeout,
 } from "./presence.ts";
 import { type Quorum, timeoutOf } from "./quorum.ts";
 
-/** How long to wait for the answer to the release of a turn. */
+/** How long to wait for the reply to the release of a turn. */
 const RELEASE_MS = 500;
-/** Between two attempts, while somebody holds the lock who did not wait. */
+/** The first pause between two attempts, while the lock's holder is one that had no turn. */
 const FIRST_MS = 3;
-/** Less than a member of the quorum reserves the lock for whoever has the turn. */
+/** The longest pause. A server reserves the lock for the waiter with the turn for longer. */
 const LAST_MS = 100;
 /**
- * With pauses of more, it is a process that takes no turns: one of version 0.1, or
- * one that never waits. Then the members are asked to reserve it.
+ * Once the pauses are longer than this, the holder is a process that takes no turns, because it
+ * runs version 0.1 or never waits. The waiter then has the servers reserve the lock for it.
  */
 const SOON_MS = 10;
 
 /**
- * The lease of a turn, which is renewed. Short, as one that is not given back keeps all
- * waiters from a lock that may be free. One that is lost costs only the order.
+ * The lease of a turn, which is renewed. It is short, because an abandoned turn keeps all waiters
+ * from a lock that may be free. Losing a turn affects only the order.
  */
 const TURN_MS = 3_000;
 const TURN_TERMS: Terms = {
@@ -60,14 +60,14 @@ const TURN_TERMS: Terms = {
   isUnreported: true,
 };
 
-/** The key of the turn for `key`. */
+/** Returns the key of the turn for `key`. */
 export const turnOf = (key: string): string => `${key}:turn`;
 
-/** Has all who wait on `quorum` take turns on one of its servers. */
+/** Makes all waiters of `quorum` take turns on one of its servers. */
 export function takeTurns(quorum: Quorum): void {
   waitBy(quorum, (wanted, terms, options) => {
     const registry = registryOf(quorum);
-    // So that releaseAll() waits until the turn is given back.
+    // Count the wait as an attempt, so that releaseAll() waits until the turn is released.
     registry.beginAttempt();
     return waitForTurn(quorum, wanted, terms, options)
       .finally(() => registry.endAttempt());
@@ -75,9 +75,9 @@ export function takeTurns(quorum: Quorum): void {
 }
 
 /**
- * Waits for what is `wanted` on `quorum`, by turns on one of its servers. A waiter that reaches
- * no majority queues again, because the next waiter may reach one. Waiters without a turn would
- * split the votes.
+ * Waits for the turn, and then for the `wanted` lock. A waiter that can't reach a majority queues
+ * again, because the next waiter may reach one. If it kept trying without the turn, it would split
+ * the votes.
  */
 async function waitForTurn(
   quorum: Quorum,
@@ -93,18 +93,18 @@ async function waitForTurn(
     const taken = await acquireTurn(quorum, wanted, terms, options, leftMs);
     const { turn, refusal } = taken;
     try {
-      // Without the turn it asks once, as only the quorum knows whether the lock is taken.
+      // Without the turn, still try once, because only the quorum knows whether the lock is taken.
       const rest = { ...options, waitMs: refusal ? 0 : leftMs() };
       const hadReply = wasJustThere || taken.wasQueued || hasFailed;
-      const answer = await askAgain(quorum, wanted, terms, rest, hadReply);
-      if (answer instanceof HoldDriver) {
-        answer.setQueueReturn(queueReturnOf(quorum, turn));
-        return answer;
+      const result = await pollQuorum(quorum, wanted, terms, rest, hadReply);
+      if (result instanceof HoldDriver) {
+        result.setQueueReturn(queueReturnOf(quorum, turn));
+        return result;
       }
       await releaseTurn(turn);
-      if (answer !== undefined) return refusal ?? answer;
+      if (result !== undefined) return refusal ?? result;
     } catch (error) {
-      // The process may end right after it.
+      // Wait for the release, because the process may exit right after the error.
       await holdUp(clock, () => releaseTurn(turn));
       throw error;
     }
@@ -112,7 +112,7 @@ async function waitForTurn(
   }
 }
 
-/** Gives `turn` back at the end of the lock on `quorum`. */
+/** Returns the hooks that release `turn` when the hold on `quorum` is over. */
 function queueReturnOf(
   quorum: Quorum,
   turn: HoldDriver | undefined,
@@ -121,12 +121,13 @@ function queueReturnOf(
     endsAt: turn && Infinity,
     async release(_, claim) {
       const releasing = quorum.release(claim);
-      // Once it is released the client may be closed, and the turn would stay.
+      // Release both concurrently. The caller may close the client as soon as the lock is released,
+      // and the turn would then stay on its server.
       const [verdict] = await Promise.all([releasing, releaseTurn(turn)]);
       return verdict;
     },
     detach() {
-      // So that releaseAll() waits for it.
+      // Count the release as an attempt, so that releaseAll() waits for it.
       const registry = registryOf(quorum);
       registry.beginAttempt();
       void releaseTurn(turn).finally(() => registry.endAttempt());
@@ -135,8 +136,9 @@ function queueReturnOf(
 }
 
 /**
- * The turn on the first server that answers; none where no server does. And whether it was
- * waited for in a queue.
+ * Acquires the turn on the first server that replies. The result has a `refusal` if the wait ran
+ * out, and neither a `turn` nor a `refusal` if no server could be used. `wasQueued` says whether
+ * the caller waited in a queue.
  */
 async function acquireTurn(
   quorum: Quorum,
@@ -148,16 +150,17 @@ async function acquireTurn(
   const turn = { key: turnOf(key), ttlMs: Math.min(ttlMs, TURN_MS) };
   const { signal } = terms;
   const turnTerms = { ...TURN_TERMS, signal };
-  const silentMs = timeoutOf(quorum);
-  // Beyond `waitMs`: so that there is time for other servers before the call has to end.
+  const timeoutMs = timeoutOf(quorum);
+  // How long a server may take beyond `waitMs`. It leaves time to try the other servers before the
+  // call times out.
   const replyMs = responseMs(quorum, ttlMs) / 4;
   let wasQueued = false;
   for (const server of byPresence(quorum.servers)) {
-    const inTime = <T>(asking: Promise<T>) =>
+    const inTime = <T>(request: Promise<T>) =>
       within(
         quorum.clock,
         leftMs() + replyMs,
-        () => withReplyTimeout(server, turn.key, silentMs, asking),
+        () => withReplyTimeout(server, turn.key, timeoutMs, request),
       );
     try {
       // A minimal client has to be probed to find out whether it has queues.
@@ -165,47 +168,49 @@ async function acquireTurn(
         (server.findQueue &&
           await inTime(unlessAborted(signal!, server.findQueue(turn.key))));
       if (queue === undefined) {
-        // It has none, or has not answered that question.
+        // The server has no queues, or has not replied to the probe.
         avoid(server);
         continue;
       }
       const claim = claimFor(turn, options.label, turnTerms);
       if (!queue.isSubscribed) {
-        const trying = attempt(server, claim, turnTerms, (answer) => answer);
-        const answer = await inTime(trying)
+        const trying = attempt(server, claim, turnTerms, (result) => result);
+        const result = await inTime(trying)
           .catch((error) => {
-            // Granted all the same, it would keep the others waiting.
+            // If the turn is granted after all, release it, or it would block the other waiters.
             trying.then(
               (late) => void (late instanceof HoldDriver && releaseTurn(late)),
               () => {},
             );
             throw error;
           });
-        if (answer instanceof HoldDriver) return { turn: answer, wasQueued };
+        if (result instanceof HoldDriver) return { turn: result, wasQueued };
       }
       wasQueued = true;
       const rest = { ...options, waitMs: leftMs(), replyMs };
       const wait = (signal: AbortSignal) =>
         driverOf(server, queue).wait(turn, { ...turnTerms, signal }, rest);
-      const answer = await whilePresent(server, claim, silentMs, signal, wait);
-      if (answer instanceof HoldDriver) return { turn: answer, wasQueued };
-      return { refusal: answer, wasQueued };
+      const result = await whilePresent(server, claim, timeoutMs, signal, wait);
+      if (result instanceof HoldDriver) return { turn: result, wasQueued };
+      return { refusal: result, wasQueued };
     } catch (error) {
       if (signal?.aborted) throw reasonOf(signal);
-      // The next server is used, which makes the order approximate. So other calls avoid
-      // this one only if it was given its whole timeout.
-      if (replyMs >= silentMs) noteFailure(server, error);
+      // Continue with the next server, which makes the order approximate. For that reason, other
+      // calls avoid this server only if it was given its whole timeout.
+      if (replyMs >= timeoutMs) noteFailure(server, error);
     }
   }
   return { wasQueued };
 }
 
 /**
- * Asks the quorum until it grants the lock, or `waitMs` is over.
+ * Polls the quorum until it grants the lock, or until `waitMs` is over.
  *
- * @returns `undefined` if there is no majority, and time is left to wait for one.
+ * @param hadReply Whether a server has already replied to this call, or to another call just before
+ * it.
+ * @returns `undefined` if no majority replied, and there is time left to wait for one.
  */
-async function askAgain(
+async function pollQuorum(
   quorum: Quorum,
   wanted: Wanted,
   terms: Terms,
@@ -218,16 +223,16 @@ async function askAgain(
   let pauseMs = FIRST_MS;
   try {
     for (;; pauseMs = Math.min(pauseMs * 2, LAST_MS)) {
-      // Each time by another owner: what a quorum cleans up after one attempt may
-      // reach a server late, and must not take the next one's vote.
+      // Each attempt uses a new owner. The clean-up after one attempt may reach a server late, and
+      // must not remove a vote of the next attempt.
       const hasTurn = pauseMs > SOON_MS;
       const claim = { ...claimFor(wanted, label, terms), hasTurn };
       try {
-        const answer = await attempt(quorum, claim, terms, (answer) => answer);
-        if (answer instanceof HoldDriver) return answer;
-        last = answer;
+        const result = await attempt(quorum, claim, terms, (result) => result);
+        if (result instanceof HoldDriver) return result;
+        last = result;
       } catch (error) {
-        // Who has had an answer waits for the servers to come back, too.
+        // A caller that has had a reply before also waits for unreachable servers to come back.
         const wasThere = hadReply || last !== undefined;
         const isRetryable = isTransient(error) ||
           wasThere && hasNoReply(error) && !isLasting(error) &&
@@ -250,14 +255,14 @@ async function askAgain(
   }
 }
 
-/** Gives the turn to the next who waits for it: done, or no answer in time. */
+/** Passes the turn to the next waiter. Resolves when that is done, or has timed out. */
 async function releaseTurn(turn: HoldDriver | undefined): Promise<void> {
   if (turn === undefined) return;
   const { backend, claim } = turn;
-  const isSilent = wasSilent(backend);
+  const isUnresponsive = wasUnresponsive(backend);
   const releasing = turn.release();
   const released = withReplyTimeout(backend, claim.key, RELEASE_MS, releasing)
-    // The next one would wait until it expires.
+    // Retry in the background, or the next waiter would have to wait until the turn expires.
     .catch(() => backend.discard(claim));
-  if (!isSilent) await released;
+  if (!isUnresponsive) await released;
 }

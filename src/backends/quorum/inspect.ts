@@ -17,33 +17,34 @@ import {
   sendToAll,
 } from "./quorum.ts";
 
-/** The owner that a release sets for a moment, to keep the lock for a waiter. It holds nothing. */
+/** Matches the value with which a release briefly reserves a lock for a waiter. It is no holder. */
 const RESERVED = /^next [\da-f*]+ /;
 
 /**
- * The owner that a majority of the servers names, if there is one.
+ * Returns the state of a lock, with the owner that a majority of the servers reports, if any.
  *
- * @param isListed Whether to do without an error if a majority answered, and the others
- * would decide. Nobody else can get such a lock, so it counts as held. But not a turn, which
- * is on one server only.
- * @param ask Asks one server for `key`.
+ * @param isListed If true, the call doesn't fail when a majority has replied but the result depends
+ * on the failed servers. Nobody else can acquire such a lock, so it counts as held. A turn is the
+ * exception, because it is on only one server.
+ * @param send Inspects `key` on one server.
  */
 export function inspect(
   quorum: Quorum,
   key: string,
   isListed = false,
-  send = (member: Backend, _index: number) => member.inspect!(key),
+  send = (server: Backend, _index: number) => server.inspect!(key),
 ): Promise<Entry> {
-  const majority = majorityOf(quorum.servers.length);
+  const { length } = quorum.servers;
+  const majority = majorityOf(length);
   return sendToAll<Entry, Entry>(quorum, "inspect", key, {
     send,
-    decide: (heard) => {
-      const entries = heard.filter(isReply);
+    decide: (outcomes) => {
+      const entries = outcomes.filter(isReply);
       const tokens = entries.map((entry) => entry.fencingToken ?? 0);
-      // The token that a majority remembers. A single server may have drawn a
-      // greater one, or not have been told of this one yet.
-      const fencingToken = majorityReaches(tokens, heard.length) || undefined;
-      const isLast = !heard.includes(undefined);
+      // Report the token that a majority has stored. A single server may have issued a greater one,
+      // or may not have received this one yet.
+      const fencingToken = majorityReaches(tokens, length) || undefined;
+      const isLast = !outcomes.includes(undefined);
       if (!isLast && new Set(tokens).size > 1) return undefined;
       let most: Entry[] = [];
       for (const { owner } of entries) {
@@ -52,12 +53,12 @@ export function inspect(
         if (theirs.length > most.length) most = theirs;
       }
       if (most.length >= majority) return toHeld(most, majority, fencingToken);
-      // The servers without an answer may all have the most frequent owner.
-      const unknown = heard.length - entries.length;
+      // The servers that have not replied may all have the most frequent owner.
+      const unknown = length - entries.length;
       if (most.length + unknown < majority) return { fencingToken };
       if (!isLast) return undefined;
       if (!isListed || entries.length < majority) {
-        throw failureOf("inspect", key, heard);
+        throw failureOf("inspect", key, outcomes);
       }
       if (key.endsWith(turnOf(""))) return { fencingToken };
       return toHeld(most, most.length, fencingToken);
@@ -65,17 +66,20 @@ export function inspect(
   });
 }
 
-/** By one command for each server, as many would wait for each other in a small pool. */
+/**
+ * Inspects many keys with one command for each server, because separate commands would wait for
+ * each other in a small pool.
+ */
 export function inspectAll(
   quorum: Quorum,
   keys: readonly string[],
 ): Promise<(Entry | LockBackendError)[]> {
-  const asked: ReturnType<NonNullable<Backend["inspectAll"]>>[] = [];
+  const batches: ReturnType<NonNullable<Backend["inspectAll"]>>[] = [];
   return Promise.all(
     keys.map((key, i) =>
-      inspect(quorum, key, true, async (member, index) => {
-        if (member.inspectAll === undefined) return await member.inspect!(key);
-        const entry = (await (asked[index] ??= member.inspectAll(keys)))[i];
+      inspect(quorum, key, true, async (server, index) => {
+        if (server.inspectAll === undefined) return await server.inspect!(key);
+        const entry = (await (batches[index] ??= server.inspectAll(keys)))[i];
         if (isFailure(entry)) throw entry;
         return entry;
       }).catch((error: LockBackendError) => error)
@@ -83,7 +87,7 @@ export function inspectAll(
   );
 }
 
-/** The lock of the one owner of `votes`, which lasts while `needed` of them do. */
+/** Combines the `votes` of one owner into a lock, which lasts as long as `needed` of them do. */
 function toHeld(
   votes: readonly Entry[],
   needed: number,
@@ -92,7 +96,7 @@ function toHeld(
   const [{ owner }] = votes;
   const leftMs = votes.map(({ leftMs }) => leftMs ?? Infinity)
     .sort((a, b) => b - a)[needed - 1];
-  // The median, as the clock of a server may be wrong.
+  // Use the median, because the clock of a server may be wrong.
   const held = votes.flatMap((it) => it.heldMs ?? []).sort((a, b) => a - b);
   const heldMs = held[held.length >> 1];
   return leftMs < Infinity
@@ -101,8 +105,9 @@ function toHeld(
 }
 
 /**
- * Frees the key on all; true if any of a majority had something to free. A server that
- * answers later may have a vote for the next holder, so it frees only those seen until then.
+ * Releases the lock on all servers, and returns whether any server of the first majority had a
+ * holder. A server that replies later may already have voted for the next holder, so it releases
+ * only the owners that were seen before the result.
  */
 export function forceRelease(
   quorum: Quorum,
@@ -117,51 +122,52 @@ export function forceRelease(
     return seen.has(owner);
   };
   return sendToAll<boolean, boolean>(quorum, "free", key, {
-    send: (member) => member.forceRelease!(key, isSeen),
-    decide: (heard) => {
-      const answers = heard.filter(isReply);
-      if (answers.length >= majority) return answers.includes(true);
-      if (count(heard, isFailure) <= heard.length - majority) return undefined;
-      throw failureOf("free", key, heard);
+    send: (server) => server.forceRelease!(key, isSeen),
+    decide: (outcomes) => {
+      const replies = outcomes.filter(isReply);
+      if (replies.length >= majority) return replies.includes(true);
+      const failed = count(outcomes, isFailure);
+      if (failed <= outcomes.length - majority) return undefined;
+      throw failureOf("free", key, outcomes);
     },
   }).finally(() => isOver = true);
 }
 
 /**
- * Frees the turn for `key`, by which a holder that had waited would block the next waiter.
- * Resolves with the answers of a majority. The turn may be on one of the other servers, so
- * `releaseAll()` waits for these.
+ * Releases the turn for `key`, with which a holder that had waited would block the next waiter.
+ * Resolves once a majority has replied or failed. The turn may be on one of the other servers, so
+ * `releaseAll()` waits for those too.
  */
 export async function freeTurn(quorum: Quorum, key: string): Promise<void> {
   const registry = registryOf(quorum);
   await sendToAll(quorum, "free", key, {
-    send(member) {
+    send(server) {
       registry.beginAttempt();
-      return member.forceRelease!(turnOf(key));
+      return server.forceRelease!(turnOf(key));
     },
     onReply: () => registry.endAttempt(),
-    decide(heard) {
-      const done = count(heard, (answer) => answer !== undefined);
-      return done >= majorityOf(heard.length) || undefined;
+    decide(outcomes) {
+      const done = count(outcomes, (outcome) => outcome !== undefined);
+      return done >= majorityOf(outcomes.length) || undefined;
     },
   });
 }
 
 /**
- * The keys of as many servers as it takes to include one of every majority. A
- * server that fails is skipped while enough others are left.
+ * Yields the keys of just enough servers to include one server of every majority. A server that
+ * fails is skipped as long as enough others are left.
  */
 export async function* scan(
   quorum: Quorum,
   pattern: string,
   isForeignIncluded: boolean,
 ): AsyncGenerator<readonly string[]> {
-  const { servers: members, clock, serverTimeoutMs } = quorum;
-  const enough = members.length - majorityOf(members.length) + 1;
-  const heard: Outcome<true>[] = members.map(() => undefined);
-  for (const [index, member] of members.entries()) {
-    const alone = { servers: [member], clock, serverTimeoutMs };
-    const pages = pagesOf(member, pattern, isForeignIncluded);
+  const { servers, clock, serverTimeoutMs } = quorum;
+  const enough = servers.length - majorityOf(servers.length) + 1;
+  const outcomes: Outcome<true>[] = servers.map(() => undefined);
+  for (const [index, server] of servers.entries()) {
+    const alone = { servers: [server], clock, serverTimeoutMs };
+    const pages = pagesOf(server, pattern, isForeignIncluded);
     try {
       for (;;) {
         const page = await sendToAll(alone, "list", pattern, {
@@ -172,16 +178,16 @@ export async function* scan(
         if (page.done) break;
         yield page.value;
       }
-      heard[index] = true;
+      outcomes[index] = true;
     } catch (cause) {
-      heard[index] = toFailure("list", pattern, cause);
+      outcomes[index] = toFailure("list", pattern, cause);
     } finally {
-      // The caller may have stopped early. Not awaited, as the server may hang.
+      // The caller may have stopped early. Don't await this, because the server may hang.
       pages.return().catch(() => {});
     }
-    if (count(heard, (answer) => answer === true) >= enough) return;
-    if (count(heard, isFailure) > members.length - enough) {
-      throw failureOf("list", pattern, heard);
+    if (count(outcomes, (outcome) => outcome === true) >= enough) return;
+    if (count(outcomes, isFailure) > servers.length - enough) {
+      throw failureOf("list", pattern, outcomes);
     }
   }
 }

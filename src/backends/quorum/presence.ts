@@ -16,43 +16,47 @@ import { whenLate } from "../../core/util/clock.ts";
 import { perObject } from "../../core/util/per_object.ts";
 import { leftToReplyMs, recordReply } from "./quorum.ts";
 
-/** How often to ask a server on which somebody waits. */
+/** How often to poll a server on which someone waits. */
 const PAUSE_MS = 1_000;
-/** For how long a server that was silent is asked for a turn after all others. */
+/** How long an unresponsive server stays the last choice for a turn. */
 const AVOIDED_MS = 10_000;
 
-/** When each server was found silent, by its clock. */
-const silentAt = new WeakMap<Backend, number>();
+/** When each server was last found unresponsive, by its clock. */
+const avoidedAt = new WeakMap<Backend, number>();
 
-/** Whether `server` was silent lately. */
-export function wasSilent(server: Backend): boolean {
-  const passedMs = clockOf(server).now() - (silentAt.get(server) ?? -Infinity);
+/** Whether `server` was unresponsive recently. */
+export function wasUnresponsive(server: Backend): boolean {
+  const passedMs = clockOf(server).now() -
+    (avoidedAt.get(server) ?? -Infinity);
   return passedMs < AVOIDED_MS;
 }
 
-/** `servers` in the order in which to ask them for a turn. */
+/** Returns `servers` in the order in which to try them for a turn. */
 export function byPresence(servers: readonly Backend[]): readonly Backend[] {
-  const present = servers.filter((server) => !wasSilent(server));
+  const present = servers.filter((server) => !wasUnresponsive(server));
   return [...present, ...servers.filter((it) => !present.includes(it))];
 }
 
-/** Has `server` asked for turns after all others, for a while. */
+/** Makes `server` the last choice for turns, for a while. */
 export function avoid(server: Backend): void {
-  silentAt.set(server, clockOf(server).now());
-}
-
-/** Takes in why `server` has failed. Returns whether it is silent, or of no use for now. */
-export function noteFailure(server: Backend, error: unknown): boolean {
-  // An error of another kind is the reason of a signal.
-  const isSilent = error instanceof LockBackendError &&
-    (error.reply === undefined || isTransient(error));
-  if (isSilent) avoid(server);
-  return isSilent;
+  avoidedAt.set(server, clockOf(server).now());
 }
 
 /**
- * The result of `attempt` for `key`, or an error once `server` has not answered for
- * `limitMs`. An attempt may take two answers.
+ * Avoids `server` if `error` shows that it is unresponsive or not ready. Returns whether the error
+ * shows that.
+ */
+export function noteFailure(server: Backend, error: unknown): boolean {
+  // Any other kind of error is the reason of an aborted signal.
+  const isUnresponsive = error instanceof LockBackendError &&
+    (error.reply === undefined || isTransient(error));
+  if (isUnresponsive) avoid(server);
+  return isUnresponsive;
+}
+
+/**
+ * Settles like `attempt`, but rejects if `server` doesn't reply within `limitMs`. An attempt can
+ * take two replies, and the limit applies to each.
  */
 export async function withReplyTimeout<T>(
   server: Backend,
@@ -64,17 +68,18 @@ export async function withReplyTimeout<T>(
   // A backlog of commands for turns delays the votes of this server, too.
   attempt.then(() => recordReply(server), () => {});
   let cancel = () => {};
-  const silence = new Promise<never>((_, reject) => {
+  const timeout = new Promise<never>((_, reject) => {
     const giveUp = () => reject(timeoutError(server, "wait for", key, limitMs));
     cancel = whenLate(clock, () => {
-      // Only once: a server that falls behind goes on answering earlier questions.
+      // Allow more time only once, because a server that falls behind keeps replying to earlier
+      // requests.
       const leftMs = leftToReplyMs(server, limitMs);
       if (leftMs > 0) cancel = whenLate(clock, giveUp, leftMs);
       else giveUp();
     }, limitMs);
   });
   try {
-    return await Promise.race([attempt, silence]);
+    return await Promise.race([attempt, timeout]);
   } catch (error) {
     noteFailure(server, error);
     throw error;
@@ -85,36 +90,37 @@ export async function withReplyTimeout<T>(
 
 /** A waiter on a server. */
 interface Caller {
-  /** What to ask the server for. */
+  /** The hold to inquire about when polling the server. */
   readonly hold: Hold;
   readonly limitMs: number;
-  readonly onSilent: () => void;
+  readonly onTimeout: () => void;
 }
 
 /**
- * For each server, a function that adds a caller, and returns one that removes it. While there
- * are callers, the server is asked again and again, once for all of them.
+ * Returns a function that adds a caller to a server's watch, and in turn returns a function that
+ * removes the caller. While there are callers, the server is polled, with one request for all of
+ * them.
  */
 const watchOf = perObject((server: Backend) => {
   const callers = new Set<Caller>();
   let cancel = () => {};
-  const lookLater = () => {
+  const pollLater = () => {
     cancel();
-    cancel = clockOf(server).setTimer(() => void look(), PAUSE_MS);
+    cancel = clockOf(server).setTimer(() => void poll(), PAUSE_MS);
   };
-  const look = async () => {
+  const poll = async () => {
     const [{ hold, limitMs }] = callers;
     try {
       await withReplyTimeout(server, hold.key, limitMs, server.inquire(hold));
     } catch (error) {
       if (noteFailure(server, error)) {
-        for (const { onSilent } of [...callers]) onSilent();
+        for (const { onTimeout } of [...callers]) onTimeout();
       }
     }
-    if (callers.size > 0) lookLater();
+    if (callers.size > 0) pollLater();
   };
   return (caller: Caller) => {
-    if (callers.add(caller).size === 1) lookLater();
+    if (callers.add(caller).size === 1) pollLater();
     return () => {
       callers.delete(caller);
       if (callers.size === 0) cancel();
@@ -123,10 +129,10 @@ const watchOf = perObject((server: Backend) => {
 });
 
 /**
- * The result of `wait`, whose signal aborts with that of the caller, or once `server` has
- * not answered for `limitMs`.
+ * Calls `wait` with a signal that aborts when the caller's `signal` does, or when `server` has not
+ * replied for `limitMs`.
  *
- * @param hold What the caller waits for.
+ * @param hold The turn that the caller waits for.
  */
 export async function whilePresent<T>(
   server: Backend,
@@ -137,10 +143,10 @@ export async function whilePresent<T>(
 ): Promise<T> {
   const end = new AbortController();
   const ignore = signal && onAbort(signal, () => end.abort(reasonOf(signal)));
-  const onSilent = () =>
+  const onTimeout = () =>
     end.abort(timeoutError(server, "wait for", hold.key, limitMs));
-  const caller = { hold, limitMs, onSilent };
-  // One that lives in this process can't be silent.
+  const caller = { hold, limitMs, onTimeout };
+  // A backend that runs inside this process always replies.
   const remove = server.isLocal ? undefined : watchOf(server)(caller);
   try {
     return await wait(end.signal);

@@ -19,14 +19,14 @@ import {
 import { type Clock, whenLate } from "../../core/util/clock.ts";
 
 /**
- * The default timeout of one server: longer than a lost packet takes across an ocean,
- * and short enough that nobody minds. A renewal without an answer is sent again
- * after the same part of the lease.
+ * The default timeout for one server is a sixth of the lease, which is also when a renewal without
+ * a reply is repeated. It is at most 500 ms, which covers a lost packet across an ocean without a
+ * noticeable delay for callers.
  */
 const TIMEOUT_MS = 500;
 const TIMEOUT_PART = 1 / 6;
 
-/** The servers of a quorum, all of which go by one clock. */
+/** The servers of a quorum, which all use the same clock. */
 export interface Servers extends Pick<Backend, "serverTimeoutMs"> {
   readonly servers: readonly Backend[];
   readonly clock: Clock;
@@ -35,14 +35,16 @@ export interface Servers extends Pick<Backend, "serverTimeoutMs"> {
 /** The backend of a quorum. */
 export type Quorum = Backend & Servers;
 
-/** How long to wait for a server of `quorum`, about a lease of `ttlMs`. */
+/** Returns how long to wait for one server's reply to a request about a lease of `ttlMs`. */
 export function timeoutOf(quorum: Servers, ttlMs: number = Infinity): number {
   return quorum.serverTimeoutMs ?? Math.min(ttlMs * TIMEOUT_PART, TIMEOUT_MS);
 }
 
 /**
- * How much longer to wait for a server that may take `limitMs` for each answer. One
- * question can take several answers, as the first one through a client does.
+ * Returns how much longer to wait for a server that may take `limitMs` for each reply. One request
+ * can take several replies, for example the first request through a client.
+ *
+ * @param busyAt When the server last replied to any other request, if that should count too.
  */
 export function leftToReplyMs(
   server: Backend,
@@ -53,66 +55,66 @@ export function leftToReplyMs(
   return Math.max(heardAt, busyAt) + limitMs - clockOf(server).now();
 }
 
-/** How many of `count` servers are a majority. Any two majorities share a server. */
+/** Returns how many of `count` servers form a majority. Any two majorities share a server. */
 export function majorityOf(count: number): number {
   return Math.floor(count / 2) + 1;
 }
 
-/** When each server gave its last answer to any question. */
-const answeredAt = new WeakMap<Backend, number>();
+/** When each server last replied to any request. */
+const repliedAt = new WeakMap<Backend, number>();
 
-/** Takes in that `server` has answered. */
+/** Records that `server` has replied. */
 export function recordReply(server: Backend): void {
-  answeredAt.set(server, clockOf(server).now());
+  repliedAt.set(server, clockOf(server).now());
 }
 
-/** How many answers of a server one question may take at most. */
-const MOST_ANSWERS = 8;
+/** How often a server may get more time for one request. */
+const MOST_DELAYS = 8;
 
-/** The answer of a server, its error, or `undefined` as long as there is neither. */
-export type Outcome<Answer> = Answer | LockBackendError | undefined;
+/** A server's reply, its error, or `undefined` as long as there is neither. */
+export type Outcome<Reply> = Reply | LockBackendError | undefined;
 
 /** The outcome of each server. */
-export type Outcomes<Answer> = readonly Outcome<Answer>[];
+export type Outcomes<Reply> = readonly Outcome<Reply>[];
 
-/** A question to all servers. */
-export interface QuorumRequest<Answer, Result> {
-  send(member: Backend, index: number): Promise<Answer>;
-  /** Called with each answer when it comes, also after the result or the timeout. */
-  onReply?(answer: Answer | LockBackendError, index: number): void;
+/** A request to all servers, and the rule that turns their replies into a result. */
+export interface QuorumRequest<Reply, Result> {
+  send(server: Backend, index: number): Promise<Reply>;
+  /** Called with each reply or error as it arrives, even after the result or the timeout. */
+  onReply?(outcome: Reply | LockBackendError, index: number): void;
   /**
-   * The result as soon as it is certain, `undefined` before. Called after each answer. It
-   * has to return a result when all servers have answered or failed.
+   * Called after each reply or failure. Returns the result as soon as it is certain, and
+   * `undefined` until then. It has to decide once all servers have replied or failed.
    */
-  decide(heard: Outcomes<Answer>): Result | undefined;
+  decide(outcomes: Outcomes<Reply>): Result | undefined;
 }
 
 /**
- * Asks all servers at once, and resolves as soon as there is a result, without waiting
- * for the other answers.
+ * Sends `request` to all servers concurrently. Resolves as soon as there is a result, without
+ * waiting for the other replies.
  *
  * @param action The action for error messages, such as `acquire`.
- * @param ttlMs The lease that it is about, which limits the wait for a server.
- * @throws What `decide` throws, as a rejection.
+ * @param ttlMs The lease that the request is about, which limits the wait for a server.
+ * @throws As a rejection, whatever `decide` throws.
  */
-export function sendToAll<Answer, Result>(
+export function sendToAll<Reply, Result>(
   quorum: Servers,
   action: string,
   key: string,
-  question: QuorumRequest<Answer, Result>,
+  request: QuorumRequest<Reply, Result>,
   ttlMs?: number,
 ): Promise<Result> {
-  const { servers: members, clock } = quorum;
+  const { servers, clock } = quorum;
   const limitMs = timeoutOf(quorum, ttlMs);
   return new Promise((resolve, reject) => {
-    const heard: Outcome<Answer>[] = members.map(() => undefined);
+    const outcomes: Outcome<Reply>[] = servers.map(() => undefined);
     let isOver = false;
     let cancel: (() => void) | undefined;
-    const note = (answer: Answer | LockBackendError, index: number) => {
-      if (isOver || heard[index] !== undefined) return;
-      heard[index] = answer;
+    const record = (outcome: Reply | LockBackendError, index: number) => {
+      if (isOver || outcomes[index] !== undefined) return;
+      outcomes[index] = outcome;
       try {
-        const result = question.decide(heard);
+        const result = request.decide(outcomes);
         if (result === undefined) return;
         resolve(result);
       } catch (error) {
@@ -121,23 +123,24 @@ export function sendToAll<Answer, Result>(
       isOver = true;
       cancel?.();
     };
-    const answered = (answer: Answer | LockBackendError, index: number) => {
-      question.onReply?.(answer, index);
-      note(answer, index);
+    const receive = (outcome: Reply | LockBackendError, index: number) => {
+      request.onReply?.(outcome, index);
+      record(outcome, index);
     };
     const sentAt = clock.now();
-    let looks = 0;
+    let delays = 0;
     const giveUp = () => {
       let nextMs = Infinity;
-      const canWait = ++looks <= MOST_ANSWERS;
-      // Rather than fail, wait for servers that work off earlier questions.
-      const lacksMajority = count(heard, isReply) < majorityOf(members.length);
-      for (const [index, member] of members.entries()) {
-        if (heard[index] !== undefined) continue;
-        const busyAt = lacksMajority ? answeredAt.get(member) : undefined;
-        const leftMs = leftToReplyMs(member, limitMs, busyAt);
+      const canWait = ++delays <= MOST_DELAYS;
+      // Rather than fail, wait for servers that are still busy with earlier requests.
+      const hasMajority =
+        count(outcomes, isReply) >= majorityOf(servers.length);
+      for (const [index, server] of servers.entries()) {
+        if (outcomes[index] !== undefined) continue;
+        const busyAt = hasMajority ? undefined : repliedAt.get(server);
+        const leftMs = leftToReplyMs(server, limitMs, busyAt);
         if (canWait && leftMs > 0) nextMs = Math.min(nextMs, leftMs);
-        else note(timeoutError(member, action, key, limitMs), index);
+        else record(timeoutError(server, action, key, limitMs), index);
       }
       if (!isOver && nextMs < Infinity) {
         cancel = whenLate(clock, giveUp, nextMs);
@@ -145,37 +148,37 @@ export function sendToAll<Answer, Result>(
     };
     const halfway = () => {
       const passedMs = clock.now() - sentAt;
-      // The clients of a process that was blocked may have sent the question just now.
+      // If the process was blocked, its clients may have sent the request only just now.
       const wasBlocked = passedMs > limitMs / 2 + STALL_MS;
       cancel = whenLate(clock, giveUp, limitMs - (wasBlocked ? 0 : passedMs));
     };
-    // One timer for all, as they are asked at the same moment.
+    // One timer serves all servers, because they get the request at the same moment.
     if (limitMs < Infinity) cancel = clock.setTimer(halfway, limitMs / 2);
-    members.forEach((member, index) => {
-      callAsync(() => question.send(member, index)).then((answer) => {
-        recordReply(member);
-        answered(answer, index);
-      }, (cause) => answered(toFailure(action, key, cause), index));
+    servers.forEach((server, index) => {
+      callAsync(() => request.send(server, index)).then((outcome) => {
+        recordReply(server);
+        receive(outcome, index);
+      }, (cause) => receive(toFailure(action, key, cause), index));
     });
   });
 }
 
-/** How many answers fulfil `is`. */
+/** Counts the items that satisfy `is`. */
 export function count<T>(all: readonly T[], is: (one: T) => boolean): number {
   return all.filter(is).length;
 }
 
-/** Whether the answer is the error of a server. */
-export function isFailure(answer: unknown): answer is LockBackendError {
-  return answer instanceof LockBackendError;
+/** Whether `outcome` is the error of a server. */
+export function isFailure(outcome: unknown): outcome is LockBackendError {
+  return outcome instanceof LockBackendError;
 }
 
-/** Whether the server has answered, and without an error. */
-export function isReply<Answer>(outcome: Outcome<Answer>): outcome is Answer {
+/** Whether the server has replied without an error. */
+export function isReply<Reply>(outcome: Outcome<Reply>): outcome is Reply {
   return outcome !== undefined && !isFailure(outcome);
 }
 
-/** The greatest value that a majority of `count` servers reaches, or 0. */
+/** Returns the greatest value that a majority of `count` servers reaches, or 0. */
 export function majorityReaches(
   values: readonly number[],
   count: number,
@@ -184,54 +187,56 @@ export function majorityReaches(
   return sorted[majorityOf(count) - 1] ?? 0;
 }
 
-/** The error for a missing majority. Its cause has the error of each failed server. */
+/** Creates the error for a missing majority. Its cause has the error of each failed server. */
 export function failureOf(
   action: string,
   key: string,
-  heard: Outcomes<unknown>,
+  outcomes: Outcomes<unknown>,
 ): LockBackendError {
-  const errors = heard.filter(isFailure);
-  const numbers = heard.flatMap((it, index) => isFailure(it) ? index + 1 : []);
+  const errors = outcomes.filter(isFailure);
+  const numbers = outcomes.flatMap((it, i) => isFailure(it) ? i + 1 : []);
   const last = numbers.pop();
   const who = numbers.length === 0
     ? `server ${last}`
     : `servers ${numbers.join(", ")} and ${last}`;
-  const message = `Cannot ${action} "${key}": ${who} of ${heard.length} failed`;
-  const cause = new AggregateError(errors, `${who} of ${heard.length} failed`);
+  const why = `${who} of ${outcomes.length} failed`;
+  const message = `Cannot ${action} "${key}": ${why}`;
+  const cause = new AggregateError(errors, why);
   const [{ reply }] = errors;
   const common = errors.every((it) => it.reply === reply) ? reply : undefined;
   const failure = new LockBackendError(key, message, cause, common);
   if (errors.some(hasNoReply)) {
-    const usable = heard.length - count(errors, (it) => !it.isTransient);
-    return usable >= majorityOf(heard.length) ? asOutage(failure) : failure;
+    const usable = outcomes.length - count(errors, (it) => !it.isTransient);
+    return usable >= majorityOf(outcomes.length) ? asOutage(failure) : failure;
   }
-  // The others may work soon, or agree at the next attempt.
-  const others = heard.length - count(errors, isLasting);
-  const isRetryable = others >= majorityOf(heard.length);
+  // A retry can succeed if the servers without a lasting error still form a majority.
+  const others = outcomes.length - count(errors, isLasting);
+  const isRetryable = others >= majorityOf(outcomes.length);
   return isRetryable ? asTransient(failure) : asLasting(failure);
 }
 
 const OUTCOMES = ["done", "taken", "absent", "unclear", undefined];
 
 /**
- * The verdict of a majority on a hold, as soon as that is certain:
+ * Returns the verdict of the majority on a hold, or `undefined` as long as it is not certain:
  *
- * - `done` if a majority says so
+ * - `done` if a majority replied with `done`
  * - `taken` or `absent` if so many servers lack the hold that the others are no majority
- * - an error if too many servers failed to know it
+ * - `unclear` if the result depends on servers that replied with `unclear`
+ * - an error if the result depends on servers that failed
  */
 export function verdictOf(
   action: string,
   key: string,
-  heard: Outcomes<Verdict>,
+  outcomes: Outcomes<Verdict>,
 ): Verdict | LockBackendError | undefined {
-  const majority = majorityOf(heard.length);
-  const most = heard.length - majority;
+  const majority = majorityOf(outcomes.length);
+  const most = outcomes.length - majority;
   const [done, taken, absent, unclear, open] = OUTCOMES
-    .map((kind) => count(heard, (outcome) => outcome === kind));
+    .map((kind) => count(outcomes, (outcome) => outcome === kind));
   if (done >= majority) return "done";
   if (taken + absent > most) return taken >= absent ? "taken" : "absent";
   if (done + open >= majority || taken + absent + open > most) return undefined;
-  if (done + unclear >= majority || !heard.some(isFailure)) return "unclear";
-  return failureOf(action, key, heard);
+  if (done + unclear >= majority || !outcomes.some(isFailure)) return "unclear";
+  return failureOf(action, key, outcomes);
 }

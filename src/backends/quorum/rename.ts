@@ -18,28 +18,28 @@ export function rename(
 ): Promise<Verdict> {
   const claim = { key: former.key, owner, ttlMs: former.ttlMs };
   const open = votes.begin(claim);
-  // An owner of the caller's choice may hold the lock again.
-  const isDrawn = leaseIn(former.owner) !== undefined;
-  let isRenamed = false;
-  // A server that has missed it, or has voted after it, would keep the former owner.
-  const cleanUp = (answer: unknown, index: number) => {
-    const isMissed = answer !== undefined && answer !== "done";
-    if (isRenamed && isDrawn && isMissed) quorum.servers[index].discard(former);
+  // A custom owner may hold the lock again, so only a generated owner is cleaned up.
+  const isGenerated = leaseIn(former.owner) !== undefined;
+  let needsCleanUp = false;
+  // A server that missed the change, or that voted after it, would keep the former owner.
+  const cleanUp = (outcome: unknown, index: number) => {
+    const isMissed = outcome !== undefined && outcome !== "done";
+    if (needsCleanUp && isMissed) quorum.servers[index].discard(former);
   };
   return sendToAll<Verdict, Verdict>(quorum, "change the owner of", claim.key, {
-    send: (member) => member.rename!(former, owner),
-    onReply(answer, index) {
-      cleanUp(answer, index);
-      // A server that does it late has given the new owner its vote.
-      const vote = answer === "done" ? GRANTED : { granted: false } as const;
-      votes.receive(claim, open, isFailure(answer) ? answer : vote, index);
+    send: (server) => server.rename!(former, owner),
+    onReply(outcome, index) {
+      cleanUp(outcome, index);
+      // A server that changes the owner late has given the new owner a late vote.
+      const vote = outcome === "done" ? GRANTED : { granted: false } as const;
+      votes.receive(claim, open, isFailure(outcome) ? outcome : vote, index);
     },
-    decide(heard) {
-      const verdict = verdictOf("change the owner of", claim.key, heard);
+    decide(outcomes) {
+      const verdict = verdictOf("change the owner of", claim.key, outcomes);
       if (isFailure(verdict)) throw verdict;
-      isRenamed = verdict === "done";
-      if (isRenamed && isDrawn) votes.refuse(former);
-      heard.forEach(cleanUp);
+      needsCleanUp = isGenerated && verdict === "done";
+      if (needsCleanUp) votes.refuse(former);
+      outcomes.forEach(cleanUp);
       return verdict;
     },
   });

@@ -19,86 +19,92 @@ import { isFailure } from "./quorum.ts";
 
 /** The votes that are still to come for one owner and key. */
 interface OpenVotes {
-  /** How many there are. */
+  /** How many replies are still missing. */
   open: number;
-  /** Whether to keep what they grant: not after a release or a failure. */
+  /** Whether to keep a late vote. This is false after a release or a failed attempt. */
   isWanted: boolean;
-  /** The release that is under way, if one is. */
+  /** The release in progress, if there is one. */
   release?: OpenRelease | undefined;
 }
 
-/** What a server answers to a claim. */
-type Answer = Grant | Refusal | LockBackendError;
+/** A server's reply to a claim, or its error. */
+type VoteOutcome = Grant | Refusal | LockBackendError;
 
 type FollowUp = (verdict: Verdict | LockBackendError) => void;
 
-/** A release that is under way while votes are still to come. */
+/** A release that is in progress while votes are still to come. */
 export interface OpenRelease {
-  /** What each server has answered to it so far. */
+  /** The verdict of each server that has replied so far. */
   readonly verdicts: (Verdict | LockBackendError | undefined)[];
-  /** By server: gives back what its answer leaves of a vote that came meanwhile. */
+  /** For each server, the functions that clean up late votes once its verdict has arrived. */
   readonly followUps: FollowUp[][];
 }
 
-/** The votes still to come from `members`, for all their locks. */
+/** Tracks the votes that are still to come from the servers of one quorum, for all its locks. */
 export class Votes {
-  readonly #members: readonly Backend[];
-  /** By owner and key. Empty while no server owes an answer. */
+  readonly #servers: readonly Backend[];
+  /** The open votes by owner and key. This is empty while no reply is missing. */
   readonly #open = new Map<string, OpenVotes>();
 
-  /** For the servers of one quorum. */
-  constructor(members: readonly Backend[]) {
-    this.#members = members;
+  constructor(servers: readonly Backend[]) {
+    this.#servers = servers;
   }
 
-  /** Expects so many more answers for the owner and key of `hold`. */
-  expect({ key, owner }: Hold, answers: number): OpenVotes {
+  /** Expects `count` more replies for the owner and key of a hold. */
+  expect({ key, owner }: Hold, count: number): OpenVotes {
     const name = mapKeyOf(owner, key);
     const votes = this.#open.get(name) ?? { open: 0, isWanted: true };
     this.#open.set(name, votes);
-    votes.open += answers;
+    votes.open += count;
     return votes;
   }
 
-  /** Expects the votes of all servers for a new hold, whose owner may have had one before. */
+  /** Expects the votes of all servers for a new hold. Its owner may have held the lock before. */
   begin(claim: Claim): OpenVotes {
-    const votes = this.expect(claim, this.#members.length);
+    const votes = this.expect(claim, this.#servers.length);
     votes.isWanted = true;
     votes.release = undefined;
     return votes;
   }
 
-  /** Counts one answer that has come. */
+  /** Records that one expected reply has arrived. */
   settle({ key, owner }: Hold, votes: OpenVotes): void {
     if (--votes.open === 0) this.#open.delete(mapKeyOf(owner, key));
   }
 
-  /** Takes the answer of a server to `claim`, and gives back a late vote. */
-  receive(claim: Claim, votes: OpenVotes, answer: Answer, index: number): void {
-    if (!votes.isWanted && mayBeGranted(answer)) {
+  /** Handles a server's reply to `claim`, and releases a vote that is no longer wanted. */
+  receive(
+    claim: Claim,
+    votes: OpenVotes,
+    outcome: VoteOutcome,
+    index: number,
+  ): void {
+    if (!votes.isWanted && mayBeGranted(outcome)) {
       const { release } = votes;
-      // Usually the release arrives right behind the claim, and frees it. But a
-      // client with several connections, or one that resends commands, may have
-      // the claim done after the release.
+      // The release usually reaches the server right after the claim, and removes the vote. But if
+      // the client has several connections or resends commands, the server may execute the claim
+      // after the release.
       const isBehind = release && release.verdicts[index] === undefined;
       if (isBehind) this.#followUp(claim, release, index);
-      else this.#members[index].discard(claim);
+      else this.#servers[index].discard(claim);
     }
     this.settle(claim, votes);
   }
 
-  /** Leaves a late vote to `release`, and gives back what that does not free. */
+  /**
+   * Waits for the server's verdict on `release`, and discards a late vote that it didn't remove.
+   */
   #followUp(claim: Claim, release: OpenRelease, index: number): void {
     const votes = this.expect(claim, 1);
     (release.followUps[index] ??= []).push((verdict) => {
       this.settle(claim, votes);
-      // Its owner has asked again, or the release cleans up after its failure.
+      // Either the owner has requested the lock again, or the failed release cleans up by itself.
       if (votes.isWanted || isFailure(verdict)) return;
-      if (verdict !== "done") this.#members[index].discard(claim);
+      if (verdict !== "done") this.#servers[index].discard(claim);
     });
   }
 
-  /** Gives back what is granted for `hold` from here on. */
+  /** Marks any further votes for a hold as unwanted, so that they are released when they arrive. */
   refuse({ key, owner }: Hold, release?: OpenRelease): void {
     const votes = this.#open.get(mapKeyOf(owner, key));
     if (votes === undefined) return;
@@ -107,20 +113,20 @@ export class Votes {
   }
 
   /**
-   * Claims the lock anew on a server that lacks it, after a majority has confirmed
-   * it: the server was down, or lost its data. So the lock can survive the loss of
-   * another server. The known end of the lease stays as it is.
+   * Acquires the lock again on a server that lacks it because it was down or lost its data. Called
+   * after a majority has confirmed the lock, so that the lock can survive the loss of another
+   * server. This doesn't change the known end of the lease.
    */
   reclaim(claim: Claim, { isWanted }: OpenVotes, index: number): void {
     if (!isWanted) return;
     const votes = this.expect(claim, 1);
-    this.#members[index].tryAcquire({ ...claim, isVote: true })
+    this.#servers[index].tryAcquire({ ...claim, isVote: true })
       .catch(() => new LockBackendError(claim.key, ""))
-      .then((answer) => this.receive(claim, votes, answer, index));
+      .then((outcome) => this.receive(claim, votes, outcome, index));
   }
 }
 
-/** Whether the server may have granted the lock, as far as its answer tells. */
-export function mayBeGranted(answer: Answer): boolean {
-  return isFailure(answer) ? answer.reply === undefined : answer.granted;
+/** Whether the server granted the lock, or may have granted it without replying. */
+export function mayBeGranted(outcome: VoteOutcome): boolean {
+  return isFailure(outcome) ? outcome.reply === undefined : outcome.granted;
 }

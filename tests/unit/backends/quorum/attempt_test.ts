@@ -61,7 +61,7 @@ testQuorum(
 );
 
 /** What the answers of three servers come to, at the latest after the limit. */
-const TABLE: [answers: string, outcome: string][] = [
+const TABLE: [replies: string, outcome: string][] = [
   // Granted, refused, failed at once, hanging.
   ["ggg", "granted"],
   ["ggr", "granted"],
@@ -84,13 +84,13 @@ const TABLE: [answers: string, outcome: string][] = [
   ["hhh", "failed"],
 ];
 
-for (const [answers, outcome] of TABLE) {
-  for (const order of new Set([answers, [...answers].reverse().join("")])) {
+for (const [replies, outcome] of TABLE) {
+  for (const order of new Set([replies, [...replies].reverse().join("")])) {
     testQuorum(`three servers that reply ${order}: ${outcome}`, async (q) => {
-      for (const [i, answer] of [...order].entries()) {
-        if (answer === "r") await q.taken(i);
-        if (answer === "f") q.servers[i].state = "down";
-        if (answer === "h") q.servers[i].state = "frozen";
+      for (const [i, reply] of [...order].entries()) {
+        if (reply === "r") await q.taken(i);
+        if (reply === "f") q.servers[i].state = "down";
+        if (reply === "h") q.servers[i].state = "frozen";
       }
       const before = await q.count();
       const attempt = q.acquire().then(
@@ -118,7 +118,7 @@ testQuorum(
     await q.acquire().catch(() => {});
     await settle();
     // The third had not answered yet: it is told before and after.
-    assertEquals(q.asked(), [
+    assertEquals(q.takeCalls(), [
       "tryAcquire",
       "tryAcquire",
       "tryAcquire discard discard",
@@ -172,10 +172,10 @@ test("a refusal does not wait for the clean-up on a server that hangs", async ()
   await it.taken(0, 1);
   it.are("well", "well", "frozen");
   const options = { ttl: TTL, throwOnFail: false } as const;
-  let answer: unknown = "none yet";
-  void acquireLock(it.on, "k", options).then((lock) => answer = lock);
+  let result: unknown = "none yet";
+  void acquireLock(it.on, "k", options).then((lock) => result = lock);
   await settle();
-  assertEquals(answer, null);
+  assertEquals(result, null);
 });
 
 test("votes that are split are not kept for a server that was unresponsive before", async () => {

@@ -378,19 +378,19 @@ test("an attempt fails and leaves nothing behind if no majority stores its token
 test("inspectLock() shows the holder's token, even if a slow server issued a higher one", async () => {
   const { members } = skewedServers();
   const [first] = members;
-  const draw = first.tryAcquireFenced!;
-  let answer = () => {};
+  const tryAcquireFenced = first.tryAcquireFenced!;
+  let sendReply = () => {};
   first.tryAcquireFenced = async (claim) => {
-    const drawn = await draw(claim);
-    await new Promise<void>((resolve) => answer = resolve);
-    return drawn;
+    const vote = await tryAcquireFenced(claim);
+    await new Promise<void>((resolve) => sendReply = resolve);
+    return vote;
   };
   const on = redlock(members);
   const lock = await acquireLock(on, "k", { fencing: true });
   // The first drew 100, and was not waited for.
   assertEquals(lock.fencingToken, 50);
   assertEquals((await inspectLock(on, "k")).fencingToken, 50);
-  answer();
+  sendReply();
   await settle();
   assertEquals((await inspectLock(on, "k")).fencingToken, 50);
   await lock.release();

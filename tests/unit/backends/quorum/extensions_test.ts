@@ -105,9 +105,9 @@ testQuorum(
     q.are("well", "well", "late");
     await lock.extend();
     await lock.release();
-    q.asked();
+    q.takeCalls();
     await q.recover();
-    assertEquals(q.asked(), ["", "", ""]);
+    assertEquals(q.takeCalls(), ["", "", ""]);
     assertEquals(await q.count(), 0);
   },
 );
@@ -123,12 +123,12 @@ testQuorum(
     for (const claim of claims) await q.on.tryAcquire(claim);
     await settle();
     for (const i of [0, 1]) await q.servers[i].inner.forceRelease!("b");
-    q.asked();
+    q.takeCalls();
     q.are("well", "well", "frozen");
-    const answers = await q.on.extend(claims.slice(0, 1));
-    assertEquals(answers, ["done"]);
+    const verdicts = await q.on.extend(claims.slice(0, 1));
+    assertEquals(verdicts, ["done"]);
     assertEquals(await q.on.extend(claims), ["done", "absent", "done"]);
-    assertEquals(q.asked(), [
+    assertEquals(q.takeCalls(), [
       "extend extend",
       "extend extend",
       "extend extend",

@@ -67,7 +67,7 @@ export class Quorum {
   }
 
   /** What was asked of each server since the last look. */
-  asked(): string[] {
+  takeCalls(): string[] {
     return this.servers.map(({ calls }) => calls.splice(0).join(" "));
   }
 }

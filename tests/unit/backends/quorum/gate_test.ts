@@ -66,9 +66,9 @@ testQuorum("each attempt of a waiter has a new owner", async (q) => {
     note(claim.owner);
     return tryAcquire(claim);
   };
-  on.notices!.tryAcquire = (wish, watcher) => {
-    note(wish.owner);
-    return asWatcher(wish, watcher);
+  on.notices!.tryAcquire = (claim, watcher) => {
+    note(claim.owner);
+    return asWatcher(claim, watcher);
   };
   const first = await q.acquire();
   const next = acquireLock(q.on, "k", { waitMs: 60_000, label: "me" });
@@ -235,14 +235,14 @@ test("after an outage, waiters ask one at a time again, and do not split the vot
   second.tryAcquire = third.tryAcquire = never;
   await holder.release();
   await clock.advance(10_000);
-  let asked = 0;
+  let attempts = 0;
   second.tryAcquire = (claim) => {
-    asked++;
+    attempts++;
     return tryAcquire.call(second, claim);
   };
   await clock.advance(51_000);
   await all;
-  assertEquals(asked, 10);
+  assertEquals(attempts, 10);
 });
 
 test("waiters that never reach a majority again end with the error, not as refused", async () => {

@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import { acquireLock, redlock, withLock } from "@dreamer/utils/lock";
-import { wasSilent } from "../../../../src/backends/quorum/presence.ts";
+import { wasUnresponsive } from "../../../../src/backends/quorum/presence.ts";
 import { pause } from "../../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
@@ -45,7 +45,7 @@ for (const isSubscribed of [false, true]) {
     const { clock, first, call } = scene();
     const delayed = call(0.3, 100);
     await clock.advance(300);
-    assertEquals([await delayed, wasSilent(first)], ["done", false]);
+    assertEquals([await delayed, wasUnresponsive(first)], ["done", false]);
     await clock.advance(10_000);
   });
 }
@@ -78,7 +78,7 @@ test("a far server that needs several replies for a short wait is not avoided", 
   const refused = acquireLock(redlock(servers), "k", { waitMs: 100 })
     .catch((error) => error.name);
   await clock.advance(2_000);
-  assertEquals([await refused, wasSilent(first)], [
+  assertEquals([await refused, wasUnresponsive(first)], [
     "LockNotAcquiredError",
     false,
   ]);

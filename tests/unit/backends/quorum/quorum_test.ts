@@ -62,13 +62,13 @@ testQuorum(
       ["READONLY", "LOADING", undefined],
       ["READONLY", undefined, undefined],
     ];
-    for (const [first, second, told] of replies) {
+    for (const [first, second, expected] of replies) {
       for (const [i, reply] of [first, second].entries()) {
         q.servers[i].on.tryAcquire = ({ key }) =>
           Promise.reject(new LockBackendError(key, "away", undefined, reply));
       }
       const error = await assertRejects(() => q.acquire(), LockBackendError);
-      assertEquals(error.reply, told);
+      assertEquals(error.reply, expected);
     }
     await q.recover();
   },

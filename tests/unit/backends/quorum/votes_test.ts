@@ -37,17 +37,17 @@ testQuorum(
     q.are("frozen");
     const lock = await q.acquire();
     const [slow] = q.servers;
-    let answer = () => {};
+    let sendReply = () => {};
     // It overtakes the claim, frees nothing, and says so when that was granted.
     slow.on.releaseAsMember = async (hold) => {
       const verdict = await slow.inner.release(hold);
-      await new Promise<void>((resolve) => answer = resolve);
+      await new Promise<void>((resolve) => sendReply = resolve);
       return verdict;
     };
     await lock.release();
     await q.recover();
     assertEquals(await q.count(), 1);
-    answer();
+    sendReply();
     await settle();
     assertEquals(await q.count(), 0);
   },
@@ -59,7 +59,7 @@ testQuorum(
     q.are("frozen");
     await (await q.acquire()).release();
     await q.recover();
-    assertEquals(q.asked()[0], "tryAcquire release");
+    assertEquals(q.takeCalls()[0], "tryAcquire release");
     assertEquals(await q.count(), 0);
   },
 );
