@@ -3,10 +3,13 @@
 import { pause, systemClock } from "../../../core/util/clock.ts";
 import { type RedisAdapter, sendingBy } from "./adapter.ts";
 
-/** The errors of Valkey GLIDE and node-redis. If it is connected, the command was not sent. */
+/**
+ * Matches the errors with which Valkey GLIDE and node-redis report a full queue. If the client is
+ * connected, such an error means that the command was not sent.
+ */
 const IS_FULL = /maximum inflight requests|The queue is full/i;
 
-/** How long to try, and the pause between two attempts, at first and at most. */
+/** How long to retry, and the first and the longest pause between two attempts. */
 const LIMIT_MS = 5_000;
 const PAUSE_FIRST_MS = 5;
 const PAUSE_LAST_MS = 100;
@@ -14,33 +17,36 @@ const PAUSE_LAST_MS = 100;
 /** Returns an adapter whose lock commands wait until the client has room for them. */
 export function withBackpressure(
   adapter: RedisAdapter,
-  isAway?: () => boolean,
+  isOffline?: () => boolean,
 ): RedisAdapter {
-  return sendingBy(adapter, (_, send) => whenThereIsRoom(send, isAway));
+  return sendingBy(adapter, (_, send) => whenThereIsRoom(send, isOffline));
 }
 
 /**
  * Calls `send` until the client has room for its command.
  *
- * @param isAway Whether the client is reconnecting. Nothing is given to it then: without room
- * for its SELECT, node-redis would send its queue to database 0, where all locks are free.
+ * @param isOffline Whether the client is reconnecting. It gets no commands meanwhile, because
+ * without room for its SELECT, node-redis would send its queue to database 0, where all locks are
+ * free.
  */
 export async function whenThereIsRoom<T>(
   send: () => Promise<T>,
-  isAway = () => false,
+  isOffline = () => false,
 ): Promise<T> {
   const until = systemClock.now() + LIMIT_MS;
   for (let ms = PAUSE_FIRST_MS;; ms = Math.min(ms * 2, PAUSE_LAST_MS)) {
     const isLast = systemClock.now() > until;
-    if (!isAway()) {
+    if (!isOffline()) {
       try {
         return await send();
       } catch (error) {
-        // After a failed login, node-redis says the same of what it has sent.
-        if (!IS_FULL.test(String(error)) || isAway() || isLast) throw error;
+        // After a failed login, node-redis gives the same error for commands that it has sent.
+        if (!IS_FULL.test(String(error)) || isOffline() || isLast) {
+          throw error;
+        }
       }
     } else if (isLast) throw new Error("The client is offline");
-    // At different times, or all would find it full again.
+    // Randomize the pause, or all commands would retry together and find the queue full again.
     await pause(systemClock, ms * (1 + Math.random()));
   }
 }

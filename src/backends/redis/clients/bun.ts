@@ -39,27 +39,28 @@ const ignore = () => {};
  */
 export function bun(client: BunClient): RedisAdapter {
   let hasFailed = false;
-  /** Whether it has had no connection since its last answer. */
-  let wasAway = false;
+  /** Whether the client has been disconnected since its last reply. */
+  let wasDisconnected = false;
   const onReady: (() => void)[] = [];
   return {
     ...command(([name, ...args]) => {
-      wasAway ||= !client.connected;
+      wasDisconnected ||= !client.connected;
       return client.send(name, args).then((reply) => {
         hasFailed = false;
-        if (wasAway) {
-          wasAway = false;
+        if (wasDisconnected) {
+          wasDisconnected = false;
           for (const fn of onReady) fn();
         }
         return reply;
       }, (error) => {
-        wasAway ||= !client.connected;
-        // Its message after it was closed or has given up, but not while it reconnects.
+        wasDisconnected ||= !client.connected;
+        // The client uses this message once it is closed or has given up, but not while it
+        // reconnects.
         hasFailed = /has failed/.test(String(error?.message));
         throw error;
       });
     }),
-    // There is no event that others may listen to, so its next answer tells.
+    // Bun has no connection event that we could share, so the next reply reveals a reconnect.
     onReady: (fn) => void onReady.push(fn),
     // The client only shows whether it is connected.
     isClosed: () => hasFailed && !client.connected,
@@ -71,16 +72,16 @@ export function bun(client: BunClient): RedisAdapter {
         connect: (client, listener) => subscribeAt(client, channel, listener),
       }, {
         ...listener,
-        // It may also be reconnecting, so waiters poll.
+        // The client may only be reconnecting, so report a failure, which makes waiters poll.
         onClosed() {
-          wasAway = true;
+          wasDisconnected = true;
           listener.onFail(new Error("The client is not connected"));
         },
       }),
   };
 }
 
-/** Subscribes by a new connection. Returns a function that closes it. */
+/** Subscribes on a new connection. Returns a function that closes it. */
 function subscribeAt(
   client: BunClient,
   channel: string,
@@ -89,31 +90,32 @@ function subscribeAt(
   const made = client.duplicate() as Promise<Subscriber>;
   const cut = () => listener.onCut();
   let isWanted = true;
-  made.then(async (twin) => {
-    if (isWanted && !twin.connected) await twin.connect();
+  made.then(async (subscriber) => {
+    if (isWanted && !subscriber.connected) await subscriber.connect();
     if (!isWanted) return;
-    // It reconnects by itself, without its subscription, and only `onconnect` tells of
-    // that. It does so at the message about FLUSHALL, too, which it does not know.
-    twin.onconnect = twin.onclose = cut;
-    await track((args) => twin.send("CLIENT", args), channel).catch(ignore);
-    await twin.subscribe(channel, listener.onMessage).then(
+    // The client reconnects by itself but loses its subscription, and only `onconnect` shows that.
+    // It also reconnects when it gets the message about a FLUSHALL, which it doesn't understand.
+    subscriber.onconnect = subscriber.onclose = cut;
+    const send = (args: string[]) => subscriber.send("CLIENT", args);
+    await track(send, channel).catch(ignore);
+    await subscriber.subscribe(channel, listener.onMessage).then(
       listener.onReady,
-      (reason) => twin.connected ? listener.onFail(reason) : cut(),
+      (reason) => subscriber.connected ? listener.onFail(reason) : cut(),
     );
   }).catch(cut);
   return () => {
     isWanted = false;
-    made.then(hangUp, ignore);
+    made.then(close, ignore);
   };
 }
 
-function hangUp(twin: Subscriber): void {
-  // Before Bun 1.4.4, `null` crashes the process, and a subscription keeps it alive.
-  twin.onconnect = twin.onclose = ignore;
+function close(subscriber: Subscriber): void {
+  // Before Bun 1.4.4, a `null` handler crashes the process, and a subscription keeps it alive.
+  subscriber.onconnect = subscriber.onclose = ignore;
   try {
-    twin.unsubscribe().catch(ignore);
+    subscriber.unsubscribe().catch(ignore);
   } catch {
-    // It has not subscribed yet.
+    // The connection has not subscribed yet.
   }
-  twin.close();
+  subscriber.close();
 }

@@ -16,18 +16,17 @@ export interface CallbackClient {
   ): unknown;
 }
 
-/** Members that only some of them have. */
+/** Members that only some of these clients have. */
 interface Extras {
-  /** In versions 2 and 3: whether it was closed. */
+  /** Whether the client was closed. Only versions 2 and 3 have this member and the next two. */
   readonly closing?: boolean;
-  /** In versions 2 and 3. */
   readonly options?: {
     readonly prefix?: string | null;
     readonly retry_unfulfilled_commands?: boolean;
   };
-  /** In versions 2 and 3: its socket. */
+  /** The current socket. */
   readonly stream?: unknown;
-  /** Missing in what `legacy()` returns. */
+  /** The result of `legacy()` lacks this method. */
   on?(event: "ready", listener: () => void): unknown;
 }
 
@@ -37,7 +36,7 @@ export function callbacks(client: CallbackClient): RedisAdapter {
   const send: CommandFunction = ([name, ...args]) =>
     new Promise((resolve, reject) => {
       client.sendCommand(name, args, (error, reply) => {
-        if (error) reject(plain(error));
+        if (error) reject(asNoReply(error));
         else resolve(reply);
       });
     });
@@ -53,7 +52,7 @@ export function callbacks(client: CallbackClient): RedisAdapter {
   };
 }
 
-/** Returns a function that counts the sockets of `client`, which resends on each new one. */
+/** Returns a function that counts the client's sockets. It resends commands on each new one. */
 function socketCounter(client: Extras): () => number {
   let last: unknown;
   let count = 0;
@@ -65,10 +64,10 @@ function socketCounter(client: Extras): () => number {
 }
 
 /**
- * Without an answer, the message of versions 2 and 3 begins with the command:
- * `SET can't be processed. …`. That must not count as a reply of the server.
+ * Wraps the error with which versions 2 and 3 abort a command. Its message starts with the command
+ * (`SET can't be processed. …`), and would otherwise be mistaken for a reply of the server.
  */
-function plain(error: Error): Error {
+function asNoReply(error: Error): Error {
   return error.name === "AbortError"
     ? new Error(`No reply: ${error.message}`, { cause: error })
     : error;

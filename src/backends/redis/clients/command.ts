@@ -55,26 +55,26 @@ export function command(send: CommandFunction): RedisAdapter {
 
 /** Creates the adapter for a user's function, which may throw instead of rejecting. */
 export function commandFunction(send: CommandFunction): RedisAdapter {
-  const sendOrTell = async (args: string[]) => {
+  const sendChecked = async (args: string[]) => {
     try {
       return await send(args);
     } catch (error) {
       if (!isWrongType(error)) throw error;
-      // It is a function of this library, which takes something else.
+      // The user has passed one of this library's functions, such as `memory`, without calling it.
       const rule = "`on` must be a backend, such as memory()";
       wrongType("use this client", rule, send, "the function itself; call it");
     }
   };
-  return { ...command(sendOrTell), unverified: { client: send } };
+  return { ...command(sendChecked), unverified: { client: send } };
 }
 
 /** How many keys one SCAN reads before other commands get their turn. */
 const SCAN_COUNT = "2000";
 
 /**
- * The matching keys with string values, on the server that `send` asks.
+ * Yields the matching keys with string values from the server that `send` reaches.
  *
- * @param prefix What the client adds to keys, but not to the pattern of SCAN.
+ * @param prefix The prefix that the client adds to keys, but not to the pattern of SCAN.
  */
 export async function* scan(
   send: CommandFunction,
@@ -87,7 +87,7 @@ export async function* scan(
   do {
     const reply = await send(["SCAN", cursor, ...options]);
     const [next, keys] = inText(reply) as [unknown, unknown[]];
-    // Clients may return numbers for keys that look like them.
+    // Some clients return a number for a key that looks like one.
     yield keys.map((key) => String(key).slice(prefix.length));
     cursor = String(next);
   } while (cursor !== "0");

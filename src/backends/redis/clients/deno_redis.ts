@@ -16,7 +16,7 @@ export interface DenoRedisClient {
   tx(): unknown;
 }
 
-/** Members that throw in a pool and a cluster. */
+/** The members of a single connection. Using them on a pool or a cluster throws. */
 interface Connection {
   readonly isClosed: boolean;
   readonly isConnected: boolean;
@@ -47,9 +47,9 @@ export function denoRedis(client: DenoRedisClient): RedisAdapter {
 }
 
 /**
- * Sends scripts in full. After a reconnect, the client repeats a command until its reply
- * is not an error. So the `NOSCRIPT` of a restarted server would block it for half a
- * minute.
+ * Creates an adapter that always sends the full text of scripts. After a reconnect, the client
+ * repeats a command until the reply is not an error, so the `NOSCRIPT` of a restarted server would
+ * block it for half a minute.
  */
 function inFull(send: CommandFunction): RedisAdapter {
   const adapter = command(send);
@@ -57,9 +57,7 @@ function inFull(send: CommandFunction): RedisAdapter {
   return adapter;
 }
 
-/**
- * Removes the `-` at the start of its errors, which are raw: `-NOSCRIPT No matching …`.
- */
+/** Rethrows an error without the leading `-` that the client leaves in, as in `-NOSCRIPT …`. */
 function rethrow(error: unknown): never {
   throw error instanceof Error && /^-[A-Z]/.test(error.message)
     ? new Error(error.message.slice(1), { cause: error })
@@ -93,7 +91,8 @@ function single(
   return {
     ...inFull(async (args) => {
       if (isNew) {
-        // A lazy client connects with its first command, and rejects others until then.
+        // A lazy client connects on its first command, and rejects all others until it is
+        // connected.
         if (connecting !== undefined || !client.isConnected) {
           connecting ??= client.connect().catch(rethrow)
             .finally(() => connecting = undefined);
@@ -105,7 +104,8 @@ function single(
       try {
         return await send(args);
       } catch (error) {
-        // It is also closed while it reconnects, but does not reject commands then.
+        // The client also counts as closed while it reconnects, but then it doesn't reject
+        // commands.
         hasFailed = client.isClosed;
         throw error;
       }
@@ -124,10 +124,9 @@ function single(
 }
 
 /**
- * The client uses the first argument of each command as the key that selects the master.
- * For EVAL that is the script. So the script begins with a comment that contains a hash
- * tag. It is the same for all slots of a master, as servers cache each text that they
- * receive.
+ * Creates the adapter for a Cluster client. The client routes each command by its first argument,
+ * which for EVAL is the script. So we start the script with a comment that contains a hash tag. The
+ * tag is the same for all slots of a master, because servers cache every text that they receive.
  */
 function cluster(send: CommandFunction): RedisAdapter {
   let known: Promise<readonly Master[]> | undefined;
@@ -152,20 +151,22 @@ function cluster(send: CommandFunction): RedisAdapter {
       try {
         return await evalFor(lua, keys, args);
       } catch (error) {
-        // Only if the slot has moved: all scripts wait for the question, which always goes
-        // to the same master, and that may be down.
+        // Reload the masters only if the slot has moved. All scripts wait for that request, and it
+        // always goes to the same master, which may be down.
         if (!/redirections/.test(String(error))) throw error;
         known = undefined;
-        // By its own slot, to which the client is redirected: the next list may be old, too.
+        // Route by the key's own slot, for which the client follows redirections, because the next
+        // list of masters may be out of date too.
         return await plain.eval(routedTo(slotOf(keys[0]), lua), keys, args);
       }
     },
     async *scan(pattern) {
       for (const master of await mastersOf(send)) {
-        // Without permission for that key, the client asks the master that it knows.
+        // Make the client learn of this master. Without permission for the key, it can only use the
+        // master that it already knows.
         await send(["PTTL", keyAt(master)]).catch(() => {});
         const [[slot]] = master.ranges;
-        // As a script, because its first argument selects the master.
+        // Wrap SCAN in a script, because the first argument selects the master.
         const lua = routedTo(slot, 'return redis.call("SCAN", unpack(ARGV))');
         yield* scan(([, ...words]) => plain.eval(lua, [], words), pattern);
       }

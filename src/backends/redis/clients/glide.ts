@@ -5,8 +5,8 @@ import { whenThereIsRoom } from "./backpressure.ts";
 import { command, scan } from "./command.ts";
 import { clustered, emptyWrite, keyAt, mastersOf } from "./masters.ts";
 
-/** How many random nodes are asked for the masters, as one may have been removed. */
-const MOST_ASKED = 8;
+/** How many random nodes to query for the masters, because a node may have been removed. */
+const MOST_QUERIES = 8;
 
 /** The members of a Valkey GLIDE client that the library uses. */
 export interface GlideClient {
@@ -30,16 +30,16 @@ interface Extras {
   fcallWithRoute?: unknown;
 }
 
-/** `Decoder.Bytes`. As a string, it refuses a reply with a value that is no text. */
+/** `Decoder.Bytes`. With the string decoder, GLIDE rejects a reply that contains binary data. */
 const BYTES = 0;
 
-/** A SCAN that is sent to the primary, as all scripts are. */
+/** A SCAN inside a script, because GLIDE sends all scripts to the primary. */
 const SCAN_AT_PRIMARY = `return redis.call("SCAN", unpack(ARGV))`;
 
-/** A SET whose value GLIDE does not compress: scripts have to read the owner. */
+/** A SET whose value GLIDE does not compress, because our scripts have to read the owner. */
 const SET_AS_IT_IS = `return redis.call("SET", KEYS[1], unpack(ARGV))`;
 
-/** Which node of a Cluster to ask. */
+/** The node of a Cluster that gets a command. */
 type Route =
   | "randomNode"
   | { type: "primarySlotId"; id: number }
@@ -52,15 +52,15 @@ type Route =
 export function glide(glideClient: GlideClient): RedisAdapter {
   const client = glideClient as unknown as Extras;
   const send = (args: string[], route?: Route) =>
-    // By default it refuses more than 1,000 commands at once.
+    // By default, GLIDE refuses more than 1,000 concurrent commands.
     whenThereIsRoom(() => client.customCommand(args, { decoder: BYTES, route }))
       .catch((error) => {
-        throw inServersWords(error);
+        throw toServerError(error);
       });
   const one: RedisAdapter = {
     ...command((args) => send(args)),
     isClosed: () => client.isClosed ?? false,
-    // Otherwise the pages would come from several replicas, each with cursors of its own.
+    // Scan the primary. The pages would otherwise come from several replicas, whose cursors differ.
     ...(client.config?.readFrom ?? "primary") !== "primary" && {
       scan: (pattern) =>
         scan(
@@ -72,12 +72,12 @@ export function glide(glideClient: GlideClient): RedisAdapter {
   const adapter: RedisAdapter = client.fcallWithRoute === undefined ? one : {
     ...clustered(one, (key) => send(emptyWrite(key))),
     async *scan(pattern) {
-      const askAny = (args: string[]) => send(args, "randomNode");
-      for (const master of await mastersOf(askAny, MOST_ASKED)) {
-        // It can't route to an address that it has not been redirected to.
+      const sendToAny = (args: string[]) => send(args, "randomNode");
+      for (const master of await mastersOf(sendToAny, MOST_QUERIES)) {
+        // GLIDE can route to an address only after it has been redirected there.
         await send(["PTTL", keyAt(master)]).catch(() => {});
         const { host, port, ranges: [[id]] } = master;
-        // A node may not know its address, or be told to keep it to itself.
+        // A node may not know its address, or may be configured to hide it.
         const node: Route = host
           ? { type: "routeByAddress", host, port }
           : { type: "primarySlotId", id };
@@ -104,11 +104,11 @@ const CODES: Readonly<Record<string, string>> = {
 };
 
 /**
- * Restores the server's error text. GLIDE changes it to `… signalled by the server: -
- * NoScriptError: No matching script.`, or, if it does not know the code, to `OOM: …`. While
- * it connects, that comes after the address.
+ * Restores the server's error text. GLIDE rewrites it as `… signalled by the server: -
+ * NoScriptError: No matching script.`, or as `OOM: …` if it doesn't know the code. While GLIDE is
+ * connecting, it also puts the server's address in front.
  */
-function inServersWords(error: unknown): unknown {
+function toServerError(error: unknown): unknown {
   if (!(error instanceof Error)) return error;
   const signalled = /signalled by the server: - (\w+?)(?:Error)?: (.*)/s
     .exec(error.message);

@@ -10,7 +10,7 @@ export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
   customCommand: unknown;
 }
 
-/** Members whose types differ in the package. */
+/** Members whose types in ioredis-mock don't match ours. */
 interface Commands {
   scan(...args: (string | number)[]): Promise<[string, string[]]>;
   readonly options?: { keyPrefix?: string };
@@ -30,14 +30,14 @@ export function ioredisMock(client: IoredisMockClient): RedisAdapter {
     eval: async (lua, keys, args) =>
       toReply(await client.eval(withLists(lua), keys.length, ...keys, ...args)),
     scan: (pattern) =>
-      // Without the last option, TYPE.
+      // Leave out the command's name and its last option, TYPE.
       scan((words) => commands.scan(...words.slice(1, -2)), pattern, prefix),
   };
 }
 
 /**
- * The same script, with each returned table built in one expression. The mock can't
- * return tables that were filled one by one.
+ * Wraps a script so that each table in its reply is built in one expression. The mock can't return
+ * a table that was filled entry by entry.
  */
 function withLists(lua: string): string {
   return `local function script()

@@ -26,15 +26,15 @@ type Slots = [
   [host: string, port: number, id: string],
 ][];
 
-/** A node that was removed from its Cluster, and still runs, says that there are no slots. */
+/** Creates the error for a node that reports no slots, as one does after its removal. */
 export function noSlots(): Error {
   return new Error("CLUSTERDOWN The node knows of no slots");
 }
 
 /**
- * Asks for the masters, by a function that sends a command to any node.
+ * Queries the masters of a Cluster through `send`, which may reach any node.
  *
- * @param tries How often to ask for an answer that has slots.
+ * @param tries How often to send the query until a reply lists any slots.
  */
 export async function mastersOf(
   send: (args: string[]) => Promise<unknown>,
@@ -54,26 +54,26 @@ export async function mastersOf(
 }
 
 /**
- * A key that redirects a client to `master`, if it does not know that one. Nobody writes to
- * it. It is among those that the documented user may read.
+ * Returns a key that redirects a client to `master`, in case the client doesn't know that master.
+ * Nobody writes to this key, and the documented ACL allows reading it.
  */
 export function keyAt({ ranges: [[slot]] }: Master): string {
   return `{${tagFor(slot)}}:lock:list`;
 }
 
-/** What Valkey 9.1 answers in the place of READONLY, at a replica in a Cluster. */
+/** The error that a replica in a Cluster of Valkey 9.1 returns instead of READONLY. */
 export const NOT_LOCAL = "Attempted to access a non local key";
 
-/** The errors for a command that has had no effect, as it did not get to its master. */
+/** Matches the errors for a command that had no effect, because it didn't reach its master. */
 const MISDIRECTED = new RegExp(
   `\\bREADONLY\\b|${NOT_LOCAL}|client is offline|client knows no master`,
 );
 
-/** Those of a master that is cut off from the others, and of the time limits of clients. */
+/** Matches the error of a master that is cut off from the others, and the timeouts of clients. */
 const IN_DOUBT = /\bCLUSTERDOWN\b|timed out/i;
 
-/** How long an answer may take before the master is in doubt. */
-const SILENT_MS = 1_000;
+/** How long a reply may take before we suspect that the master has failed. */
+const SUSPECT_AFTER_MS = 1_000;
 
 /**
  * Wraps the adapter of a Cluster client. If a key's master may have failed, the client is made to
@@ -87,15 +87,15 @@ export function clustered(
 ): RedisAdapter {
   let refreshing: Promise<unknown> | undefined;
   const refresh = (key: string) =>
-    refreshing ??= within(systemClock, SILENT_MS, () => lookFor(key))
+    refreshing ??= within(systemClock, SUSPECT_AFTER_MS, () => lookFor(key))
       .catch(() => {}).finally(() => refreshing = undefined);
   const following = sendingBy(adapter, (key, send) => {
     const doubt = () => void (adapter.isClosed?.() || refresh(key));
-    const answer = send();
+    const reply = send();
     const now = systemClock.now();
-    const answered = unlessReplied(systemClock, now, SILENT_MS, doubt);
-    answer.then(answered, answered);
-    return answer.catch((error) => {
+    const onReply = unlessReplied(systemClock, now, SUSPECT_AFTER_MS, doubt);
+    reply.then(onReply, onReply);
+    return reply.catch((error) => {
       if (MISDIRECTED.test(String(error))) return refresh(key).then(send);
       if (IN_DOUBT.test(String(error))) doubt();
       throw error;
@@ -104,7 +104,7 @@ export function clustered(
   return { ...following, isCluster: true };
 }
 
-/** A write that changes nothing. A replica redirects it to the master of `key`. */
+/** Returns a write that changes nothing. A replica redirects it to the master of `key`. */
 export function emptyWrite(key: string): string[] {
   return ["RENAMENX", key, key];
 }

@@ -32,8 +32,7 @@ export interface MinimalClient {
 /** Creates the adapter for an object that has only these members. */
 export function minimal(client: MinimalClient): RedisAdapter {
   return {
-    // Async, as a test double may throw instead of rejecting, or return without a
-    // promise.
+    // These functions are async, because a test double may throw or return a plain value.
     setIfAbsent: async (key, value, unit, amount) =>
       await client.set(key, value, unit, amount, "NX"),
     unverified: {

@@ -76,14 +76,14 @@ export function nodeRedis(nodeRedisClient: NodeRedisClient): RedisAdapter {
   const { commandsQueueMaxLength: most, disableOfflineQueue } =
     client.options ?? {};
   if (!most) return adapter;
-  const isAway = () => adapter.disconnected!() !== undefined;
-  return withBackpressure(adapter, disableOfflineQueue ? undefined : isAway);
+  const isOffline = () => adapter.disconnected!() !== undefined;
+  return withBackpressure(adapter, disableOfflineQueue ? undefined : isOffline);
 }
 
 /**
- * Whether raw commands do the same as typed ones. They do not if the client has a key
- * prefix, or is a pool. Nor if it was made by `withCommandOptions`, as version 5
- * ignores its options for raw commands. Version 4 may need a callback.
+ * Whether raw commands do the same as typed ones. They don't for a client with a key prefix, for a
+ * pool, or for the result of `withCommandOptions`, whose options version 5 ignores in raw commands.
+ * In version 4, raw commands may need a callback.
  */
 function isPlain(client: Extras): boolean {
   return typeof client.sendCommand === "function" &&
@@ -110,7 +110,7 @@ function adapterOf(client: Extras): RedisAdapter {
     disconnected: () =>
       client.isOpen && client.isReady === false ? "" : undefined,
     keyPrefix,
-    // Pools, clusters and some wrappers don't tell.
+    // Pools, clusters and some wrappers don't report their connections.
     ...client.isReady === undefined || client.masters || !client.on ? {} : {
       onReady: (fn) => void client.on("ready", fn),
     },
@@ -122,7 +122,7 @@ function adapterOf(client: Extras): RedisAdapter {
   };
 }
 
-/** The keys of one server that match `pattern`. */
+/** Yields the keys of one server that match `pattern`. */
 function scanAt(
   node: Extras,
   keyPrefix: string,

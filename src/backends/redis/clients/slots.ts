@@ -3,8 +3,8 @@
 const SLOTS = 16_384;
 
 /**
- * The part of `key` that selects the slot: the text between the first `{` and the next
- * `}`, or the whole key if there is none (Redis Cluster specification).
+ * Returns the part of `key` that selects the slot. The Redis Cluster specification defines it as
+ * the text between the first `{` and the next `}`, or the whole key if there is no such text.
  */
 export function tagOf(key: string): string {
   const from = key.indexOf("{");
@@ -12,7 +12,7 @@ export function tagOf(key: string): string {
   return to > from + 1 ? key.slice(from + 1, to) : key;
 }
 
-/** The slot of `key`: CRC-16/XMODEM of its tag. */
+/** Returns the slot of `key`, which follows from the CRC-16/XMODEM of its tag. */
 export function slotOf(key: string): number {
   let crc = 0;
   for (const byte of new TextEncoder().encode(tagOf(key))) {
@@ -24,16 +24,16 @@ export function slotOf(key: string): number {
   return crc % SLOTS;
 }
 
-/** The first number, in base 36, that was found for each slot. */
+/** For each slot found so far, the smallest number whose base-36 form hashes to that slot. */
 const tags = new Map<number, string>();
-let met = 0;
+let nextNumber = 0;
 
-/** A hash tag for `slot`, the same in every process. */
+/** Returns a hash tag for `slot`, which is the same in every process. */
 export function tagFor(slot: number): string {
-  for (; !tags.has(slot); met++) {
-    const tag = met.toString(36);
-    const its = slotOf(tag);
-    if (!tags.has(its)) tags.set(its, tag);
+  for (; !tags.has(slot); nextNumber++) {
+    const tag = nextNumber.toString(36);
+    const itsSlot = slotOf(tag);
+    if (!tags.has(itsSlot)) tags.set(itsSlot, tag);
   }
   return tags.get(slot)!;
 }

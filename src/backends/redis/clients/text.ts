@@ -1,13 +1,13 @@
 /** Converts replies to text, for clients that are configured to return bytes. */
 
-/** Made when the first bytes come, as Jest's jsdom has none. */
+/** Created on first use, because Jest's jsdom environment has no `TextDecoder`. */
 let decoder: TextDecoder | undefined;
 
-/** `reply` with text in place of bytes, also in arrays. */
+/** Decodes all bytes in `reply` as text, including those inside arrays. */
 export function inText(reply: unknown): unknown {
   if (typeof reply !== "object" || reply === null) return reply;
   if (reply instanceof Uint8Array) {
-    // A byte order mark is a part of the key that begins with it.
+    // Keep a byte order mark, because it is part of the key that starts with it.
     decoder ??= new TextDecoder("utf-8", { ignoreBOM: true });
     return decoder.decode(reply);
   }

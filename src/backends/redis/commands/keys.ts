@@ -8,7 +8,7 @@ import { slotOf, tagFor, tagOf } from "../clients/slots.ts";
  *
  * - `line`: the wait queue
  * - `holders`: the holders of a shared lock
- * - `fence`: the last fencing token that was drawn
+ * - `fence`: the last fencing token that was issued
  * - `seen`: the greatest token that `fencedSet()` has seen
  * - `burst`: the calls of a `Debounce`
  * - `watch`: the watchers on one server of a quorum

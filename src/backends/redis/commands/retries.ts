@@ -21,7 +21,7 @@ const RETRY_MS = 1_000;
  * Retries a command that failed with `error`, as long as the server is not ready. It gives up after
  * a second, because the caller is waiting for the result.
  */
-export function insist<T>(
+export function retryBriefly<T>(
   error: LockBackendError,
   send: () => Promise<T>,
 ): Promise<T> {
@@ -35,9 +35,9 @@ export function insist<T>(
  * Sends a command, and retries it briefly if its slot is being moved. A moving slot refuses
  * commands for keys that don't exist.
  */
-export function afterMove<T>(ask: () => Promise<T>): Promise<T> {
-  return ask().catch((error: LockBackendError) => {
+export function afterMove<T>(send: () => Promise<T>): Promise<T> {
+  return send().catch((error: LockBackendError) => {
     if (!isMoving(error)) throw error;
-    return insist(error, ask);
+    return retryBriefly(error, send);
   });
 }

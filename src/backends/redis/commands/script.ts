@@ -206,10 +206,10 @@ function load(
       });
   }
   const reply = evalInFull();
-  const answered = reply.then(() => {}, () => {}).then(() => {
+  const settled = reply.then(() => {}, () => {}).then(() => {
     if (loading.get(script) === own) loading.delete(script);
   });
-  const done = within(systemClock, LOADING_MS, () => answered).catch(() => {});
+  const done = within(systemClock, LOADING_MS, () => settled).catch(() => {});
   const own: Loading = { redis, since: systemClock.now(), done };
   loading.set(script, own);
   return reply;

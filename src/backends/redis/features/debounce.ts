@@ -70,7 +70,7 @@ return number(last)`,
 });
 
 /** Decides whether a call runs, is finished, or has to poll again later. */
-const ASK_BURST = define({
+const POLL_BURST = define({
   keys: ["burst"],
   args: ["mine", "waitMs", "nextMs"],
   lua: `${BURST}local had = redis.call("HMGET", burst,
@@ -131,7 +131,7 @@ export const debouncing: Feature = (redis) => ({
     ask({ key, number, waitMs, nextMs }) {
       const next = nextMs === undefined ? "" : String(Math.ceil(nextMs));
       const args = [number.toFixed(), String(waitMs), next] as const;
-      return run(redis, ASK_BURST, [derivedKey(redis, key, "burst")], args)
+      return run(redis, POLL_BURST, [derivedKey(redis, key, "burst")], args)
         .catch(failing("debounce", key, redis));
     },
   },

@@ -30,7 +30,7 @@ return 1`,
 
 /**
  * Raises the last token to at least `token` if `owner` still holds the lock. This has to be one
- * script, or the next owner could draw its token between the check and the write.
+ * script, or the next owner could get its token between the check and the write.
  */
 const RAISE = define({
   keys: ["lock", "fence"],
@@ -56,7 +56,7 @@ export const fencedWrites: Feature = (redis) => ({
   },
 });
 
-/** Lets one server of a quorum store a token that another server has drawn. */
+/** Lets one server of a quorum store a token that another server has issued. */
 export const tokenRaising: Feature = (redis) => ({
   raiseFence({ key, owner }, token) {
     const keys = [key, derivedKey(redis, key, "fence")] as const;

@@ -94,8 +94,8 @@ for i = 1, #KEYS, 6 do
 end
 return answers`,
   decode: (reply) =>
-    (reply as unknown[]).map((answer) =>
-      Array.isArray(answer) ? toEntry(answer) : new Error(behind("!", answer))
+    (reply as unknown[]).map((fields) =>
+      Array.isArray(fields) ? toEntry(fields) : new Error(behind("!", fields))
     ),
 });
 
@@ -106,9 +106,9 @@ function behind(mark: string, reply: unknown): string {
   return text.slice(mark.length);
 }
 
-function toEntry(answer: readonly unknown[]): Entry {
+function toEntry(fields: readonly unknown[]): Entry {
   // A missing value is null, or undefined with some wrappers of clients.
-  const [holder, leftMs, token, seconds, micros, waiting, ...more] = answer
+  const [holder, leftMs, token, seconds, micros, waiting, ...more] = fields
     .map((it) => it ?? null);
   const [members, record, recordMs, inside, notes] = more;
   const result = record
@@ -116,7 +116,7 @@ function toEntry(answer: readonly unknown[]): Entry {
     : undefined;
   const left = toLeftMs(leftMs);
   const now = toMs(String(seconds), String(micros));
-  const since = (drawn: unknown) => now - toNumber(drawn) / 1000;
+  const since = (atMicros: unknown) => now - toNumber(atMicros) / 1000;
   const found = holder === null ? undefined : behind("=", holder);
   const fencingToken = Number(token ?? NaN) || undefined;
   const noted = new Map(pairsOf(notes || []));
@@ -130,10 +130,11 @@ function toEntry(answer: readonly unknown[]): Entry {
     const ms = at === undefined ? leaseMs - leftMs : now - toNumber(at);
     return ms >= 0 ? ms : undefined;
   };
-  // A token is the time at which it was drawn, unless the clock was set back since.
-  const drawnMs = found !== undefined && hasFencingToken(found) && fencingToken
-    ? since(fencingToken)
-    : -1;
+  // A token is the time at which it was issued, unless the clock was set back since.
+  const tokenAgeMs =
+    found !== undefined && hasFencingToken(found) && fencingToken
+      ? since(fencingToken)
+      : -1;
   const holders = found === SEVERAL
     ? pairsOf(inside).map(([owner, ends]) => {
       const leftMs = Math.max(0, toNumber(ends) - Math.floor(now));
@@ -150,8 +151,8 @@ function toEntry(answer: readonly unknown[]): Entry {
     // With several holders, the last token may belong to an earlier holder.
     heldMs: holders !== undefined || found === undefined
       ? undefined
-      : drawnMs >= 0
-      ? drawnMs
+      : tokenAgeMs >= 0
+      ? tokenAgeMs
       : heldMs(found, left),
     waiting: toNumber(waiting),
     line: pairsOf(members).map(([member, ticket]) => ({
@@ -184,8 +185,8 @@ if not holder then
 ${PRIMARY_ONLY}end
 return {1, mark({holder or nil}, 1)}`,
   decode(reply) {
-    const [isAnswer, owners] = reply as unknown[];
-    if (!isDone(isAnswer)) throw new UnexpectedReply();
+    const [marker, owners] = reply as unknown[];
+    if (!isDone(marker)) throw new UnexpectedReply();
     return [owners ?? []].flat().map((owner) => behind("=", owner));
   },
 });
@@ -205,7 +206,7 @@ return found`,
 });
 
 /** Notifies a process that its lock was released by force. */
-const TELL = define({
+const NOTIFY_END = define({
   keys: ["lock"],
   args: ["inbox", "owner"],
   lua: `${NOTIFY}notify(inbox, "end " .. owner)`,
@@ -226,9 +227,9 @@ const QUEUED = define({
 /** Adds inspecting, listing and releasing by force. */
 export const inspection: Feature = (redis, backend) => ({
   async inspect(key) {
-    const [answer] = await inspectTogether(redis, [key]);
-    if (answer instanceof Error) throw answer;
-    return answer;
+    const [entry] = await inspectTogether(redis, [key]);
+    if (entry instanceof Error) throw entry;
+    return entry;
   },
   inspectAll(keys) {
     const send = (some: readonly string[]) => inspectTogether(redis, some);
@@ -256,16 +257,14 @@ async function inspectTogether(
     derivedKey(redis, key, "result"),
     derivedKey(redis, key, "since"),
   ]);
-  const answers = await afterMove(() =>
-    run(redis, INSPECT, all, []).then((answers) => {
-      if (answers.length !== keys.length) throw new UnexpectedReply();
-      return answers;
+  const entries = await afterMove(() =>
+    run(redis, INSPECT, all, []).then((entries) => {
+      if (entries.length !== keys.length) throw new UnexpectedReply();
+      return entries;
     }).catch(failing("inspect", keys[0], redis))
   );
-  return answers.map((answer, i) =>
-    answer instanceof Error
-      ? failure("inspect", keys[i], answer, redis)
-      : answer
+  return entries.map((entry, i) =>
+    entry instanceof Error ? failure("inspect", keys[i], entry, redis) : entry
   );
 }
 
@@ -386,7 +385,7 @@ async function forceReleaseOwner(
   // A holder without an inbox finds out at its next renewal.
   if (inbox !== undefined) {
     noteProgress(redis);
-    await run(redis, TELL, [key], [inbox, owner]).catch(() => {});
+    await run(redis, NOTIFY_END, [key], [inbox, owner]).catch(() => {});
   }
   return isReleased(verdict);
 }

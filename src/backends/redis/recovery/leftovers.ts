@@ -43,7 +43,7 @@ import { type Ended, MissedReleases } from "./missed_releases.ts";
  * How many owners one script looks for. The script blocks the server, and on Redis 7.0 with
  * client-side caching its run time grows with the square of the number of keys.
  */
-const AT_ONCE = 100;
+const MOST_PER_SCRIPT = 100;
 
 /**
  * Finds the owners that the server still has, as holders or in the queue. Each owner has two keys
@@ -97,10 +97,10 @@ export class Leftovers {
     this.#follow(holds[0].key);
     for (const hold of holds) if (hold.isChosen) this.#missed.reuse(hold);
     if (this.#cleanUps.isEmpty) return undefined;
-    const underWay = holds.flatMap(({ key, owner }) =>
+    const inFlight = holds.flatMap(({ key, owner }) =>
       this.#cleanUps.cancel(mapKeyOf(owner, key)) ?? []
     );
-    return underWay.length > 0 ? Promise.all(underWay) : undefined;
+    return inFlight.length > 0 ? Promise.all(inFlight) : undefined;
   }
 
   /**
@@ -129,7 +129,7 @@ export class Leftovers {
   end(hold: Hold, mayBeUnknown: boolean): void {
     this.#follow(hold.key);
     const former = this.#missed.add(hold);
-    if (former !== undefined && mayBeUnknown) void this.#takeOutAgain(former);
+    if (former !== undefined && mayBeUnknown) void this.#removeAgain(former);
   }
 
   /** Records that the lock of `hold` now belongs to `owner`. */
@@ -142,23 +142,23 @@ export class Leftovers {
    * still has the request in its queue.
    */
   withdraw(hold: Hold): void {
-    if (memberFor(hold) !== "") void this.#takeOutAgain(hold);
+    if (memberFor(hold) !== "") void this.#removeAgain(hold);
   }
 
   /**
    * Removes the owner of `claim` from the lock and its queue, in the background.
    *
-   * @param asking The owner's last command, if it has no reply yet. The client may send that
+   * @param pending The owner's last command, if it has no reply yet. The client may send that
    * command after the clean-up.
    * @param member The owner's member of the queue, or an empty string if it has none.
    */
   discard(
     claim: Claim,
-    asking?: Promise<unknown>,
+    pending?: Promise<unknown>,
     member: string = memberFor(claim),
   ): void {
     this.#notes?.remove(claim);
-    void this.#takeOut(claim, member, asking);
+    void this.#remove(claim, member, pending);
     this.end(claim, true);
   }
 
@@ -170,7 +170,7 @@ export class Leftovers {
     // Stop the previous search, because the new one covers its holds too.
     this.#search?.due.splice(0);
     const due = this.#missed.recent();
-    this.#search = { due, done: this.#lookFor(due) };
+    this.#search = { due, done: this.#searchFor(due) };
   }
 
   /** See `Backend.discarded()`. */
@@ -184,39 +184,39 @@ export class Leftovers {
    * Looks for the `due` holds with one command at a time, so that renewals are not held up. Each
    * command is itself a clean-up, so it is retried if the server is not ready.
    */
-  async #lookFor(due: Claim[]): Promise<void> {
+  async #searchFor(due: Claim[]): Promise<void> {
     // In a Cluster, one script can't read keys in different slots.
-    const atOnce = this.#redis.isCluster ? 1 : AT_ONCE;
+    const batchSize = this.#redis.isCluster ? 1 : MOST_PER_SCRIPT;
     while (due.length > 0 && !this.#isClosed) {
-      const some = due.splice(0, atOnce);
+      const some = due.splice(0, batchSize);
       const forMs = Math.max(...some.map(({ ttlMs }) => ttlMs));
       await this.#cleanUps.add(`search ${due.length}`, forMs, async () => {
         const found = await find(this.#redis, some);
-        for (const hold of found) await this.#takeOutAgain(hold);
+        for (const hold of found) await this.#removeAgain(hold);
       });
     }
   }
 
   /** Removes an owner whose hold is over, unless that owner may hold the lock again. */
-  async #takeOutAgain(hold: Hold): Promise<void> {
+  async #removeAgain(hold: Hold): Promise<void> {
     const claim = this.#missed.toRepeat(hold);
-    if (claim !== undefined) await this.#takeOut(claim, memberFor(claim));
+    if (claim !== undefined) await this.#remove(claim, memberFor(claim));
   }
 
   /** Starts the clean-up for `claim`, and resolves after its first try. */
-  #takeOut(
+  #remove(
     claim: Claim,
     member: string,
-    asking?: Promise<unknown>,
+    pending?: Promise<unknown>,
   ): Promise<void> {
     const { key, owner, ttlMs } = claim;
     // A request can still be granted as long as its queue exists.
     const forMs = member === "" ? ttlMs : ttlMs + QUEUE_MS;
     return this.#cleanUps.add(mapKeyOf(owner, key), forMs, async () => {
       await this.#send(claim, member);
-      if (asking === undefined) return;
+      if (pending === undefined) return;
       // If the reply takes longer than this, its arrival triggers another clean-up.
-      await within(systemClock, HOLD_UP_MS, () => asking).catch(() => {});
+      await within(systemClock, HOLD_UP_MS, () => pending).catch(() => {});
       await this.#send(claim, member);
     });
   }

@@ -24,7 +24,7 @@ import { test } from "../../../support/test.ts";
 /** A Cluster, which says of each key how many replicas have it, or fails. */
 function clusterThat(has: Record<string, number | Error>) {
   const extended: string[] = [];
-  const asked: number[] = [];
+  const timeouts: number[] = [];
   const port: RedisAdapter = {
     isCluster: true,
     setIfAbsent: () => Promise.resolve("OK"),
@@ -33,18 +33,20 @@ function clusterThat(has: Record<string, number | Error>) {
       return Promise.resolve(keys.map(() => 1));
     },
     evalAndWait(_lua, keys, _args, _replicas, ms) {
-      asked.push(ms);
-      const answer = has[keys[0]];
-      return answer instanceof Error
-        ? Promise.reject(answer)
-        : Promise.resolve([[1], answer]);
+      timeouts.push(ms);
+      const reply = has[keys[0]];
+      return reply instanceof Error
+        ? Promise.reject(reply)
+        : Promise.resolve([[1], reply]);
     },
   };
   const claims = Object.keys(has).map((key) => ({
-    ...{ key, owner: `of ${key}`, ttlMs: 10_000 },
+    key,
+    owner: `of ${key}`,
+    ttlMs: 10_000,
   }));
   const confirm = (ms = 20) => new RedisBackend(port).confirm!(claims, 2, ms);
-  return { confirm, extended, asked };
+  return { confirm, extended, timeouts };
 }
 
 testInFakeTime(
@@ -59,9 +61,9 @@ testInFakeTime(
 testInFakeTime(
   "WAIT gets a whole number of milliseconds, and never 0",
   async () => {
-    const { confirm, asked } = clusterThat({ a: 2 });
+    const { confirm, timeouts } = clusterThat({ a: 2 });
     for (const ms of [0.3, 12.7]) await confirm(ms);
-    assertEquals(asked, [1, 12]);
+    assertEquals(timeouts, [1, 12]);
   },
 );
 
@@ -95,8 +97,10 @@ testInFakeTime(
       const backend = new RedisBackend(port);
       const nothing = () => {};
       await backend.queue!.subscribe({
-        ...{ onNotified: nothing, onForceReleased: nothing },
-        ...{ onDisconnected: nothing, onClosed: nothing },
+        onNotified: nothing,
+        onForceReleased: nothing,
+        onDisconnected: nothing,
+        onClosed: nothing,
         onResync: () => void resyncs++,
       });
       await backend.release({ key: "k", owner: "o" }).catch(nothing);
@@ -158,7 +162,10 @@ testInFakeTime(
         };
         const backend = new RedisBackend(port);
         const claims = ["a", "b", "c"].map((key) => ({
-          ...{ key, owner: `of ${key}`, ttlMs: 10_000, fencing: false },
+          key,
+          owner: `of ${key}`,
+          ttlMs: 10_000,
+          fencing: false,
         }));
         const all = async () => {
           if (doing === "extend") return void await backend.extend(claims);
@@ -218,7 +225,11 @@ const ID = "5752d993abb0e548f2112c3762a76749";
 type Operation = (backend: RedisBackend) => Promise<unknown>;
 
 /** What a server answers to what is asked of it. */
-const REPLIES: readonly [name: string, ask: Operation, replies: unknown[]][] = [
+const REPLIES: readonly [
+  name: string,
+  operation: Operation,
+  replies: unknown[],
+][] = [
   ["tryAcquire", (it) => it.tryAcquire(plain), [
     [1, 0, plain.owner],
     [0, 5_000, plain.owner],
@@ -248,13 +259,13 @@ const REPLIES: readonly [name: string, ask: Operation, replies: unknown[]][] = [
     [1, "", `turn 20000 1797829945 725772 - ${OWNER}`],
   ]],
   ["enqueue", async (it) => {
-    const answers = await it.queue!.enqueue([request, request]);
-    assertEquals(answers.length, 2);
-    for (const one of answers) {
+    const results = await it.queue!.enqueue([request, request]);
+    assertEquals(results.length, 2);
+    for (const one of results) {
       if (one instanceof Error) throw one;
       assert(one !== undefined);
     }
-    return answers;
+    return results;
   }, [[POSITION, "1 20000 7"], ["2 20000 -", POSITION]]],
   ["release to the next", (it) => it.queue!.release(plain, request), [
     [1, POSITION],
@@ -301,12 +312,12 @@ const REPLIES: readonly [name: string, ask: Operation, replies: unknown[]][] = [
 
 /** A backend whose server gives this reply, and is itself afterwards. */
 async function backendThat(reply: unknown): Promise<RedisBackend> {
-  let isAsked = false;
+  let isArmed = false;
   const port: RedisAdapter = {
     setIfAbsent: () => Promise.resolve("OK"),
     eval(lua) {
-      if (isAsked) {
-        isAsked = false;
+      if (isArmed) {
+        isArmed = false;
         return Promise.resolve(reply);
       }
       const isCheck = lua.includes("mayLackReplicas");
@@ -318,14 +329,14 @@ async function backendThat(reply: unknown): Promise<RedisBackend> {
   const backend = new RedisBackend(port);
   backend.add(everything);
   await backend.queue!.prepare(key);
-  isAsked = true;
+  isArmed = true;
   return backend;
 }
 
-for (const [name, ask, replies] of REPLIES) {
+for (const [name, operation, replies] of REPLIES) {
   test(`${name} understands its replies`, async () => {
     for (const reply of replies) {
-      assertSound(await ask(await backendThat(reply)));
+      assertSound(await operation(await backendThat(reply)));
     }
   });
   often(
@@ -334,7 +345,7 @@ for (const [name, ask, replies] of REPLIES) {
       const reply = spoil(pick(replies, random), random);
       let result: unknown;
       try {
-        result = await ask(await backendThat(reply));
+        result = await operation(await backendThat(reply));
       } catch (error) {
         const shown = `${JSON.stringify(reply)}: ${error}`;
         assert(error instanceof LockBackendError, shown);

@@ -2,9 +2,9 @@
 
 import type { RedisAdapter } from "../adapter.ts";
 
-/** The members of a client that this needs. */
+/** The members of a client that `evalAndWait` needs. */
 export interface Chaining {
-  /** A chain of commands, all sent by one connection or not at all. */
+  /** Starts a chain of commands, which are sent over one connection or not at all. */
   multi(firstKey?: string): {
     eval(script: string, options: { keys: string[]; arguments: string[] }): {
       /** Absent for a Cluster in version 4. */
@@ -12,7 +12,7 @@ export interface Chaining {
       addCommand(firstKey: undefined, words: string[]): Chain;
     };
   };
-  /** Of a pool: lends one of its clients, which has no key prefix. */
+  /** Lends one of a pool's clients. That client has no key prefix. */
   execute?<T>(use: (client: Chaining) => Promise<T>): Promise<T>;
   readonly options?: { url?: string; socket?: object };
   readonly masters?: readonly { readonly client?: unknown }[];
@@ -27,7 +27,7 @@ interface Chain {
 
 type EvalAndWait = NonNullable<RedisAdapter["evalAndWait"]>;
 
-/** The `evalAndWait` of a client, pool, cluster or sentinel. */
+/** Creates the `evalAndWait` function for a client, pool, cluster or sentinel. */
 export function evalAndWaitBy(
   client: Chaining,
   keyPrefix: string,
@@ -44,7 +44,7 @@ async function send(
   ...[lua, keys, args, replicas, ms]: Parameters<EvalAndWait>
 ): ReturnType<EvalAndWait> {
   const options = { keys: [...keys], arguments: [...args] };
-  // A Cluster of version 4 does not find the keys of a script.
+  // In version 4, a Cluster client does not find the keys of a script.
   const firstKey = client.destroy === undefined ? keys[0] : undefined;
   const chain = client.multi(firstKey).eval(lua, options);
   const words = ["WAIT", String(replicas), String(ms)];
@@ -55,13 +55,13 @@ async function send(
   for (const reply of [evaluated, waited]) {
     if (reply instanceof Error) throw reply;
   }
-  // On a connection that has written nothing, all replicas are up to date.
+  // On a new connection, WAIT has no write to wait for, and would count every replica.
   return [evaluated, wasHandedOff() ? 0 : waited];
 }
 
 /**
- * A function that tells whether the server has sent the client to another endpoint since.
- * It swaps its socket then, even within a chain, and only its options show that.
+ * Returns a function that reports whether the server has since moved the client to another
+ * endpoint. The client then swaps its socket, even within a chain, and only its options show that.
  */
 function watchForHandOff(client: Chaining): () => boolean {
   const nodes = client.masters?.map((master) => master.client) ?? [client];

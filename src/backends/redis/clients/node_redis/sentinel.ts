@@ -6,7 +6,7 @@ import { withBackpressure } from "../backpressure.ts";
 import { scan } from "../command.ts";
 import { type Duplicable, listening } from "./subscriptions.ts";
 
-/** The members of a sentinel client that are used. */
+/** The members of a sentinel client that the adapter uses. */
 export interface Sentinel {
   readonly isOpen: boolean;
   readonly isReady: boolean;
@@ -15,28 +15,33 @@ export interface Sentinel {
   getMasterNode(): unknown;
   sendCommand(isReadonly: boolean, words: string[]): Promise<unknown>;
   /**
-   * Calls `fn` with the client that a command would be sent by. It is not documented:
-   * without it, waiters poll.
+   * Calls `fn` with the inner client that would send a command. This method is not documented. If
+   * it is missing, waiters poll.
    */
   _execute?(isReadonly: false, fn: (primary: Primary) => void): Promise<void>;
 }
 
-/** The client inside. Only it tells of a lost connection, and each primary gets a new one. */
+/**
+ * The inner client. Only this client reports a lost connection, and each primary gets a new one.
+ */
 interface Primary extends Duplicable {
   readonly isOpen: boolean;
   on(event: string, listener: () => void): unknown;
 }
 
-/** `adapter` with the differences of a sentinel client. */
+/** Extends `adapter` for a sentinel client. */
 export function bySentinel(
   adapter: RedisAdapter,
   client: Sentinel,
 ): RedisAdapter {
   let primary: Primary | undefined;
-  let isLooking = false;
+  let isSearching = false;
   const listeners: (() => void)[] = [];
   const onReady = () => listeners.forEach((fn) => fn());
-  /** How often it has lost its primary since it was first connected. It resends commands then. */
+  /**
+   * How often the client has lost its primary since it first connected. It resends commands each
+   * time.
+   */
   let breaks = 0;
   let isNew = true;
   const onBreak = () => {
@@ -49,17 +54,19 @@ export function bySentinel(
     found.on("ready", onReady);
   };
   const followPrimary = () => {
-    if (primary?.isOpen || isLooking || !client.isOpen) return;
-    isLooking = true;
-    // Not together with a command: node-redis would lease two clients, and return neither.
+    if (primary?.isOpen || isSearching || !client.isOpen) return;
+    isSearching = true;
+    // Wait for a timer first. Together with a command, node-redis would lease two clients and
+    // return neither.
     pause(systemClock, 0).then(() => client._execute?.(false, watch))
-      // The next command looks again.
-      .catch(() => {}).finally(() => isLooking = false);
+      // After a failure, the next command tries again.
+      .catch(() => {}).finally(() => isSearching = false);
   };
   client.on("topology-change", () => {
     onBreak();
     onReady();
-    // A process that only renews its locks never asks for `resends()`.
+    // Follow the primary here too, because a process that only renews locks never calls
+    // `resends()`.
     if (primary !== undefined) followPrimary();
   });
   const primaries = () => {
@@ -76,7 +83,7 @@ export function bySentinel(
     },
     onReady: (fn) => void listeners.push(fn),
     listen: listening(client, primaries, (primary) => primary),
-    // As a command that only reads, it would go to a different replica each time.
+    // Scan the primary, because a read-only command would go to a different replica each time.
     scan: (pattern) => scan(sendToPrimary, pattern, adapter.keyPrefix),
   };
 }

@@ -9,7 +9,10 @@ test("glob characters in a client's key prefix are escaped in a pattern", async 
   const patterns: string[] = [];
   const never = () => Promise.reject(new Error("not asked"));
   const ioredis = {
-    ...{ call: never, set: never, eval: never, evalsha: never },
+    call: never,
+    set: never,
+    eval: never,
+    evalsha: never,
     options: { keyPrefix },
     scan: (_cursor: string, _match: string, pattern: string) => {
       patterns.push(pattern);
@@ -17,7 +20,10 @@ test("glob characters in a client's key prefix are escaped in a pattern", async 
     },
   };
   const nodeRedis = {
-    ...{ isOpen: true, set: never, eval: never, evalSha: never },
+    isOpen: true,
+    set: never,
+    eval: never,
+    evalSha: never,
     _keyPrefix: keyPrefix,
     scan: (_cursor: string, { MATCH }: { MATCH: string }) => {
       patterns.push(MATCH);

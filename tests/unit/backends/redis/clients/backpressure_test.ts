@@ -6,7 +6,7 @@ import { withBackpressure } from "../../../../../src/backends/redis/clients/back
 import { testInFakeTime } from "../../../../support/fake_time.ts";
 
 /** A port with room for one command, whose refusal has this text. */
-function narrow(refusal: string, isAway?: () => boolean) {
+function narrow(refusal: string, isOffline?: () => boolean) {
   const sent: string[] = [];
   let isBusy = false;
   const send = async (key: string) => {
@@ -22,7 +22,7 @@ function narrow(refusal: string, isAway?: () => boolean) {
     eval: (_, [key]) => send(key),
     evalSha: (_, [key]) => send(key),
   };
-  return { port: withBackpressure(port, isAway), sent };
+  return { port: withBackpressure(port, isOffline), sent };
 }
 
 testInFakeTime(
@@ -57,22 +57,22 @@ testInFakeTime(
 );
 
 testInFakeTime("a client gets no commands while it reconnects", async () => {
-  let isAway = true;
-  const { port, sent } = narrow("The queue is full", () => isAway);
+  let isOffline = true;
+  const { port, sent } = narrow("The queue is full", () => isOffline);
   const replying = port.setIfAbsent("a", "", "EX", 1);
   await new Promise((done) => setTimeout(done, 50));
   assertEquals(sent, []);
-  isAway = false;
+  isOffline = false;
   assertEquals([await replying, sent], ["OK", ["a"]]);
 });
 
 testInFakeTime(
   "a command that is refused during a disconnect is not sent again",
   async () => {
-    let isAway = false;
-    const { port, sent } = narrow("The queue is full", () => isAway);
+    let isOffline = false;
+    const { port, sent } = narrow("The queue is full", () => isOffline);
     const [first, second] = ["a", "b"].map((key) => port.eval("", [key], []));
-    isAway = true;
+    isOffline = true;
     await assertRejects(() => second, Error, "The queue is full");
     await first;
     assertEquals(sent, ["a"]);

@@ -12,7 +12,7 @@ import { test } from "../../../../support/test.ts";
 import { until } from "../../../../support/until.ts";
 
 /** A connection as Bun has it: listeners add up, across reconnects too. */
-class FakeEar implements BunClient {
+class FakeSubscriber implements BunClient {
   connected = true;
   isClosed = false;
   subscriptions = 0;
@@ -58,82 +58,85 @@ class FakeEar implements BunClient {
 }
 
 function listening(isConnected = true) {
-  const ears: FakeEar[] = [];
-  const heard: string[] = [];
+  const subscribers: FakeSubscriber[] = [];
+  const events: string[] = [];
   const client = {
     connected: true,
     send: () => Promise.reject(new Error("It was called")),
     duplicate() {
-      const ear = new FakeEar();
-      ear.connected = isConnected;
-      ears.push(ear);
-      return Promise.resolve(ear);
+      const subscriber = new FakeSubscriber();
+      subscriber.connected = isConnected;
+      subscribers.push(subscriber);
+      return Promise.resolve(subscriber);
     },
   };
   const close = bun(client).listen!("channel", {
-    onMessage: (message) => heard.push(message),
-    onReady: () => heard.push("ready"),
-    onFail: () => heard.push("failed"),
-    onCut: () => heard.push("cut"),
-    onClosed: () => heard.push("closed"),
+    onMessage: (message) => events.push(message),
+    onReady: () => events.push("ready"),
+    onFail: () => events.push("failed"),
+    onCut: () => events.push("cut"),
+    onClosed: () => events.push("closed"),
   });
   const ready = (times: number) =>
     until(
       `ready ${times} times`,
-      () => heard.filter((what) => what === "ready").length === times,
+      () => events.filter((what) => what === "ready").length === times,
     );
-  return { client, ears, heard, close, ready };
+  return { client, subscribers, events, close, ready };
 }
 
 testInFakeTime(
   "Bun's client: after a reconnect it subscribes again, and hears each message once",
   async (clock) => {
-    const { ears, heard, close, ready } = listening();
+    const { subscribers, events, close, ready } = listening();
     await ready(1);
-    ears[0].publish("one");
-    ears[0].onconnect!();
+    subscribers[0].publish("one");
+    subscribers[0].onconnect!();
     await ready(2);
-    for (const ear of ears) ear.publish("two");
-    assertEquals(heard, ["ready", "one", "cut", "ready", "two"]);
+    for (const subscriber of subscribers) subscriber.publish("two");
+    assertEquals(events, ["ready", "one", "cut", "ready", "two"]);
     close();
-    await until("both are closed", () => ears.every((ear) => ear.isClosed));
-    assertEquals([ears.length, clock.countTimers()], [2, 0]);
+    await until(
+      "both are closed",
+      () => subscribers.every((subscriber) => subscriber.isClosed),
+    );
+    assertEquals([subscribers.length, clock.countTimers()], [2, 0]);
   },
 );
 
 testInFakeTime(
   "Bun's client: a connection that gave up is followed by another",
   async (clock) => {
-    const { ears, heard, close, ready } = listening();
+    const { subscribers, events, close, ready } = listening();
     await ready(1);
-    ears[0].onclose!(new Error("Connection has failed"));
+    subscribers[0].onclose!(new Error("Connection has failed"));
     await ready(2);
-    ears[1].publish("heard");
-    assertEquals(heard, ["ready", "cut", "ready", "heard"]);
-    assertEquals(ears[0].isClosed, true);
+    subscribers[1].publish("heard");
+    assertEquals(events, ["ready", "cut", "ready", "heard"]);
+    assertEquals(subscribers[0].isClosed, true);
     close();
-    await until("it is closed", () => ears[1].isClosed);
-    assertEquals([ears.length, clock.countTimers()], [2, 0]);
+    await until("it is closed", () => subscribers[1].isClosed);
+    assertEquals([subscribers.length, clock.countTimers()], [2, 0]);
   },
 );
 
 testInFakeTime(
   "Bun's client: it is subscribed only while the client is connected",
   async (clock) => {
-    const { client, ears, heard, ready } = listening();
+    const { client, subscribers, events, ready } = listening();
     await ready(1);
     client.connected = false;
-    await until("nobody is notified", () => ears[0].isClosed);
-    assertEquals([heard, clock.countTimers()], [["ready", "failed"], 0]);
+    await until("nobody is notified", () => subscribers[0].isClosed);
+    assertEquals([events, clock.countTimers()], [["ready", "failed"], 0]);
   },
 );
 
 testInFakeTime(
   "Bun's client: a duplicate that is not connected yet gets connected, and subscribes once",
   async () => {
-    const { ears, heard, close, ready } = listening(false);
+    const { subscribers, events, close, ready } = listening(false);
     await ready(1);
-    assertEquals([heard, ears[0].subscriptions], [["ready"], 1]);
+    assertEquals([events, subscribers[0].subscriptions], [["ready"], 1]);
     close();
   },
 );
@@ -141,10 +144,10 @@ testInFakeTime(
 testInFakeTime(
   "Bun's client: a duplicate that arrives after the subscription has ended is closed",
   async () => {
-    const { ears, heard, close } = listening();
+    const { subscribers, events, close } = listening();
     close();
-    await until("it is closed", () => ears[0].isClosed);
-    assertEquals([heard, ears[0].subscriptions], [[], 0]);
+    await until("it is closed", () => subscribers[0].isClosed);
+    assertEquals([events, subscribers[0].subscriptions], [[], 0]);
   },
 );
 

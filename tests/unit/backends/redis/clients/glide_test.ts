@@ -46,7 +46,7 @@ testInFakeTime(
 testInFakeTime(
   "GLIDE: a node that was removed does not make a list empty",
   async () => {
-    const list = async (emptyAnswers: number) => {
+    const list = async (emptyReplies: number) => {
       const client = {
         fcallWithRoute() {},
         close() {},
@@ -54,7 +54,7 @@ testInFakeTime(
           Promise.resolve(
             name !== "CLUSTER"
               ? ["0", ["k"]]
-              : emptyAnswers-- > 0
+              : emptyReplies-- > 0
               ? []
               : [[0, 16_383, ["", 1, "a"]]],
           ),

@@ -35,7 +35,8 @@ test("a test double may return true and false for 1 and 0", async () => {
 
 test("inspectLock() accepts undefined in place of null", async () => {
   const double = {
-    ...{ set: () => Promise.resolve("OK"), get: () => Promise.resolve(null) },
+    set: () => Promise.resolve("OK"),
+    get: () => Promise.resolve(null),
     del: () => Promise.resolve(0),
     eval: () => Promise.resolve([[undefined, -2, undefined, "1", "0", 0, []]]),
   };
@@ -47,16 +48,16 @@ test("inspectLock() accepts undefined in place of null", async () => {
 });
 
 test("permits name the cause if the server is down, and the client if it runs no scripts", async () => {
-  let isAway = true;
-  const answer = <T>(reply: T) => () =>
-    isAway
+  let isOffline = true;
+  const replyWith = <T>(reply: T) => () =>
+    isOffline
       ? Promise.reject(Object.assign(new Error("?"), { code: "ECONNREFUSED" }))
       : Promise.resolve(reply);
   const on = {
-    set: answer("OK"),
-    get: answer(null),
-    del: answer(1),
-    eval: answer(1),
+    set: replyWith("OK"),
+    get: replyWith(null),
+    del: replyWith(1),
+    eval: replyWith(1),
   };
   const refused = () =>
     assertRejects(
@@ -68,6 +69,6 @@ test("permits name the cause if the server is down, and the client if it runs no
     message,
     'Cannot acquire "k": the server did not reply (ECONNREFUSED)',
   );
-  isAway = false;
+  isOffline = false;
   assertStringIncludes((await refused()).message, "need Lua scripts");
 });

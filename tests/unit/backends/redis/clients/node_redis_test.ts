@@ -11,15 +11,15 @@ import { until } from "../../../../support/until.ts";
 /** A client that grants everything, and by which of its methods. */
 function fakeClient(more: object) {
   const by: string[] = [];
-  const answer = (name: string, reply: unknown) => () => {
+  const stub = (name: string, reply: unknown) => () => {
     by.push(name);
     return Promise.resolve(reply);
   };
   const client = {
     isOpen: true,
-    set: answer("set", "OK"),
-    eval: answer("eval", 1),
-    evalSha: answer("evalSha", 1),
+    set: stub("set", "OK"),
+    eval: stub("eval", 1),
+    evalSha: stub("evalSha", 1),
     sendCommand: ([name]: string[]) => {
       by.push(name);
       return Promise.resolve(name === "SET" ? "OK" : 1);
@@ -77,14 +77,17 @@ testInFakeTime(
       masters: [],
       duplicate() {},
     });
-    let isTold = false;
+    let wasNotified = false;
     nodeRedis(cluster as unknown as NodeRedisClient).listen!("channel", {
-      ...{ onMessage() {}, onReady() {}, onFail() {}, onCut() {} },
-      onClosed: () => isTold = true,
+      onMessage() {},
+      onReady() {},
+      onFail() {},
+      onCut() {},
+      onClosed: () => wasNotified = true,
     });
-    assertEquals(isTold, false, "it is open");
+    assertEquals(wasNotified, false, "it is open");
     cluster.isOpen = false;
-    await until("it is told", () => isTold);
+    await until("it is told", () => wasNotified);
     assertEquals(cluster.eventNames(), []);
   },
 );

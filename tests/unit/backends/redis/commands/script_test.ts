@@ -19,7 +19,7 @@ const SCRIPT = define({
 testInFakeTime("a script that may have run is not sent again", async () => {
   const sent: string[] = [];
   const unseen = new Error("NOSCRIPT No matching script.");
-  const answers: (() => Promise<unknown>)[] = [
+  const replies: (() => Promise<unknown>)[] = [
     () => Promise.reject(unseen),
     () => Promise.reject(unseen),
     // By now the server has seen it: it does this, and the answer is lost.
@@ -33,7 +33,7 @@ testInFakeTime("a script that may have run is not sent again", async () => {
     },
     evalSha(_sha, [key]) {
       sent.push(key);
-      return answers.shift()!();
+      return replies.shift()!();
     },
   };
   const release = (key: string) => run(port, SCRIPT, [key], ["owner"]);

@@ -188,21 +188,21 @@ testInFakeTime(
   "a check that fails or gets no reply does not block later calls",
   async () => {
     let times = 0;
-    let answer = (_reply: string) => {};
+    let sendReply = (_reply: string) => {};
     const { client } = double(({ keys }) => ({
       set(key: string, owner: string) {
         if (++times === 1) return Promise.reject(new Error("cut off"));
         if (times > 2 && keys.has(key)) return Promise.resolve(null);
         keys.set(key, owner);
         return times === 2
-          ? new Promise((resolve) => answer = resolve)
+          ? new Promise((resolve) => sendReply = resolve)
           : Promise.resolve("OK");
       },
     }));
     await assertRejects(() => acquireLock(client, "k"), LockBackendError);
     const late = acquireLock(client, "late");
     assertEquals(await withLock(client, "k", () => "in"), "in");
-    answer("OK");
+    sendReply("OK");
     assertEquals(await (await late).release(), true);
   },
 );

@@ -10,7 +10,7 @@ const NOT_FROM_SCRIPTS =
   "@user_script:14.";
 
 /** What comes of it for a plain lock, and for one who waits; "" for a yes. */
-const cases: [what: string, answer: unknown, plain: string, waiting: string][] =
+const cases: [what: string, reply: unknown, plain: string, waiting: string][] =
   [
     ["a test double", 1, "", ""],
     [
@@ -75,23 +75,23 @@ const cases: [what: string, answer: unknown, plain: string, waiting: string][] =
     ],
   ];
 
-for (const [what, answer, ...expected] of cases) {
+for (const [what, reply, ...expected] of cases) {
   testInFakeTime(
     `the permission check handles this reply: ${what}`,
     async () => {
       const port: RedisAdapter = {
         setIfAbsent: () => Promise.resolve("OK"),
         eval: () =>
-          answer instanceof Error
-            ? Promise.reject(answer)
-            : Promise.resolve(answer),
+          reply instanceof Error
+            ? Promise.reject(reply)
+            : Promise.resolve(reply),
       };
       for (const [i, needsTime] of [false, true].entries()) {
         const rights = new Probe(port);
         const message = await rights.check("k", needsTime)
           .then(() => "", ({ message }) => message);
-        const told = expected[i] && `Cannot acquire "k": ${expected[i]}`;
-        assertEquals(message, told);
+        const wanted = expected[i] && `Cannot acquire "k": ${expected[i]}`;
+        assertEquals(message, wanted);
         assertEquals(rights.isPermitted(needsTime), message === "");
       }
     },
@@ -102,11 +102,11 @@ testInFakeTime(
   "concurrent calls share a permission check, and check their own keys only if it fails",
   async () => {
     let isForbidden = true;
-    const asked: string[] = [];
+    const checked: string[] = [];
     const port: RedisAdapter = {
       setIfAbsent: () => Promise.resolve("OK"),
       eval(_lua, [key]) {
-        asked.push(key);
+        checked.push(key);
         return isForbidden
           ? Promise.reject(new Error("NOPERM No permissions to access a key"))
           : Promise.resolve(["heeded"]);
@@ -118,11 +118,11 @@ testInFakeTime(
         ["a", "b", "c"].map((key) => rights.check(key, false)),
       );
     await all();
-    assertEquals(asked.splice(0).sort(), ["a", "b", "c"]);
+    assertEquals(checked.splice(0).sort(), ["a", "b", "c"]);
     isForbidden = false;
 
     const ends = await all();
     assertEquals(ends.map(({ status }) => status), Array(3).fill("fulfilled"));
-    assertEquals(asked, ["a"]);
+    assertEquals(checked, ["a"]);
   },
 );

@@ -72,7 +72,7 @@ for (const hasSuccessor of [true, false]) {
         { address: `127.0.0.1:${port}`, client: { isReady: port > 1 } }
       ));
       const slot = { master: away };
-      let questions = 0;
+      let queries = 0;
       const client = {
         masters: [away, other],
         slots: Array(16_384).fill(slot),
@@ -87,7 +87,7 @@ for (const hasSuccessor of [true, false]) {
         },
         nodeClient: () => ({
           sendCommand() {
-            questions++;
+            queries++;
             const port = hasSuccessor ? 3 : 1;
             return Promise.resolve([[0, 16_383, ["127.0.0.1", port, "id"]]]);
           },
@@ -98,7 +98,7 @@ for (const hasSuccessor of [true, false]) {
         ["a", "b"].map((key) => port.eval("", [key], []).catch(String)),
       );
       const expected = hasSuccessor ? "done" : "Error: The client is offline";
-      assertEquals([results, questions], [[expected, expected], 1]);
+      assertEquals([results, queries], [[expected, expected], 1]);
     },
   );
 }
@@ -110,9 +110,9 @@ testInFakeTime(
       address: `127.0.0.1:${i}`,
       client: { isReady },
     }));
-    const asked: string[] = [];
-    const answer = (address: string) => {
-      asked.push(address);
+    const queried: string[] = [];
+    const query = (address: string) => {
+      queried.push(address);
       return Promise.resolve([]);
     };
     const client = {
@@ -121,16 +121,16 @@ testInFakeTime(
       slots: Array.from({ length: 16_384 }, () => ({ master: masters[0] })),
       destroy() {},
       eval: () => Promise.reject(new Error("CLUSTERDOWN The cluster is down")),
-      sendCommand: () => answer("any"),
+      sendCommand: () => query("any"),
       nodeClient: ({ address }: { address: string }) => ({
-        sendCommand: () => answer(address),
+        sendCommand: () => query(address),
       }),
     };
     await nodeRedis(client as never).eval("return 1", ["k"], []).catch(
       () => {},
     );
     await settle();
-    assertEquals(asked, ["127.0.0.1:1"]);
+    assertEquals(queried, ["127.0.0.1:1"]);
   },
 );
 
@@ -140,8 +140,8 @@ testInFakeTime(
     const masterAt = (id: string) => ({ id, client: { isReady: true } });
     const [hanging, other, successor] = ["a", "b", "c"].map(masterAt);
     const slots = [[0, 99, ["", 0, "c"]], [100, 16_383, ["", 0, "b"]]];
-    const at = (node: typeof other, answer: () => unknown) =>
-      node === hanging ? new Promise(() => {}) : Promise.resolve(answer());
+    const at = (node: typeof other, reply: () => unknown) =>
+      node === hanging ? new Promise(() => {}) : Promise.resolve(reply());
     let turns = 0;
     const client = {
       masters: [hanging, other],
