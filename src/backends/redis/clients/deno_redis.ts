@@ -132,24 +132,21 @@ function cluster(send: CommandFunction): RedisAdapter {
   let known: Promise<readonly Master[]> | undefined;
   const plain = command(send);
   const routedTo = (slot: number, lua: string) => `--{${tagFor(slot)}}\n${lua}`;
-  const evalFor: RedisAdapter["eval"] = async (lua, keys, args) => {
-    const slot = slotOf(keys[0]);
-    known ??= mastersOf(send).catch((error) => {
-      known = undefined;
-      throw error;
-    });
-    const master = (await known).find(({ ranges }) =>
-      ranges.some(([from, to]) => from <= slot && slot <= to)
-    );
-    const script = routedTo(master?.ranges[0][0] ?? slot, lua);
-    return await plain.eval(script, keys, args);
-  };
   return {
     isCluster: true,
     setIfAbsent: plain.setIfAbsent,
     async eval(lua, keys, args) {
+      const slot = slotOf(keys[0]);
       try {
-        return await evalFor(lua, keys, args);
+        known ??= mastersOf(send).catch((error) => {
+          known = undefined;
+          throw error;
+        });
+        const master = (await known).find(({ ranges }) =>
+          ranges.some(([from, to]) => from <= slot && slot <= to)
+        );
+        const script = routedTo(master?.ranges[0][0] ?? slot, lua);
+        return await plain.eval(script, keys, args);
       } catch (error) {
         // Reload the masters only if the slot has moved. All scripts wait for that request, and it
         // always goes to the same master, which may be down.
@@ -157,7 +154,7 @@ function cluster(send: CommandFunction): RedisAdapter {
         known = undefined;
         // Route by the key's own slot, for which the client follows redirections, because the next
         // list of masters may be out of date too.
-        return await plain.eval(routedTo(slotOf(keys[0]), lua), keys, args);
+        return await plain.eval(routedTo(slot, lua), keys, args);
       }
     },
     async *scan(pattern) {
