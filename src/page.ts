@@ -8,7 +8,9 @@
 import { inspection } from "./backends/redis/features/inspect.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import {
+  checkFunction,
   checkOptions,
+  checkString,
   kindOf,
   outOfRange,
   wrongType,
@@ -75,14 +77,10 @@ export function lockPage(
   const action = "create the status page";
   checkOptions(action, options, OPTIONS);
   const { pattern = "lock:*", canRelease = () => false, nonce } = options;
-  if (typeof pattern !== "string") {
-    wrongType(action, "pattern must be a string", pattern);
-  }
+  checkString(action, "pattern", pattern);
   if (pattern === "") outOfRange(action, "pattern must not be empty", pattern);
   for (const [name, value] of Object.entries({ canRelease, nonce })) {
-    if (value !== undefined && typeof value !== "function") {
-      wrongType(action, `${name} must be a function`, value, kindOf(value));
-    }
+    if (value !== undefined) checkFunction(action, name, value, kindOf(value));
   }
   const overview = new Overview(connect(on, inspection), pattern);
 

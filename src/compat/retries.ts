@@ -1,7 +1,6 @@
 /** Acquires a lock for the APIs of libraries that count retries instead of time. */
 
 import { connect } from "../connect.ts";
-import { runCall } from "../core/attempt/call.ts";
 import { CallStart } from "../core/attempt/disconnects.ts";
 import { type Backend, clockOf } from "../core/backend/backend.ts";
 import { responseMs } from "../core/backend/timeout.ts";
@@ -14,7 +13,7 @@ import type { LockOptions } from "../core/common/options.ts";
 import { readKeys, readOptions } from "../core/common/settings.ts";
 import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";
 import type { DistributedLock } from "../distributed_lock.ts";
-import { acquireOn, ACQUIRING } from "../lock/acquire.ts";
+import { acquireOn, runCall } from "../lock/acquire.ts";
 
 /** In a wait of this length, it does not matter how long the first reply takes. */
 const LONG_WAIT_MS = 5_000;
@@ -49,7 +48,7 @@ export async function acquireWithRetries(
       isTentative: true,
       throwOnFail: true,
     };
-    return await runCall(backend, keys, once, ACQUIRING, limitMs);
+    return await runCall(backend, keys, once, limitMs);
   } catch (error) {
     const tookMs = clockOf(backend).now() - start.at;
     const isLost = hasNoReply(error) && tookMs >= limitMs && tookMs < waitMs;

@@ -1,4 +1,4 @@
-/** Converts the results of `once()` to and from JSON, and rejects values that JSON would change. */
+/** Converts the results of `once()` to JSON, and rejects values that JSON would change. */
 
 import { wrongType } from "../core/common/checks.ts";
 
@@ -37,11 +37,6 @@ export function toJSONText(action: string, value: unknown): string {
   if (value === undefined) return "";
   checkPart(action, "result", value, new Set());
   return JSON.stringify(value);
-}
-
-/** Parses a text that `toJSONText()` returned. */
-export function fromJSONText(text: string): unknown {
-  return text === "" ? undefined : JSON.parse(text);
 }
 
 /** Throws unless `value` is a JSON value. `above` has the objects that contain it. */

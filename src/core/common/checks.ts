@@ -104,6 +104,17 @@ export function checkString(
   }
 }
 
+/** Throws unless `value` is a function. Pass `shown` if the value may be a secret. */
+export function checkFunction(
+  action: string,
+  name: string,
+  value: unknown,
+  shown?: string,
+): void {
+  if (typeof value === "function") return;
+  wrongType(action, `${name} must be a function`, value, shown);
+}
+
 /** The rules for numbers. Each key is also the wording of the rule in the error message. */
 const RULES = {
   "at least 0": (value: number) => value >= 0,

@@ -148,13 +148,8 @@ export function reasonOf(signal: Signal): unknown {
  */
 export function checkOnRead(signal: AbortSignal, judge: () => void): void {
   const judged = <T>(read: () => T) => () => (judge(), read());
-  const inherited = (name: "aborted" | "reason") => {
-    const { get } = Object.getOwnPropertyDescriptor(
-      AbortSignal.prototype,
-      name,
-    )!;
-    return judged(get!.bind(signal));
-  };
+  const inherited = (name: "aborted" | "reason") =>
+    judged(() => Reflect.get(AbortSignal.prototype, name, signal));
   Object.defineProperties(signal, {
     aborted: { get: inherited("aborted") },
     reason: { get: inherited("reason") },
