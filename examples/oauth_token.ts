@@ -43,11 +43,11 @@ async function refresh(user: string, { refresh }: Tokens): Promise<void> {
     signal: AbortSignal.timeout(10_000),
   });
   if (!response.ok) throw new Error(`The provider said ${response.status}`);
-  const answer = await response.json();
+  const body = await response.json();
   const tokens: Tokens = {
-    access: answer.access_token,
-    refresh: answer.refresh_token ?? refresh,
-    expiresAt: Date.now() + answer.expires_in * 1_000,
+    access: body.access_token,
+    refresh: body.refresh_token ?? refresh,
+    expiresAt: Date.now() + body.expires_in * 1_000,
   };
   await redis.set(`tokens:${user}`, JSON.stringify(tokens));
 }

@@ -44,7 +44,7 @@ interface OpenHold {
   /** Milliseconds since 1970. */
   since: number;
   /** When the lock was requested. If it was free, `heldMs` counts from this time. */
-  asked: number;
+  requestedAt: number;
 }
 
 /** Limits the open spans per key, because no event ends a hold that was handed over. */
@@ -87,8 +87,8 @@ export function telemetry(
   function holdOf(event: LockEvent | RefreshFailedEvent): OpenHold | undefined {
     const heldMs = "heldMs" in event ? event.heldMs : 0;
     const start = Date.now() - heldMs - ("tookMs" in event ? event.tookMs : 0);
-    const offMs = ({ since, asked }: OpenHold) =>
-      Math.min(Math.abs(since - start), Math.abs(asked - start));
+    const offMs = ({ since, requestedAt }: OpenHold) =>
+      Math.min(Math.abs(since - start), Math.abs(requestedAt - start));
     return open.get(event.key)?.reduce((a, b) => offMs(b) <= offMs(a) ? b : a);
   }
 
@@ -127,8 +127,13 @@ export function telemetry(
         // Its parent is the active span, usually the request that wanted the lock.
         const options = { startTime: since, attributes };
         const span = tracer.startSpan("lock.hold", options);
-        const asked = since - event.tookMs;
-        const holds = [...open.get(key) ?? [], { key, span, since, asked }];
+        const requestedAt = since - event.tookMs;
+        const holds = [...open.get(key) ?? [], {
+          key,
+          span,
+          since,
+          requestedAt,
+        }];
         open.set(key, holds);
         if (holds.length > MOST_OPEN) end(holds[0], "unknown");
         break;

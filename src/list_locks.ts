@@ -94,8 +94,8 @@ export async function* listLocks(
   const seen = new Set<string>();
   for await (const page of pagesOf(backend, pattern, foreign)) {
     const keys = page.filter((key) => !seen.has(key) && seen.add(key));
-    for (let i = 0; i < keys.length; i += AT_ONCE) {
-      const some = keys.slice(i, i + AT_ONCE);
+    for (let i = 0; i < keys.length; i += BATCH_SIZE) {
+      const some = keys.slice(i, i + BATCH_SIZE);
       const infos = await inspectAll(inspected, some);
       yield* infos.filter((info) => info.held && isWanted(info));
     }
@@ -103,4 +103,4 @@ export async function* listLocks(
 }
 
 /** How many locks one command inspects. The limit keeps it from delaying other commands. */
-const AT_ONCE = 100;
+const BATCH_SIZE = 100;

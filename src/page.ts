@@ -94,13 +94,13 @@ export function lockPage(
     // The page must not release keys outside its pattern.
     const isReleased = overview.isShown(key) &&
       await forceRelease(on, key, { id });
-    await overview.look(key);
+    await overview.read(key);
     return isReleased
       ? json({})
       : json({ error: "That holder no longer has the lock." }, 409);
   }
 
-  async function answer(request: Request): Promise<Response> {
+  async function respond(request: Request): Promise<Response> {
     const query = new URL(request.url).searchParams;
     const text = (name: string) => query.get(name) ?? "";
     switch (query.get("part")) {
@@ -136,7 +136,7 @@ export function lockPage(
         "wrap the handler in toNode() from docs/page.md";
       wrongType("serve the status page", rule, request, kindOf(request));
     }
-    return answer(request).catch((error) =>
+    return respond(request).catch((error) =>
       json({ error: String(error?.message ?? error) }, 503)
     );
   };

@@ -27,16 +27,16 @@ export function acquireOrWait<T>(
 ): Promise<T> {
   const { ttlMs, waitMs, label } = settings;
   const wanted = { key, ttlMs };
-  const told = reporting(backend, key, settings, toResult);
+  const done = reporting(backend, key, settings, toResult);
   if (waitMs === 0) {
     const claim = claimFor(wanted, label, settings);
-    return attempt(backend, claim, settings, told, responseMs(backend, ttlMs));
+    return attempt(backend, claim, settings, done, responseMs(backend, ttlMs));
   }
   return wait(backend, wanted, settings, settings).then(
     (reply) =>
       reply instanceof HoldDriver
-        ? told(reply)
-        : awaitCleanUps(backend).then(() => told(reply)),
+        ? done(reply)
+        : awaitCleanUps(backend).then(() => done(reply)),
     async (error) => {
       await awaitCleanUps(backend);
       throw error;

@@ -18,12 +18,12 @@ export function withSlowRequests(ms: number) {
   const on = memory({ clock });
   const queue = on.queue!;
   const slow =
-    <A extends unknown[], T>(self: object, ask: (...args: A) => Promise<T>) =>
+    <A extends unknown[], T>(self: object, send: (...args: A) => Promise<T>) =>
     async (...args: A) => {
       for (let i = 0; i < 2; i++) {
         await new Promise<void>((go) => void clock.setTimer(go, ms / 2));
       }
-      return await ask.apply(self, args);
+      return await send.apply(self, args);
     };
   const holding = acquireLock(on, "taken", { ttl: 60 });
   on.tryAcquire = slow(on, on.tryAcquire);
@@ -53,8 +53,8 @@ export function withFault<Name extends "extend" | "inquire">(
       const value = Reflect.get(target, member);
       if (typeof value !== "function") return value;
       return (...args: unknown[]) => {
-        const answer = member === name ? instead(++nth) : undefined;
-        return answer ?? value.apply(target, args);
+        const reply = member === name ? instead(++nth) : undefined;
+        return reply ?? value.apply(target, args);
       };
     },
   });
@@ -89,7 +89,7 @@ export function assertFew({ count }: { count: number }) {
   assert(count < 10, `${count} reads`);
 }
 
-/** After `delay()`, this server grants and renames locks, but replies only on `answer()`. */
+/** After `delay()`, this server grants and renames locks, but replies only on `sendReplies()`. */
 export function withDelayedGrants() {
   const clock = new FakeClock();
   const types: string[] = [];
@@ -97,14 +97,14 @@ export function withDelayedGrants() {
   const on: Backend = Object.assign(memory({ clock, onEvent }), {
     isLocal: false,
   });
-  let answer = () => {};
-  const answered = new Promise<void>((go) => answer = go);
-  const late = <T>(reply: Promise<T>) => answered.then(() => reply);
+  let sendReplies = () => {};
+  const canReply = new Promise<void>((go) => sendReplies = go);
+  const late = <T>(reply: Promise<T>) => canReply.then(() => reply);
   const delay = () => {
     const { tryAcquire, rename } = on;
     on.tryAcquire = (claim) => late(tryAcquire.call(on, claim));
     on.rename = (hold, owner) => late(rename!.call(on, hold, owner));
   };
   const isHeld = async () => (await inspectLock(on, "k")).held;
-  return { clock, on, types, delay, answer, isHeld };
+  return { clock, on, types, delay, sendReplies, isHeld };
 }

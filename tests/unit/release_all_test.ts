@@ -76,40 +76,40 @@ test("releaseAll() releases a lock whose renewal is confirmed after its lease", 
   const clock = new FakeClock();
   const here = memory({ clock });
   const { extend } = here;
-  let answer = () => {};
+  let sendReply = () => {};
   here.extend = async (...args) => {
     const verdicts = await extend.apply(here, args);
-    await new Promise<void>((resolve) => answer = resolve);
+    await new Promise<void>((resolve) => sendReply = resolve);
     return verdicts;
   };
   const lock = await acquireLock(here, "k", { ttl: 3, autoExtend: true });
   await clock.advance(1_000);
   clock.stall(2_300);
   const ending = releaseAll(here);
-  answer();
+  sendReply();
   assertEquals([(await ending).released, lock.isAcquired()], [1, false]);
 });
 
-/** A backend that counts as a server, and whose releases are answered by `answer()`. */
-function slow(clock: FakeClock): { on: Backend; answer(): void } {
+/** A backend that counts as a server, and that replies to releases only on `sendReplies()`. */
+function slow(clock: FakeClock): { on: Backend; sendReplies(): void } {
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
   const held: (() => void)[] = [];
-  const late = <T>(answer: Promise<T>) =>
-    new Promise<T>((resolve) => held.push(() => resolve(answer)));
+  const late = <T>(reply: Promise<T>) =>
+    new Promise<T>((resolve) => held.push(() => resolve(reply)));
   const release = on.release.bind(on);
   on.release = (hold) => late(release(hold));
-  const answer = () => held.splice(0).forEach((resolve) => resolve());
-  return { on, answer };
+  const sendReplies = () => held.splice(0).forEach((resolve) => resolve());
+  return { on, sendReplies };
 }
 
 test("releaseAll() counts a release that was in flight, and has no reply", async () => {
   const clock = new FakeClock();
-  const { on, answer } = slow(clock);
+  const { on, sendReplies } = slow(clock);
   const releasing = (await acquireLock(on, "k")).release();
   const ending = releaseAll(on);
   await clock.advance(2_100);
   assertEquals((await ending).unanswered, 1);
-  answer();
+  sendReplies();
   await releasing;
 });
 
@@ -124,7 +124,7 @@ test("releaseAll() counts a release that was in flight, and fails", async () => 
 
 test("releaseAll() counts a lock once if its holder also releases it", async () => {
   const clock = new FakeClock();
-  const { on, answer } = slow(clock);
+  const { on, sendReplies } = slow(clock);
   const working = withLock(
     on,
     "k",
@@ -134,7 +134,7 @@ test("releaseAll() counts a lock once if its holder also releases it", async () 
   const ending = releaseAll(on);
   await clock.advance(2_100);
   assertEquals((await ending).unanswered, 1);
-  answer();
+  sendReplies();
   await working;
 });
 
@@ -148,11 +148,11 @@ test("releaseAll() counts locks that their holder releases at the abort", async 
 });
 
 test("a second releaseAll() waits for the first, as after a second signal", async () => {
-  const { on, answer } = slow(new FakeClock());
+  const { on, sendReplies } = slow(new FakeClock());
   await acquireLock(on, "k");
   const both = [releaseAll(on), releaseAll(on)];
   assertEquals(await Promise.race([...both, settle()]), undefined);
-  answer();
+  sendReplies();
   assertEquals((await Promise.all(both)).map((it) => it.released), [1, 1]);
   assertEquals((await releaseAll(on)).released, 0);
 });

@@ -1,6 +1,6 @@
 /** The abstract lock and the option types of the `@trellisorg/distributed-lock` API. */
 
-import type { RetryOptions } from "./patience.ts";
+import type { RetryOptions } from "./retries.ts";
 
 /** Options of one `lock()` call, which override those of the mutex. */
 export interface LockOptions {

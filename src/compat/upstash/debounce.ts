@@ -22,7 +22,7 @@ import { perObject } from "../../core/util/per_object.ts";
 
 /** A waiting call of this process, with the time when it asks. */
 interface WaitingCall {
-  asksAt: number;
+  pollsAt: number;
 }
 
 /** The waiting calls of this process in their order, by backend and key. */
@@ -50,20 +50,20 @@ export async function debounce(
   const all = waitingOn(backend);
   const ours = all.get(key) ?? new Set();
   all.set(key, ours);
-  const call: WaitingCall = { asksAt: clock.now() + waitMs };
+  const call: WaitingCall = { pollsAt: clock.now() + waitMs };
   ours.add(call);
   try {
     const joined = debouncer.join(key, waitMs);
     const number = await withReplyLimit(backend, "debounce", key, joined);
     for (let inMs = waitMs;;) {
-      call.asksAt = clock.now() + inMs;
+      call.pollsAt = clock.now() + inMs;
       await pause(clock, inMs);
-      const nextMs = nextIn(ours, call, clock.now());
-      const asked = debouncer.ask({ key, number, waitMs, nextMs });
-      const answer = await withReplyLimit(backend, "debounce", key, asked);
-      if (answer === "done") return;
-      if (answer === "run") break;
-      inMs = answer;
+      const nextMs = nextPollMs(ours, call, clock.now());
+      const polling = debouncer.ask({ key, number, waitMs, nextMs });
+      const reply = await withReplyLimit(backend, "debounce", key, polling);
+      if (reply === "done") return;
+      if (reply === "run") break;
+      inMs = reply;
     }
   } finally {
     ours.delete(call);
@@ -73,16 +73,16 @@ export async function debounce(
 }
 
 /** In how many milliseconds the next call after `call` asks. */
-function nextIn(
+function nextPollMs(
   ours: ReadonlySet<WaitingCall>,
   call: WaitingCall,
   now: number,
 ): number | undefined {
   let isLater = false;
-  let asksAt = Infinity;
+  let pollsAt = Infinity;
   for (const other of ours) {
-    if (isLater) asksAt = Math.min(asksAt, other.asksAt);
+    if (isLater) pollsAt = Math.min(pollsAt, other.pollsAt);
     isLater ||= other === call;
   }
-  return asksAt === Infinity ? undefined : Math.max(0, asksAt - now);
+  return pollsAt === Infinity ? undefined : Math.max(0, pollsAt - now);
 }

@@ -22,14 +22,14 @@ import { perObject } from "../util/per_object.ts";
 import { extendAll } from "../hold/renewal.ts";
 
 /** The most locks in one command. There is a limit because a script blocks the server. */
-const MOST_AT_ONCE = 250;
+const BATCH_SIZE = 250;
 /** How many concurrent requests a burst starts with in a Cluster, where they can't be combined. */
 const FIRST_IN_CLUSTER = 8;
 /** How long after its time limit a request stops holding up the next one. */
 const LATE_MS = 1_000;
 
 /** A request for `replicas` replicas to confirm the locks of `claims` within `ms`. */
-export interface Question {
+export interface ReplicaQuery {
   readonly claims: readonly Claim[];
   readonly replicas: number;
   readonly ms: number;
@@ -38,13 +38,13 @@ export interface Question {
 }
 
 /** The number of replicas that confirmed, the verdict for a lock that is gone, or an error. */
-export type Answer = number | Exclude<Verdict, "done"> | LockBackendError;
+export type QueryOutcome = number | Exclude<Verdict, "done"> | LockBackendError;
 
 /** A request that has not been sent yet. */
-interface Pending extends Question {
+interface Pending extends ReplicaQuery {
   /** Whether the request needs a command of its own. */
   readonly isAlone: boolean;
-  readonly resolve: (answer: Answer) => void;
+  readonly resolve: (outcome: QueryOutcome) => void;
 }
 
 const mastersOf = perObject(() => new Map<unknown, ReplicaQueries>());
@@ -52,13 +52,13 @@ const mastersOf = perObject(() => new Map<unknown, ReplicaQueries>());
 /** Queues a request for the replicas of `backend`, and resolves to its reply. */
 export function queryReplicas(
   backend: Backend,
-  question: Question,
-): Promise<Answer> {
+  query: ReplicaQuery,
+): Promise<QueryOutcome> {
   const masters = mastersOf(backend);
-  const master = backend.masterOf?.(question.claims[0].key);
-  const questions = masters.get(master) ?? new ReplicaQueries(backend);
-  masters.set(master, questions);
-  return questions.ask(question);
+  const master = backend.masterOf?.(query.claims[0].key);
+  const queries = masters.get(master) ?? new ReplicaQueries(backend);
+  masters.set(master, queries);
+  return queries.add(query);
 }
 
 /** The requests for the replicas of one server. */
@@ -67,7 +67,7 @@ class ReplicaQueries {
   readonly #isCluster: boolean;
   /** The requests that have not been sent yet, in their order of arrival. */
   readonly #pending = new Set<Pending>();
-  #underWay = 0;
+  #inProgress = 0;
   /**
    * How many requests can be in progress in a Cluster. The limit grows by one with each confirmed
    * request, and drops to one when a request is not confirmed.
@@ -79,27 +79,27 @@ class ReplicaQueries {
     this.#isCluster = backend.masterOf !== undefined;
   }
 
-  ask(question: Question): Promise<Answer> {
+  add(query: ReplicaQuery): Promise<QueryOutcome> {
     // Lower the limit again, because the replicas may have gone away since the last burst.
-    if (this.#underWay === 0) {
+    if (this.#inProgress === 0) {
       this.#most = Math.min(this.#most, FIRST_IN_CLUSTER);
     }
     return new Promise((resolve) => {
-      this.#pending.add({ ...question, isAlone: this.#isCluster, resolve });
+      this.#pending.add({ ...query, isAlone: this.#isCluster, resolve });
       this.#sendNext();
     });
   }
 
   #sendNext(): void {
-    while (this.#underWay < (this.#isCluster ? this.#most : 1)) {
+    while (this.#inProgress < (this.#isCluster ? this.#most : 1)) {
       const batch = this.#takeBatch();
       if (batch.length === 0) return;
       const ms = Math.max(...batch.map(({ ms }) => ms));
       const next = () => {
-        this.#underWay--;
+        this.#inProgress--;
         this.#sendNext();
       };
-      this.#underWay++;
+      this.#inProgress++;
       within(clockOf(this.#backend), ms + LATE_MS, () => this.#send(batch, ms))
         .then(next, next);
     }
@@ -109,17 +109,17 @@ class ReplicaQueries {
   #takeBatch(): Pending[] {
     const batch: Pending[] = [];
     let locks = 0;
-    for (const question of this.#pending) {
-      const { claims, replicas, isAlone } = question;
+    for (const query of this.#pending) {
+      const { claims, replicas, isAlone } = query;
       if (locks > 0 && (isAlone || replicas !== batch[0].replicas)) continue;
-      this.#pending.delete(question);
-      if (!question.isWanted()) {
-        question.resolve(0);
+      this.#pending.delete(query);
+      if (!query.isWanted()) {
+        query.resolve(0);
         continue;
       }
-      batch.push(question);
+      batch.push(query);
       locks += claims.length;
-      if (isAlone || locks >= MOST_AT_ONCE) break;
+      if (isAlone || locks >= BATCH_SIZE) break;
     }
     return batch;
   }
@@ -127,32 +127,32 @@ class ReplicaQueries {
   async #send(batch: readonly Pending[], ms: number): Promise<void> {
     const claims = batch.flatMap(({ claims }) => claims);
     const [{ replicas }] = batch;
-    let answer: Answer;
+    let outcome: QueryOutcome;
     try {
-      answer = await this.#backend.confirm!(claims, replicas, ms);
+      outcome = await this.#backend.confirm!(claims, replicas, ms);
     } catch (cause) {
-      answer = toFailure("replicate", claims[0].key, cause);
+      outcome = toFailure("replicate", claims[0].key, cause);
     }
-    if (typeof answer === "number") {
-      this.#most = answer < replicas ? 1 : this.#most + 1;
+    if (typeof outcome === "number") {
+      this.#most = outcome < replicas ? 1 : this.#most + 1;
     }
     const isShared = batch.length > 1;
-    const askAlone = () => {
+    const sendSeparately = () => {
       for (const one of batch) this.#pending.add({ ...one, isAlone: true });
       this.#sendNext();
     };
-    if (isShared && typeof answer === "string") {
+    if (isShared && typeof outcome === "string") {
       // One of the locks is gone. Renewing them shows which one, and the other callers try again.
       const verdicts = [...await extendAll(this.#backend, claims, true)];
       // If all locks are held, the missing one was granted again with another token.
-      if (verdicts.every((it) => it === "done")) return askAlone();
+      if (verdicts.every((it) => it === "done")) return sendSeparately();
       for (const { claims, resolve } of batch) {
         const own = verdicts.splice(0, claims.length);
         resolve(own.find((it) => it !== "done") ?? 0);
       }
-    } else if (isShared && isLasting(answer)) {
+    } else if (isShared && isLasting(outcome)) {
       // The error may concern only one of the keys, or the fact that they share a command.
-      askAlone();
-    } else for (const { resolve } of batch) resolve(answer);
+      sendSeparately();
+    } else for (const { resolve } of batch) resolve(outcome);
   }
 }

@@ -46,7 +46,7 @@ export class Throttle {
   readonly #backend: Backend;
   /** For each deferred call, the function that starts it, in their order of arrival. */
   readonly #waiting = new Set<() => void>();
-  #unanswered = 0;
+  #pendingAttempts = 0;
   #limit = LEAST;
   /** When an attempt last failed without a reply. */
   #failedAt = -Infinity;
@@ -67,12 +67,12 @@ export class Throttle {
 
   /** Whether a new call has to wait. */
   get isFull(): boolean {
-    return this.#waiting.size > 0 || this.#unanswered >= this.#limit;
+    return this.#waiting.size > 0 || this.#pendingAttempts >= this.#limit;
   }
 
-  /** Counts `count` attempts that were sent at `sentAt`, until `asking` has settled. */
-  watch(asking: Promise<unknown>, sentAt: number, count = 1): void {
-    const ahead = this.#unanswered += count;
+  /** Counts `count` attempts that were sent at `sentAt`, until `pendingReply` has settled. */
+  watch(pendingReply: Promise<unknown>, sentAt: number, count = 1): void {
+    const ahead = this.#pendingAttempts += count;
     const earlierMs = this.#lastMs;
     const end = (outcome: unknown) => {
       const now = clockOf(this.#backend).now();
@@ -81,11 +81,11 @@ export class Throttle {
       this.#lastMs = hasNoReply(outcome) || tookMs > FARTHEST_MS ? 0 : tookMs;
       const mostMs = ahead > LEAST_IF_SLOW ? this.#roundTripMs : earlierMs;
       this.#roundTripMs = Math.min(this.#lastMs, mostMs);
-      this.#unanswered -= count;
+      this.#pendingAttempts -= count;
       this.#limit = this.#limitAfter(ahead, tookMs - this.#roundTripMs, now);
       if (this.#waiting.size > 0 && !this.#isFilling) void this.#fill();
     };
-    asking.then(end, end);
+    pendingReply.then(end, end);
   }
 
   /**
@@ -148,8 +148,8 @@ export class Throttle {
   /** Admits calls while there is room. */
   async #fill(): Promise<void> {
     this.#isFilling = true;
-    while (this.#waiting.size > 0 && this.#unanswered < this.#limit) {
-      this.#admit(this.#limit - this.#unanswered);
+    while (this.#waiting.size > 0 && this.#pendingAttempts < this.#limit) {
+      this.#admit(this.#limit - this.#pendingAttempts);
       // Recount after a microtask. Waiters send their requests then, or share one and send nothing.
       await undefined;
     }

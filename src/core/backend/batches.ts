@@ -3,7 +3,7 @@
 import type { Backend } from "./backend.ts";
 
 /** The most locks in one command. There is a limit because a script blocks the server. */
-const MOST_AT_ONCE = 250;
+const BATCH_SIZE = 250;
 
 /**
  * Splits `items` into batches, each for one call of `backend`. A call gets a single reply, so a
@@ -20,7 +20,7 @@ export function batchesOf<T>(
   for (const item of items) {
     const shard = backend.shardOf?.(keyOf(item));
     const batch = open.get(shard);
-    if (batch !== undefined && batch.length < MOST_AT_ONCE) batch.push(item);
+    if (batch !== undefined && batch.length < BATCH_SIZE) batch.push(item);
     else {
       const next = [item];
       batches.push(next);

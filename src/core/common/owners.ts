@@ -87,10 +87,10 @@ export function sharingOwner(
 
 /** Generates a new owner with the same lease, label, inbox and other marks as `owner`. */
 export function successorOf(owner: string): string {
-  const drawn = generateOwner();
-  if (!isOurs(owner)) return drawn;
+  const generated = generateOwner();
+  if (!isOurs(owner)) return generated;
   const kept = OWNER_LENGTH - (leaseIn(owner) ? LEASE_LENGTH + MARK.length : 0);
-  return drawn.slice(0, kept) + owner.slice(kept);
+  return generated.slice(0, kept) + owner.slice(kept);
 }
 
 /** Returns the label in an owner from {@linkcode generateOwner}, or `undefined` if it has none. */

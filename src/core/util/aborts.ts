@@ -48,7 +48,7 @@ export type Signal = AbortSignal | Aborter;
 /** The single listener that the library adds to a signal, and the callbacks that it calls. */
 interface Listener {
   readonly callbacks: Set<() => void>;
-  readonly tell: () => void;
+  readonly notify: () => void;
 }
 
 const listeners = new WeakMap<AbortSignal, Listener>();
@@ -61,25 +61,25 @@ const listeners = new WeakMap<AbortSignal, Listener>();
  */
 export function onAbort(signal: Signal, callback: () => void): () => void {
   if (signal instanceof Aborter) return signal.onAbort(callback);
-  const { callbacks, tell } = listeners.get(signal) ?? listen(signal);
+  const { callbacks, notify } = listeners.get(signal) ?? listen(signal);
   callbacks.add(callback);
   return () => {
     if (!callbacks.delete(callback) || callbacks.size > 0) return;
     listeners.delete(signal);
-    signal.removeEventListener("abort", tell);
+    signal.removeEventListener("abort", notify);
   };
 }
 
 function listen(signal: AbortSignal): Listener {
   const callbacks = new Set<() => void>();
-  const tell = () => {
+  const notify = () => {
     listeners.delete(signal);
     // If one callback unsubscribes a later one, the loop skips the later one.
     for (const callback of callbacks) callback();
   };
-  const listener = { callbacks, tell };
+  const listener = { callbacks, notify };
   listeners.set(signal, listener);
-  signal.addEventListener("abort", tell, { once: true });
+  signal.addEventListener("abort", notify, { once: true });
   return listener;
 }
 
@@ -143,16 +143,16 @@ export function reasonOf(signal: Signal): unknown {
 }
 
 /**
- * Makes `signal` call `judge` whenever someone reads its state. After the event loop was blocked,
- * user code may read the signal before any timer has fired, and `judge` can abort it in time.
+ * Makes `signal` call `check` whenever someone reads its state. After the event loop was blocked,
+ * user code may read the signal before any timer has fired, and `check` can abort it in time.
  */
-export function checkOnRead(signal: AbortSignal, judge: () => void): void {
-  const judged = <T>(read: () => T) => () => (judge(), read());
+export function checkOnRead(signal: AbortSignal, check: () => void): void {
+  const withCheck = <T>(read: () => T) => () => (check(), read());
   const inherited = (name: "aborted" | "reason") =>
-    judged(() => Reflect.get(AbortSignal.prototype, name, signal));
+    withCheck(() => Reflect.get(AbortSignal.prototype, name, signal));
   Object.defineProperties(signal, {
     aborted: { get: inherited("aborted") },
     reason: { get: inherited("reason") },
-    throwIfAborted: { value: judged(signal.throwIfAborted.bind(signal)) },
+    throwIfAborted: { value: withCheck(signal.throwIfAborted.bind(signal)) },
   });
 }

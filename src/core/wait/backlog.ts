@@ -10,7 +10,7 @@ const MOVING_MS = 500;
 export class Backlog {
   #sent = 0;
   /** For each master, the highest number that got a reply, and the time of the last reply. */
-  readonly #answered = new Map<unknown, { nth: number; at: number }>();
+  readonly #lastReplies = new Map<unknown, { nth: number; at: number }>();
 
   /** Returns the number for a command that is being sent. */
   add(): number {
@@ -19,13 +19,13 @@ export class Backlog {
 
   /** Records that command number `nth` got its reply at `now`. */
   recordReply(nth: number, now: number, master?: unknown): void {
-    const greatest = this.#answered.get(master)?.nth ?? 0;
-    this.#answered.set(master, { nth: Math.max(greatest, nth), at: now });
+    const greatest = this.#lastReplies.get(master)?.nth ?? 0;
+    this.#lastReplies.set(master, { nth: Math.max(greatest, nth), at: now });
   }
 
   /** Whether command `nth` is still in the backlog: only earlier commands are getting replies. */
   has(nth: number, now: number, master?: unknown): boolean {
-    const last = this.#answered.get(master);
+    const last = this.#lastReplies.get(master);
     return last !== undefined && nth > last.nth && now - last.at < MOVING_MS;
   }
 }

@@ -64,8 +64,8 @@ export class Overtime {
       const mostMs = Math.min(waiter.waitMs, waiter.replyMs / 4);
       // Keep the mean well below that cap, because all waiters that reach it get the same time.
       const meanMs = Math.min(wantedMs, mostMs / 4);
-      const drawnMs = -Math.log(1 - this.#random()) * meanMs;
-      waiter.deadline += Math.min(drawnMs, mostMs);
+      const extraMs = -Math.log(1 - this.#random()) * meanMs;
+      waiter.deadline += Math.min(extraMs, mostMs);
       waiter.hasOvertime = true;
     }
   }

@@ -108,7 +108,10 @@ export function drawLane(
   }
   line("now", x(now));
   return draw("svg", {
-    ...{ class: "lane", viewBox: `0 0 1000 ${y}`, height: y },
-    ...{ preserveAspectRatio: "none", "aria-hidden": "true" },
+    class: "lane",
+    viewBox: `0 0 1000 ${y}`,
+    height: y,
+    preserveAspectRatio: "none",
+    "aria-hidden": "true",
   }, ...bars);
 }

@@ -94,7 +94,9 @@ test("maxHoldMs counts from when all of several keys are held", async () => {
   const on = memory({ clock });
   const before = await acquireLock(on, "b", { ttl: 10 });
   const taking = acquireLock(on, ["a", "b"], {
-    ...{ ttl: 10, waitMs: 5_000, maxHoldMs: 300 },
+    ttl: 10,
+    waitMs: 5_000,
+    maxHoldMs: 300,
   });
   await settle();
   await clock.advance(1_000);
@@ -235,15 +237,15 @@ test("waitMs, a signal and releaseAll() end a call for several keys during an ou
 function slowAttempt(replyMs: number, othersMs: number) {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
-  const asked: string[] = [];
+  const sent: string[] = [];
   for (const name of ["tryAcquireAll", "tryAcquire", "inquire"]) {
     const send = Reflect.get(on, name).bind(on);
     Reflect.set(on, name, async (...args: unknown[]) => {
-      asked.push(name);
-      const answer = await send(...args);
+      sent.push(name);
+      const reply = await send(...args);
       const ms = name === "tryAcquireAll" ? replyMs : othersMs;
       await (ms === Infinity ? new Promise(() => {}) : pause(clock, ms));
-      return answer;
+      return reply;
     });
   }
   const ending = acquireLock(on, ["a", "b"], { ttl: 600, waitMs: Infinity })
@@ -252,7 +254,7 @@ function slowAttempt(replyMs: number, othersMs: number) {
     await clock.advance(ms);
     return await Promise.race([ending, settle().then(() => "waits")]);
   };
-  return { on, after, asked };
+  return { on, after, sent };
 }
 
 test("an attempt for several keys that has no reply is left to the queues", async () => {
@@ -261,13 +263,13 @@ test("an attempt for several keys that has no reply is left to the queues", asyn
 });
 
 test("an attempt for several keys waits for a slow reply", async () => {
-  const { after, asked } = slowAttempt(5_000, 1);
-  assertEquals([await after(5_100), asked], [true, ["tryAcquireAll"]]);
+  const { after, sent } = slowAttempt(5_000, 1);
+  assertEquals([await after(5_100), sent], [true, ["tryAcquireAll"]]);
 });
 
 test("an attempt for several keys sends nothing else if its reply arrives within a second", async () => {
-  const { after, asked } = slowAttempt(1_000, 1);
-  assertEquals([await after(60_000), asked], [true, ["tryAcquireAll"]]);
+  const { after, sent } = slowAttempt(1_000, 1);
+  assertEquals([await after(60_000), sent], [true, ["tryAcquireAll"]]);
 });
 
 test("releaseAll() ends a call whose attempt has no reply", async () => {

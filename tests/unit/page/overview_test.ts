@@ -15,8 +15,10 @@ for (const fault of ["its clock was set back", "one search met a stall"]) {
     const clock = FakeTimers.install({ toFake: ["performance", "Date"] });
     const totalAfter = async (ms: number) => {
       clock.tick(ms);
-      const answer = await page(new Request("http://locks.example/?part=data"));
-      return (await answer.json()).total;
+      const response = await page(
+        new Request("http://locks.example/?part=data"),
+      );
+      return (await response.json()).total;
     };
     try {
       await totalAfter(0);

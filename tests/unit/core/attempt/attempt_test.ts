@@ -20,26 +20,26 @@ import { test } from "../../../support/test.ts";
 function open() {
   const clock = new FakeClock();
   const on = memory({ clock });
-  const ask = on.tryAcquire.bind(on);
-  let answer = () => {};
+  const send = on.tryAcquire.bind(on);
+  let sendReply = () => {};
   on.tryAcquire = async (claim) => {
-    const granted = await ask(claim);
-    await new Promise<void>((resolve) => answer = resolve);
+    const granted = await send(claim);
+    await new Promise<void>((resolve) => sendReply = resolve);
     return granted;
   };
   /** Whether anybody has the key. */
   const isTaken = async () => (await on.inspect!("k")).owner !== undefined;
-  return { clock, on, isTaken, answer: () => answer() };
+  return { clock, on, isTaken, sendReply: () => sendReply() };
 }
 
 test("a grant that took longer than the lease is rejected and released", async () => {
-  const { clock, on, isTaken, answer } = open();
+  const { clock, on, isTaken, sendReply } = open();
   const late = acquireLock(on, "k", { ttl: 10 });
   await settle();
   // Less than the server's ttl, and more than can be known to be left of it.
   clock.stall(9_900);
   assert(await isTaken());
-  answer();
+  sendReply();
   const error = await assertRejects(() => late, LockBackendError);
   assertEquals(
     error.message,
@@ -51,18 +51,18 @@ test("a grant that took longer than the lease is rejected and released", async (
 test("a grant of several keys that took longer than the lease is released", async () => {
   const clock = new FakeClock();
   const on: Backend = memory({ clock });
-  const ask = on.tryAcquireAll!.bind(on);
-  let answer = () => {};
+  const send = on.tryAcquireAll!.bind(on);
+  let sendReply = () => {};
   on.tryAcquireAll = async (...args) => {
-    const granted = await ask(...args);
-    await new Promise<void>((resolve) => answer = resolve);
+    const granted = await send(...args);
+    await new Promise<void>((resolve) => sendReply = resolve);
     return granted;
   };
   const keys = ["a", "b", "c"];
   const late = acquireLock(on, keys, { ttl: 10 });
   await settle();
   clock.stall(9_900);
-  answer();
+  sendReply();
   await assertRejects(() => late, LockBackendError);
   for (const key of keys) {
     assertEquals((await on.inspect!(key)).owner, undefined, key);
@@ -70,7 +70,7 @@ test("a grant of several keys that took longer than the lease is released", asyn
 });
 
 test("an abort ends the wait for a reply, and the grant is released", async () => {
-  const { on, isTaken, answer } = open();
+  const { on, isTaken, sendReply } = open();
   const controller = new AbortController();
   const { signal } = controller;
   const aborted = acquireLock(on, "k", { signal });
@@ -79,18 +79,18 @@ test("an abort ends the wait for a reply, and the grant is released", async () =
   const reason = new Error("no more");
   controller.abort(reason);
   assertStrictEquals(await aborted.catch((error) => error), reason);
-  answer();
+  sendReply();
   await settle();
   assertEquals(await isTaken(), false);
 });
 
 for (let turn = 0; turn < 12; turn++) {
   test(`an abort ${turn} microtasks after the reply leaves no lock without a handle`, async () => {
-    const { on, isTaken, answer } = open();
+    const { on, isTaken, sendReply } = open();
     const controller = new AbortController();
     const granted = acquireLock(on, "k", { signal: controller.signal });
     await settle();
-    answer();
+    sendReply();
     for (let i = 0; i < turn; i++) await null;
     controller.abort();
     const lock = await granted.catch(() => null);

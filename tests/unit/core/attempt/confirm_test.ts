@@ -31,9 +31,9 @@ import { never, withMethods } from "../../fixtures.ts";
 function start(more: Partial<Backend> = {}) {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), more);
-  const server = { replicas: 1, questions: 0, open: 0, mostOpen: 0 };
+  const server = { replicas: 1, queries: 0, open: 0, mostOpen: 0 };
   on.confirm = async (claims) => {
-    server.questions++;
+    server.queries++;
     server.mostOpen = Math.max(server.mostOpen, ++server.open);
     const verdicts = await on.extend(claims, true);
     await new Promise<void>((go) => clock.setTimer(go, 30 * server.open));
@@ -54,7 +54,7 @@ test("concurrent calls share their requests to the replicas", async () => {
   const all = many(300);
   await clock.advance(2_000);
   assertEquals(await all, Array(300).fill(true));
-  assertEquals([server.questions, server.mostOpen], [3, 1]);
+  assertEquals([server.queries, server.mostOpen], [3, 1]);
 });
 
 test("replicas that are behind get one request at a time", async () => {
@@ -152,9 +152,9 @@ test("replicas are asked again if the process was blocked for all of their time"
   const { clock, on, many } = start();
   const confirm = on.confirm!;
   // As node-redis, which writes a command in a later turn of the event loop.
-  on.confirm = async (...question) => {
+  on.confirm = async (...args) => {
     await new Promise<void>((go) => clock.setTimer(go, 0));
-    return confirm(...question);
+    return confirm(...args);
   };
   const all = many(3);
   await settle();
@@ -193,7 +193,7 @@ test("a client that is closed ends a call while replicas are asked", async () =>
   on.isClosed = () => true;
   await clock.advance(6_000);
   assertEquals(await calling, 'Cannot acquire "k": the client is closed');
-  assertEquals(server.questions, 1);
+  assertEquals(server.queries, 1);
 });
 
 test("a lock that is acquired again is not held before its replicas have it", async () => {
@@ -277,11 +277,11 @@ testInFakeTime(
 test("a call that is cancelled while it waits for replicas ends within a second", async () => {
   const clock = new FakeClock();
   const world = memory({ clock });
-  const asked: number[] = [];
+  const waits: number[] = [];
   const on = withMethods(world, {
     confirm: (_claims: unknown, _replicas: number, ms: number) => {
-      asked.push(ms);
-      return asked.length < 12
+      waits.push(ms);
+      return waits.length < 12
         ? new Promise((go) => clock.setTimer(() => go(0), ms))
         : never();
     },
@@ -295,9 +295,9 @@ test("a call that is cancelled while it waits for replicas ends within a second"
     outcome = error
   );
   await clock.advance(6_000);
-  assertEquals(asked.length, 12);
+  assertEquals(waits.length, 12);
   // Everybody else on the connection waits for as long.
-  assert(Math.max(...asked) <= 320, `${asked}`);
+  assert(Math.max(...waits) <= 320, `${waits}`);
   const stop = new Error("stop");
   call.abort(stop);
   await clock.advance(1_000); // for which it waits for the release
@@ -335,9 +335,9 @@ test("a request to the replicas is repeated only after a transient failure", asy
   for (const reply of ["READONLY", undefined, "NOPERM"]) {
     const clock = new FakeClock();
     const error = new LockBackendError("k", "Cannot ask", undefined, reply);
-    let asked = 0;
+    let queries = 0;
     const on = withMethods(memory({ clock }), {
-      confirm: () => ++asked > 1 ? Promise.resolve(1) : Promise.reject(error),
+      confirm: () => ++queries > 1 ? Promise.resolve(1) : Promise.reject(error),
     });
     const acquiring = acquireLock(on, "k", { replicas: 1 })
       .catch((error) => error);

@@ -20,18 +20,19 @@ function observed() {
   const on = memory({ label: "web-3", onEvent: (it) => events.push(it) });
   const labelsOf = (type: string) =>
     events.filter((it) => it.type === type).map((it) => it.label);
-  const told = (type: string) => until(type, () => labelsOf(type).length > 0);
-  return { on, labelsOf, told };
+  const waitForEvent = (type: string) =>
+    until(type, () => labelsOf(type).length > 0);
+  return { on, labelsOf, waitForEvent };
 }
 
 for (const call of [once, lead] as (typeof lead)[]) {
   testInFakeTime(
     `${call.name}() reports no refusal if it waits and succeeds`,
     async () => {
-      const { on, labelsOf, told } = observed();
+      const { on, labelsOf, waitForEvent } = observed();
       const holder = await acquireLock(on, "k");
       const result = call(on, "k", () => 1);
-      await told("waiting");
+      await waitForEvent("waiting");
       await holder.release();
       assertEquals([await result, labelsOf("refused")], [1, []]);
     },
@@ -73,10 +74,10 @@ testInFakeTime(
 );
 
 testInFakeTime("refresh-failed has the label of the backend", async () => {
-  const { on, labelsOf, told } = observed();
+  const { on, labelsOf, waitForEvent } = observed();
   await once(on, "k", () => 1, { stale: 60 });
   await once(on, "k", () => Promise.reject(new Error("no")), { stale: 60 });
-  await told("refresh-failed");
+  await waitForEvent("refresh-failed");
   assertEquals(labelsOf("refresh-failed"), ["web-3"]);
 });
 

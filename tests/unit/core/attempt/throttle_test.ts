@@ -55,9 +55,9 @@ function scene(more: Partial<Backend> = {}) {
           }),
         );
         if (server.error && !/discard|withdraw/.test(name)) throw server.error;
-        const answer = await send(...args);
+        const reply = await send(...args);
         if (server.roundTripMs) await pause(clock, server.roundTripMs);
-        return answer;
+        return reply;
       };
       const command = (...args: Arguments) =>
         server.timeoutMs === Infinity || /discard|withdraw/.test(name)

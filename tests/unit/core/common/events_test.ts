@@ -16,10 +16,10 @@ const stop = new Error("stop");
 /** A world of one's own, and what is done when somebody is told of `type`. */
 function observed(type: LockEvent["type"]) {
   const clock = new FakeClock();
-  const told: string[] = [];
-  const it = { clock, told, then: () => {} };
+  const events: string[] = [];
+  const it = { clock, events, then: () => {} };
   const onEvent = (event: LockEvent) => {
-    told.push(event.type);
+    events.push(event.type);
     if (event.type === type) it.then();
   };
   return { ...it, on: memory({ clock, onEvent }), set: it };
@@ -53,7 +53,7 @@ test("an observer that cancels the next waiter leaves no lock behind", async () 
 });
 
 test("a release succeeds and is reported once if its observer cancels the next waiter", async () => {
-  const { on, set, told, clock } = observed("released");
+  const { on, set, events, clock } = observed("released");
   const call = new AbortController();
   const first = await acquireLock(on, "k", { ttl: 1, waitMs: 1_000 });
   const next = acquireLock(on, "k", { waitMs: 5_000, signal: call.signal });
@@ -66,7 +66,7 @@ test("a release succeeds and is reported once if its observer cancels the next w
   };
   assertEquals(await first.release(), true);
   assertEquals(await outcome, stop);
-  assertEquals(told.filter((type) => type === "released").length, 1);
+  assertEquals(events.filter((type) => type === "released").length, 1);
   assertEquals((await inspectLock(on, "k")).held, false);
   await clock.advance(10_000);
   assertEquals(clock.pending, 0);

@@ -40,9 +40,9 @@ test("no lease is read from an owner of version 0.1, or if it was too long to en
 
 test("owners with a lease differ", () => {
   const lease = leaseDigits(30_000, true);
-  const drawn = Array.from(
+  const owners = Array.from(
     { length: 1_000 },
     () => generateOwner(undefined, undefined, false, 0, lease),
   );
-  assertEquals(new Set(drawn).size, drawn.length);
+  assertEquals(new Set(owners).size, owners.length);
 });

@@ -22,20 +22,20 @@ for (const byMs of [1_000, -1_000]) {
     const { now } = Date;
     const { getRandomValues } = crypto;
     let wall = now();
-    let draws = 0;
+    let refills = 0;
     Date.now = () => wall;
     crypto.getRandomValues = (array) => {
-      draws++;
+      refills++;
       getRandomValues.call(crypto, array);
       return array;
     };
     try {
-      while (draws === 0) generateOwner();
+      while (refills === 0) generateOwner();
       generateOwner();
-      assertEquals(draws, 1);
+      assertEquals(refills, 1);
       wall += byMs;
       generateOwner();
-      assertEquals(draws, 2);
+      assertEquals(refills, 2);
     } finally {
       Date.now = now;
       crypto.getRandomValues = getRandomValues;
@@ -58,10 +58,10 @@ often("the fields of an owner can be read back", (random) => {
   const lease = leaseDigits(ttlMs, isFenced);
   const owner = generateOwner(label, inbox, isFenced, permits, lease);
   assert(isOurs(owner));
-  const told = lease === ""
+  const expected = lease === ""
     ? undefined
     : { leaseMs: ttlMs, autoExtend: isFenced };
-  assertEquals(leaseIn(owner), told);
+  assertEquals(leaseIn(owner), expected);
   assertEquals(
     [labelOf(owner), hasFencingToken(owner), permitsOf(owner)],
     [label, isFenced, permits],

@@ -90,8 +90,8 @@ test("a release tries again if a concurrent one fails", async () => {
 });
 
 test("repeating a release whose reply was lost reports no loss", async () => {
-  const told: string[] = [];
-  const onEvent = ({ type }: LockEvent) => void told.push(type);
+  const events: string[] = [];
+  const onEvent = ({ type }: LockEvent) => void events.push(type);
   const on: Backend = memory({ clock: new FakeClock(), onEvent });
   const { release } = on;
   const lock = await acquireLock(on, "k");
@@ -102,7 +102,7 @@ test("repeating a release whose reply was lost reports no loss", async () => {
   };
   await assertRejects(() => lock.release(), LockBackendError);
   assertEquals(await lock.release(), true, "one of its calls released it");
-  assertEquals(told.includes("lost"), false, told.join());
+  assertEquals(events.includes("lost"), false, events.join());
 });
 
 test("a lock lost to an unresponsive server is reported immediately, and freed in the background", async () => {

@@ -209,8 +209,8 @@ test("a released lock is neither held nor lost", async () => {
 
 test("a lock that expired before its release is reported as lost", async () => {
   const clock = new FakeClock();
-  const told: string[] = [];
-  const onEvent = ({ type }: LockEvent) => void told.push(type);
+  const events: string[] = [];
+  const onEvent = ({ type }: LockEvent) => void events.push(type);
   for (const on of [memory({ clock }), memory({ clock, onEvent })]) {
     const lock = await acquireLock(on, "k", { ttl: 10 });
     const { signal } = lock;
@@ -222,7 +222,7 @@ test("a lock that expired before its release is reported as lost", async () => {
   const lock = await acquireLock(memory({ clock, onEvent }), "k", { ttl: 10 });
   clock.stall(TTL_MS);
   assertEquals(await lock.release(), false);
-  assertEquals(told, ["acquired", "lost", "acquired", "lost"]);
+  assertEquals(events, ["acquired", "lost", "acquired", "lost"]);
 });
 
 test("a lock that is checked late reports the earliest reason for its loss", async () => {
@@ -273,10 +273,10 @@ test("a shortening with a slow reply does not limit a later extension", async ()
   let times = 0;
   const on = withMethods(world, {
     async extend(...args: Parameters<Backend["extend"]>) {
-      const answer = await world.extend(...args);
-      if (++times > 1) return answer;
+      const reply = await world.extend(...args);
+      if (++times > 1) return reply;
       await new Promise<void>((go) => clock.setTimer(go, 500));
-      return answer;
+      return reply;
     },
   });
   const lock = await acquireLock(on, "k", { ttl: 10 });
@@ -296,12 +296,12 @@ for (const how of ["unanswered", "released"] as const) {
     const clock = new FakeClock();
     const world = memory({ clock });
     const sent: number[] = [];
-    let answer = () => {};
+    let sendReply = () => {};
     const on = withMethods(world, {
       async extend(...args: Parameters<Backend["extend"]>) {
         sent.push(args[0][0].ttlMs);
         if (sent.length === 1) {
-          await new Promise<void>((resolve) => answer = resolve);
+          await new Promise<void>((resolve) => sendReply = resolve);
         }
         return await world.extend(...args);
       },
@@ -316,7 +316,7 @@ for (const how of ["unanswered", "released"] as const) {
       assertEquals(await second, undefined);
       assert(lock.remainingMs > 50_000);
     } else await lock.release();
-    answer();
+    sendReply();
     await settle();
     await first;
     assertEquals(sent.includes(60_000), how === "unanswered");
@@ -375,11 +375,11 @@ test("a lock stays uncertain while its lease is being shortened", async () => {
 test("a late reply about an uncertain lock is ignored after a renewal", async () => {
   const clock = new FakeClock();
   const world = memory({ clock });
-  let answer = () => {};
+  let sendReply = () => {};
   const on = withMethods(world, {
     async inquire(...args: Parameters<Backend["inquire"]>) {
       const standing = await world.inquire(...args);
-      await new Promise<void>((resolve) => answer = resolve);
+      await new Promise<void>((resolve) => sendReply = resolve);
       return standing;
     },
   });
@@ -389,7 +389,7 @@ test("a late reply about an uncertain lock is ignored after a renewal", async ()
   await clock.advance(4_000);
   assert(lock.isAcquired(), "renewed");
   await lock.extend(1);
-  answer();
+  sendReply();
   await settle();
   assert(lock.remainingMs < 1_000, `${lock.remainingMs} ms`);
   await lock.release();
@@ -398,9 +398,9 @@ test("a late reply about an uncertain lock is ignored after a renewal", async ()
 test("an uncertain lock stops polling after it is lost or released", async () => {
   for (const how of ["lost", "released"]) {
     const clock = new FakeClock();
-    let asked = 0;
+    let inquiries = 0;
     const on = withFault(memory({ clock }), "inquire", () => {
-      asked++;
+      inquiries++;
       return failWithoutReply();
     });
     const lock = await acquireLock(on, "k", { ttl: 10 });
@@ -409,19 +409,19 @@ test("an uncertain lock stops polling after it is lost or released", async () =>
     await clock.advance(500);
     if (how === "released") await lock.release();
     await clock.advance(20_000);
-    const sofar = asked;
+    const sofar = inquiries;
     await clock.advance(200_000);
-    assertEquals([asked, clock.pending], [sofar, 0], how);
+    assertEquals([inquiries, clock.pending], [sofar, 0], how);
     await lock.release();
   }
 });
 
 test("an uncertain lock that is released during a request sends no further one", async () => {
   const clock = new FakeClock();
-  let asked = 0;
+  let inquiries = 0;
   let fail = (_: LockBackendError) => {};
   const on = withFault(memory({ clock }), "inquire", () => {
-    asked++;
+    inquiries++;
     return new Promise((_, reject) => fail = reject);
   });
   const lock = await acquireLock(on, "k", { ttl: 10 });
@@ -431,18 +431,18 @@ test("an uncertain lock that is released during a request sends no further one",
   await lock.release();
   fail(new LockBackendError("k", "Cannot ask: no answer"));
   await clock.advance(60_000);
-  assertEquals([asked, clock.pending], [1, 0]);
+  assertEquals([inquiries, clock.pending], [1, 0]);
 });
 
 test("a late reply does not restart the renewal of an uncertain lock that was released", async () => {
   const clock = new FakeClock();
   const world = memory({ clock });
-  let answer = () => {};
+  let sendReply = () => {};
   const on = withMethods(world, {
     inquire: never,
     async extend(...args: Parameters<Backend["extend"]>) {
       const verdicts = await world.extend(...args);
-      await new Promise<void>((resolve) => answer = resolve);
+      await new Promise<void>((resolve) => sendReply = resolve);
       return verdicts;
     },
   });
@@ -451,7 +451,7 @@ test("a late reply does not restart the renewal of an uncertain lock that was re
   clock.stepWall(3_600_000);
   assertEquals(lock.isAcquired(), false, "in doubt");
   assertEquals(await lock.release(), true);
-  answer();
+  sendReply();
   await clock.advance(60_000);
   assertEquals(clock.pending, 0);
 });

@@ -119,8 +119,8 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
 
   /** There and back, or not; what is sent again is done twice. */
   function send<T>(
-    ask: () => T,
-    answered: (answer: T) => void,
+    execute: () => T,
+    onReply: (reply: T) => void,
     failed: (error: LockBackendError) => void,
   ): void {
     const may = (chance: number) => !isCalm && random() < chance;
@@ -130,13 +130,13 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
     if (may(0.15)) {
       // Given up by the client, maybe before it arrives.
       soon(upTo(400), () => failed(silence));
-      return soon(thereMs, ask);
+      return soon(thereMs, execute);
     }
     const againMs = may(0.1) ? upTo(400) : 0;
-    if (againMs > 0) soon(thereMs, ask);
+    if (againMs > 0) soon(thereMs, execute);
     soon(thereMs + againMs, () => {
-      const answer = ask();
-      soon(backMs, () => answered(answer));
+      const reply = execute();
+      soon(backMs, () => onReply(reply));
     });
   }
 

@@ -63,7 +63,7 @@ test("attempts in a busy client are not given up because another master replies"
  * A call waits for the lock "taken", which expires after 2 s. Then come 40 calls for free keys,
  * which ask in the queue, too. The client loses the first question for the key `lost`.
  */
-async function askInBusyClient(waitMs: number, lost?: string) {
+async function waitInBusyClient(waitMs: number, lost?: string) {
   const { clock, on, turn } = busyClient();
   await on.tryAcquire({ ...claimOf("taken"), ttlMs: 2_000 });
   const all = [
@@ -73,11 +73,11 @@ async function askInBusyClient(waitMs: number, lost?: string) {
   await clock.advance(10);
   const queue = on.queue!;
   const { enqueue } = queue;
-  const asked: string[] = [];
+  const requested: string[] = [];
   queue.enqueue = async (requests) => {
     const keys = requests.map(({ key }) => key);
-    const isLost = keys.includes(lost!) && !asked.includes(lost!);
-    asked.push(...keys.filter((key) => key !== "taken"));
+    const isLost = keys.includes(lost!) && !requested.includes(lost!);
+    requested.push(...keys.filter((key) => key !== "taken"));
     await (isLost ? new Promise(() => {}) : turn());
     return await enqueue.call(queue, requests);
   };
@@ -89,20 +89,20 @@ async function askInBusyClient(waitMs: number, lost?: string) {
   const [outcome] = await Promise.all(all);
   return {
     outcome,
-    repeated: asked.filter((key, i) => asked.indexOf(key) < i),
+    repeated: requested.filter((key, i) => requested.indexOf(key) < i),
   };
 }
 
 test("requests are not repeated while the client works through them", async () => {
-  assertEquals((await askInBusyClient(50_000)).repeated, []);
+  assertEquals((await waitInBusyClient(50_000)).repeated, []);
 });
 
 test("only a request that later ones have overtaken is repeated", async () => {
-  assertEquals((await askInBusyClient(50_000, "k25")).repeated, ["k25"]);
+  assertEquals((await waitInBusyClient(50_000, "k25")).repeated, ["k25"]);
 });
 
 test("an old refusal does not count while the next request waits in the client", async () => {
-  assertEquals((await askInBusyClient(3_000)).outcome, "ran");
+  assertEquals((await waitInBusyClient(3_000)).outcome, "ran");
 });
 
 test("a command is not overtaken by those for another master", () => {

@@ -18,9 +18,9 @@ for (const isTaken of [false, true]) {
     const pass = () => new Promise<void>((go) => void clock.setTimer(go, 2));
     replace(on, "tryAcquire", (tryAcquire) => async (claim) => {
       await pass();
-      const answer = await tryAcquire(claim);
+      const reply = await tryAcquire(claim);
       await pass();
-      return answer;
+      return reply;
     });
     const order: string[] = [];
     const come = async (label: string, options: LockOptions = {}) => {

@@ -28,7 +28,10 @@ export function start() {
   /** Waits for `k`, in an order that no hand-off inside the process changes. */
   const wait = (options: LockOptions = {}) => {
     const waiting = acquireLock(on, "k", {
-      ...{ ttl: TTL, waitMs: 30_000, localTurns: 0, ...options },
+      ttl: TTL,
+      waitMs: 30_000,
+      localTurns: 0,
+      ...options,
       throwOnFail: true,
     });
     waiting.catch(() => {});

@@ -93,9 +93,9 @@ test("a request that another has replaced is forgotten", async () => {
   const { on, queue, wait } = start();
   const listener = intercept(queue, () => false);
   await acquireLock(on, "k");
-  const asked: QueueRequest[] = [];
+  const sent: QueueRequest[] = [];
   replace(queue, "enqueue", (enqueue) => (requests) => {
-    asked.push(...requests);
+    sent.push(...requests);
     return enqueue(requests);
   });
   const controller = new AbortController();
@@ -105,14 +105,14 @@ test("a request that another has replaced is forgotten", async () => {
   wait({ localTurns: 16, ttl: 60 });
   controller.abort();
   await settle();
-  const [former, next, ...others] = asked;
+  const [former, next, ...others] = sent;
   assertEquals([next.replaces?.owner, others], [former.owner, []]);
   listener().onResync(former.owner);
   await settle();
-  assertEquals(asked.length, 2, "it still leads to the queue");
+  assertEquals(sent.length, 2, "it still leads to the queue");
   listener().onResync(next.owner);
   await settle();
-  assertEquals(asked.length, 3);
+  assertEquals(sent.length, 3);
 });
 
 test("waiters repeat their requests immediately after a failed release", async () => {
@@ -214,16 +214,16 @@ test("a short wait sends no request whose reply would be too late", async () => 
   const on = memory({ clock });
   const queue = on.queue!;
   const { enqueue } = queue;
-  let questions = 0;
+  let polls = 0;
   queue.enqueue = async (requests) => {
-    questions++;
+    polls++;
     await new Promise<void>((go) => void clock.setTimer(go, 30));
     return await enqueue.call(queue, requests);
   };
   await acquireLock(on, "k", { ttl: 60 });
   const waiting = acquireLock(on, "k", { waitMs: 100, throwOnFail: false });
   await clock.advance(200);
-  assertEquals([await waiting, questions], [null, 1]);
+  assertEquals([await waiting, polls], [null, 1]);
 });
 
 test("a request that arrives after its lock was lost locks nobody out", async () => {

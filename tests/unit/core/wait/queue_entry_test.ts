@@ -52,8 +52,11 @@ test("a request that got no reply for a whole lease trusts no notification", asy
   queue.enqueue = enqueue;
   await clock.advance(500);
   driverOf(on, queue).onNotified({
-    ...{ type: "notified", owner, leftMs: 10_000 },
-    ...{ serverTime: clock.now(), fencingToken: undefined },
+    type: "notified",
+    owner,
+    leftMs: 10_000,
+    serverTime: clock.now(),
+    fencingToken: undefined,
   });
   await clock.advance(20_000);
   assert(await waiting === null);

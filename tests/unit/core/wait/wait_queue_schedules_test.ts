@@ -12,8 +12,12 @@ const COUNT = Number(process.env.WAIT_SCHEDULES ?? 3_000);
 const FIRST_SEED = Number(process.env.WAIT_SEED ?? 1);
 
 const NONE: Trouble = {
-  ...{ loss: 0, lateness: 0, hasShortLeases: false },
-  ...{ forgetfulness: 0, crashes: false, disconnects: false },
+  loss: 0,
+  lateness: 0,
+  hasShortLeases: false,
+  forgetfulness: 0,
+  crashes: false,
+  disconnects: false,
 };
 
 const kinds: Record<string, Trouble> = {
@@ -28,12 +32,19 @@ const kinds: Record<string, Trouble> = {
   "subscriptions that come and go": { ...NONE, disconnects: true },
   "processes that crash": { ...NONE, loss: 0.05, crashes: true },
   "a server's clock that jumps": {
-    ...{ ...NONE, clockJumps: true, lateness: 0.1, hasShortLeases: true },
+    ...NONE,
+    clockJumps: true,
+    lateness: 0.1,
+    hasShortLeases: true,
     forgetfulness: 0.2,
   },
   "all of it": {
-    ...{ loss: 0.08, lateness: 0.03, hasShortLeases: true },
-    ...{ forgetfulness: 0.05, crashes: true, disconnects: true },
+    loss: 0.08,
+    lateness: 0.03,
+    hasShortLeases: true,
+    forgetfulness: 0.05,
+    crashes: true,
+    disconnects: true,
     clockJumps: true,
   },
 };

@@ -38,7 +38,10 @@ function begin(changes: {
     step(queue, event, now, process);
   const join = (now: number, waiter: Partial<Waiter> = {}) => {
     const joined = {
-      ...{ ttlMs: TTL_MS, deadline: Infinity, replyMs: 1_000, localTurns: 16 },
+      ttlMs: TTL_MS,
+      deadline: Infinity,
+      replyMs: 1_000,
+      localTurns: 16,
       ...waiter,
     };
     return { waiter: joined, did: feed(now, { type: "join", waiter: joined }) };
@@ -48,12 +51,18 @@ function begin(changes: {
     const entry = queue.entry!;
     entry.requests.begin(at(now));
     return feed(now, {
-      ...{ type: "queued", entry, sentAt: at(now), serverTime },
-      ...{ ticket: 7, position: 1, retryAfterMs: leftMs, isExternal: false },
+      type: "queued",
+      entry,
+      sentAt: at(now),
+      serverTime,
+      ticket: 7,
+      position: 1,
+      retryAfterMs: leftMs,
+      isExternal: false,
     });
   };
-  const granted = (now: number, entry = queue.entry!, asked = now) =>
-    feed(now, { type: "granted", entry, sentAt: at(asked), leftMs: TTL_MS });
+  const granted = (now: number, entry = queue.entry!, sentAt = now) =>
+    feed(now, { type: "granted", entry, sentAt: at(sentAt), leftMs: TTL_MS });
   const notified = (now: number, leftMs = TTL_MS, serverTime = 5e6 + now) =>
     feed(now, {
       type: "notified",
@@ -93,11 +102,11 @@ test("a plain attempt without a reply is given up for a request of another owner
   entry.requests.begin(at(0));
   const { owner } = entry;
   assertEquals(feed(1, { type: "resync" }), [], "its answer is to come");
-  const [withdrawn, asked] = feed(1_200, { type: "tick" });
+  const [withdrawn, requested] = feed(1_200, { type: "tick" });
   assert(withdrawn.type === "withdraw" && withdrawn.entry === entry);
   assert(entry.isPlain, "it is in no queue");
   const request = queue.entry!;
-  assert(asked.type === "request" && asked.entry === request);
+  assert(requested.type === "request" && requested.entry === request);
   assert(!request.isPlain && request.owner !== owner);
   feed(1_300, { type: "refused", entry, retryAfterMs: 9_000 });
   assertStrictEquals(queue.entry, request);
@@ -186,7 +195,9 @@ function held(ttlMs = TTL_MS, waiter: Partial<Waiter> = {}) {
   it.join(1, { ttlMs, ...waiter });
   const release = (now: number, isLeaseKnown = true) =>
     it.feed(now, {
-      ...{ type: "released", entry, lease: isLeaseKnown ? lease : undefined },
+      type: "released",
+      entry,
+      lease: isLeaseKnown ? lease : undefined,
     });
   return { ...it, entry, lease, release };
 }
@@ -228,7 +239,10 @@ test("a former holder's release ends no later window", () => {
   join(0);
   const former = { ...queue.entry! } as QueueEntry;
   feed(0, {
-    ...{ type: "granted", entry: queue.entry!, sentAt: at(0), leftMs: TTL_MS },
+    type: "granted",
+    entry: queue.entry!,
+    sentAt: at(0),
+    leftMs: TTL_MS,
   });
   join(1);
   const lease = { entry: former, sentAt: at(0), ms: TTL_MS };
@@ -315,7 +329,8 @@ test("a refusal counts also for an entry that was replaced meanwhile", () => {
   const refused = { type: "refused", entry, retryAfterMs: 9_000 } as const;
   const refusal = feed(1_800, refused).find(({ type }) => type === "refuse");
   assertEquals(refusal, {
-    ...{ type: "refuse", waiter },
+    type: "refuse",
+    waiter,
     refusal: {
       freeAt: 10_800,
       position: undefined,
@@ -366,13 +381,13 @@ test("failed requests don't delay the repeat of a request without a reply", () =
 test("a request without a reply is repeated less and less often", () => {
   const { queue, feed, join } = begin();
   join(0);
-  const asked: number[] = [];
-  while (asked.length < 6) {
+  const polls: number[] = [];
+  while (polls.length < 6) {
     const { dueAt } = queue;
     only(feed(dueAt, { type: "tick" }), "request");
-    asked.push(dueAt / 1_200);
+    polls.push(dueAt / 1_200);
   }
-  assertEquals(asked, [1, 3, 7, 15, 31, 47]);
+  assertEquals(polls, [1, 3, 7, 15, 31, 47]);
 });
 
 test("a process that can't be notified polls, and keeps its position", () => {
@@ -437,8 +452,14 @@ test("a lock that another library holds is polled more often", () => {
   const { queue, feed, join } = begin();
   join(0);
   feed(0, {
-    ...{ type: "queued", entry: queue.entry!, sentAt: at(0), serverTime: 1 },
-    ...{ ticket: 7, position: 1, retryAfterMs: undefined, isExternal: true },
+    type: "queued",
+    entry: queue.entry!,
+    sentAt: at(0),
+    serverTime: 1,
+    ticket: 7,
+    position: 1,
+    retryAfterMs: undefined,
+    isExternal: true,
   });
   assertEquals(queue.dueAt, 150);
 });

@@ -15,8 +15,16 @@ const MIN = 60_000;
 /** A lock that `a` has held for 5 minutes, and `b` has waited for since 4. */
 function row(more: Partial<SeenRow> = {}): SeenRow {
   return {
-    ...{ key: "lock:a", held: true, kind: "exclusive", id: "1", label: "a" },
-    ...{ heldMs: 5 * MIN, remainingMs: 30_000, ageMs: 0, at: 0, waiting: 1 },
+    key: "lock:a",
+    held: true,
+    kind: "exclusive",
+    id: "1",
+    label: "a",
+    heldMs: 5 * MIN,
+    remainingMs: 30_000,
+    ageMs: 0,
+    at: 0,
+    waiting: 1,
     line: [{ label: "b", waitedMs: 4 * MIN }],
     ...more,
   };

@@ -28,10 +28,10 @@ async function longQueue(
     queue.subscribe = (listener) => subscription.subscribe(listener);
   }
   const { enqueue } = queue;
-  const asked = { requests: new Map<string, QueueRequest>(), commands: 0 };
+  const sent = { requests: new Map<string, QueueRequest>(), commands: 0 };
   queue.enqueue = (requests) => {
-    asked.commands++;
-    for (const request of requests) asked.requests.set(request.owner, request);
+    sent.commands++;
+    for (const request of requests) sent.requests.set(request.owner, request);
     return enqueue.call(queue, requests);
   };
   const holder = await acquireLock(on, "k", { ttl: 600 });
@@ -44,9 +44,9 @@ async function longQueue(
       .catch((error) => errors.push(error.name));
   }
   await clock.advance(1);
-  const requests = [...asked.requests.values()].slice(-MANY);
-  asked.requests.clear();
-  return { on, clock, queue, holder, served, errors, asked, requests };
+  const requests = [...sent.requests.values()].slice(-MANY);
+  sent.requests.clear();
+  return { on, clock, queue, holder, served, errors, sent, requests };
 }
 
 for (const isPolled of [false, true]) {
@@ -68,13 +68,13 @@ for (const isPolled of [false, true]) {
   );
 
   withJitter(`many ${waiters} get a shared lock together`, async () => {
-    const { clock, holder, served, asked } = await longQueue(
+    const { clock, holder, served, sent } = await longQueue(
       { shared: true },
       isPolled,
       5_000,
     );
     await clock.advance(1_600);
-    assertEquals(asked.requests.size, MANY);
+    assertEquals(sent.requests.size, MANY);
     await holder.release();
     await clock.advance(1_600);
     assertEquals(served.length, MANY);
@@ -84,17 +84,17 @@ for (const isPolled of [false, true]) {
 withJitter(
   "notifications serve a long queue without further requests",
   async () => {
-    const { clock, holder, served, asked } = await longQueue(
+    const { clock, holder, served, sent } = await longQueue(
       { fencing: true },
       false,
     );
     // More than an eighth of the lease, after which a notification alone does not count.
     await clock.advance(5_000);
-    asked.commands = 0;
+    sent.commands = 0;
     await holder.release();
     await clock.advance(600);
     assertEquals(served, inOrder);
-    assert(asked.commands < 10, `${asked.commands}`);
+    assert(sent.commands < 10, `${sent.commands}`);
   },
 );
 

@@ -86,9 +86,9 @@ test("a lock that is granted to a request that is over is released", async () =>
   const { on, queue, wait } = start();
   const listener = intercept(queue, () => false);
   const requests: QueueRequest[] = [];
-  replace(queue, "enqueue", (enqueue) => (asked) => {
-    requests.push(...asked);
-    return enqueue(asked);
+  replace(queue, "enqueue", (enqueue) => (batch) => {
+    requests.push(...batch);
+    return enqueue(batch);
   });
   const holder = await acquireLock(on, "k");
   const leave = (options: LockOptions) => {
@@ -146,11 +146,11 @@ test("a waiter with a short waitMs gets its lock despite a lost notification", a
 test("a notification that overtakes the reply to the request counts", async () => {
   const { clock, on, queue, wait } = start();
   const holder = await acquireLock(on, "k");
-  let answer = () => {};
+  let sendReply = () => {};
   replace(queue, "enqueue", (enqueue) => async (requests) => {
-    const answers = await enqueue(requests);
-    await new Promise<void>((go) => answer = go);
-    return answers;
+    const replies = await enqueue(requests);
+    await new Promise<void>((go) => sendReply = go);
+    return replies;
   });
   const waiting = wait();
   await settle();
@@ -159,7 +159,7 @@ test("a notification that overtakes the reply to the request counts", async () =
   const lock = await held(waiting);
   // It may have begun with the question, as far as this process can tell.
   assert(lock.remainingMs <= TTL * 1_000 - 800, `${lock.remainingMs} ms`);
-  answer();
+  sendReply();
   await settle();
   lock.assertHeld();
   assertEquals(await lock.release(), true);
@@ -259,9 +259,9 @@ test("a request that is over is also released under a later subscription", async
   const listener = intercept(queue, () => false);
   const isOpen = letUnsubscribe(queue);
   const requests: QueueRequest[] = [];
-  replace(queue, "enqueue", (enqueue) => (asked) => {
-    requests.push(...asked);
-    return enqueue(asked);
+  replace(queue, "enqueue", (enqueue) => (batch) => {
+    requests.push(...batch);
+    return enqueue(batch);
   });
   await acquireLock(on, "k", { ttl: TTL });
   wait({ waitMs: 100 });

@@ -254,16 +254,16 @@ test("a slow grant is kept if there is no time to ask again", async () => {
 test("a grant that is read after a block is renewed, although waitMs is over", async () => {
   const { clock, on } = withSlowRequests(60);
   const { tryAcquire } = on;
-  let answer = () => {};
+  let sendReply = () => {};
   on.tryAcquire = async (claim) => {
     const grant = await tryAcquire(claim);
-    await new Promise<void>((go) => answer = go);
+    await new Promise<void>((go) => sendReply = go);
     return grant;
   };
   const waiting = acquireLock(on, "k", { ttl: 5, waitMs: 10 });
   await clock.advance(200);
   clock.stall(4_000);
-  answer();
+  sendReply();
   const [lock] = await Promise.all([waiting, clock.advance(200)]);
   assert(await lock.release());
 });
@@ -305,9 +305,9 @@ test("a waitMs shorter than the round trip still gets a refusal, for one key or 
   for (const keys of ["taken", ["other", "taken"]]) {
     for (const waitMs of [0, 1, 3]) {
       const hurry = { waitMs, throwOnFail: false } as const;
-      const asking = acquireLock(slow, keys, hurry);
+      const acquiring = acquireLock(slow, keys, hurry);
       await clock.advance(100);
-      assertEquals(await asking, null);
+      assertEquals(await acquiring, null);
     }
   }
   await taken.release();

@@ -20,7 +20,7 @@ test("waiters without a subscription poll, and subscribe as soon as they can", a
   const { clock, on, queue: real, wait } = start();
   let attempts = 0;
   let isAllowed = false;
-  const asked: { at: number; owner: string }[] = [];
+  const polls: { at: number; owner: string }[] = [];
   const queue: ServerQueue = {
     get inbox() {
       return isAllowed ? real.inbox : undefined;
@@ -33,7 +33,7 @@ test("waiters without a subscription poll, and subscribe as soon as they can", a
       return isAllowed ? real.subscribe(listener) : Promise.resolve();
     },
     enqueue(requests) {
-      asked.push({ at: clock.now(), owner: requests[0].owner });
+      polls.push({ at: clock.now(), owner: requests[0].owner });
       return real.enqueue(requests);
     },
     release: (hold, next) => real.release(hold, next),
@@ -43,7 +43,7 @@ test("waiters without a subscription poll, and subscribe as soon as they can", a
   const holder = await acquireLock(on, "k", { ttl: 600 });
   const waiting = wait({ waitMs: Infinity });
   await clock.advance(2_000);
-  assert(asked.length > 10, `${asked.length} questions`);
+  assert(polls.length > 10, `${polls.length} questions`);
   assert(attempts > 1, "it does not try to subscribe again");
   await holder.release();
   await clock.advance(250);
@@ -53,9 +53,9 @@ test("waiters without a subscription poll, and subscribe as soon as they can", a
   await clock.advance(1_000);
   isAllowed = true;
   await clock.advance(1_000);
-  const before = asked.length;
+  const before = polls.length;
   await clock.advance(6_000);
-  assert(asked.length - before <= 6, `${asked.length - before} questions`);
+  assert(polls.length - before <= 6, `${polls.length - before} questions`);
   await lock.release();
   await held(next);
 });
@@ -66,47 +66,47 @@ function polled() {
   const on = memory({ clock });
   const queue = on.queue!;
   const { enqueue } = queue;
-  const asked = { commands: 0, requests: 0 };
+  const polls = { commands: 0, requests: 0 };
   const subscription = new Subscription({}, () => undefined);
   Object.assign(queue, { inbox: undefined });
   queue.subscribe = (listener) => subscription.subscribe(listener);
   queue.enqueue = (requests) => {
-    asked.commands++;
-    asked.requests += requests.length;
+    polls.commands++;
+    polls.requests += requests.length;
     return enqueue.call(queue, requests);
   };
-  return { clock, on, asked };
+  return { clock, on, polls };
 }
 
 withJitter(
   "a new waiter that polls does not make all others poll",
   async () => {
-    const { clock, on, asked } = polled();
+    const { clock, on, polls } = polled();
     await acquireLock(on, "k", { ttl: 60 });
     const many = 300;
     for (let i = 0; i < many; i++) {
       acquireLock(on, "k", { ...PATIENT, permits: 2 }).catch(ignore);
       await settle();
     }
-    assert(asked.requests < 40 * many, `${asked.requests} as they came`);
+    assert(polls.requests < 40 * many, `${polls.requests} as they came`);
     await clock.advance(1_000);
-    asked.requests = 0;
+    polls.requests = 0;
     await clock.advance(2_000);
-    assert(asked.requests < 8 * many, `${asked.requests} in two seconds`);
+    assert(polls.requests < 8 * many, `${polls.requests} in two seconds`);
     await releaseAll(on);
   },
 );
 
 withJitter("waiters for different keys poll together", async () => {
-  const { clock, on, asked } = polled();
+  const { clock, on, polls } = polled();
   for (let i = 0; i < 100; i++) {
     await acquireLock(on, `k${i}`, { ttl: 60 });
     acquireLock(on, `k${i}`, PATIENT).catch(ignore);
   }
   await clock.advance(1_000);
-  asked.commands = 0;
+  polls.commands = 0;
   await clock.advance(1_000);
-  assert(asked.commands > 0 && asked.commands < 60, `${asked.commands}`);
+  assert(polls.commands > 0 && polls.commands < 60, `${polls.commands}`);
   await releaseAll(on);
 });
 

@@ -36,7 +36,7 @@ export interface RetryOptions {
 }
 
 /** Returns a function that computes the sum of all pauses, in milliseconds. */
-export function readPatience(
+export function readRetries(
   action: string,
   options: RetryOptions = {},
 ): () => number {
