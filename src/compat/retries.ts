@@ -15,14 +15,14 @@ import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";
 import type { DistributedLock } from "../distributed_lock.ts";
 import { acquireOn, runCall } from "../lock/acquire.ts";
 
-/** In a wait of this length, it does not matter how long the first reply takes. */
+/** A wait of at least this length doesn't need to wait for a slow reply to its first attempt. */
 const LONG_WAIT_MS = 5_000;
 
 /**
  * Makes one attempt, and then waits for `waitMs` in place of the retries. As in those libraries,
  * a slow first reply does not shorten the wait, and a free lock needs no permission to wait.
  *
- * @param driftFactor How much clocks may drift, as a fraction of the lease.
+ * @param driftFactor How far clocks may drift apart, as a fraction of the lease.
  */
 export async function acquireWithRetries(
   on: Backend,
@@ -37,7 +37,7 @@ export async function acquireWithRetries(
   const settings = { ...given, driftFactor, start };
   const { waitMs, ttlMs } = settings;
   if (waitMs === 0) return await acquireOn(backend, keys, settings);
-  // A long wait soon gives up on an attempt that may be lost, because the queue repeats its own.
+  // A long wait abandons a possibly lost attempt early, because the queue repeats its requests.
   const limitMs = waitMs >= LONG_WAIT_MS && backend.servers === undefined
     ? HEARTBEAT_MS
     : responseMs(backend, ttlMs);

@@ -20,7 +20,7 @@ export interface WithLockOptions extends LockOptions {
   /** See {@linkcode RedisMutexLockOptions.automaticExtensionThreshold}. */
   automaticExtensionThreshold?: number | undefined;
   /**
-   * Whether to draw a fencing token, which the function gets as its second argument. This works
+   * Whether to get a fencing token, which the function gets as its second argument. This works
    * only for a single resource. Default: `false`.
    */
   fencing?: boolean | undefined;

@@ -1,7 +1,7 @@
 /**
  * Debounces calls across processes, so that the last call of a burst runs.
  *
- * Each call joins its burst on the server, waits, and then asks the server what to do:
+ * Each call joins its burst on the server, waits, and then polls the server to learn what to do:
  *
  * - The last call runs, but no sooner than one wait after the previous run.
  * - Two waits after the burst started, a call runs even if others came after it. From then on, one
@@ -20,24 +20,24 @@ import { withReplyLimit } from "../../core/backend/timeout.ts";
 import { pause } from "../../core/util/clock.ts";
 import { perObject } from "../../core/util/per_object.ts";
 
-/** A waiting call of this process, with the time when it asks. */
+/** A waiting call of this process, with the time of its next poll. */
 interface WaitingCall {
   pollsAt: number;
 }
 
-/** The waiting calls of this process in their order, by backend and key. */
+/** The waiting calls of this process by backend and key, in their order of arrival. */
 const waitingOn = perObject(() => new Map<string, Set<WaitingCall>>());
 
-/** The debouncer of `backend`, if it has one. */
+/** Returns the debouncer of `backend`, if it has one. */
 export function debouncerOf(backend: Backend): Debouncer | undefined {
   return backend.debouncer ?? backend.bursts;
 }
 
 /**
- * Adds a call to the burst of `key`. After `waitMs` or a little more, calls `run` if this
- * is the call that is to run.
+ * Adds a call to the burst of `key`, and waits for at least `waitMs`. It then calls `run` if the
+ * server has chosen this call.
  *
- * @throws What `run` throws, or {@linkcode LockBackendError}, as a rejection.
+ * @throws As a rejection: the error of `run`, or a {@linkcode LockBackendError}.
  */
 export async function debounce(
   backend: Backend,
@@ -72,7 +72,7 @@ export async function debounce(
   await run();
 }
 
-/** In how many milliseconds the next call after `call` asks. */
+/** Returns the milliseconds until a call that arrived after `call` polls, if there is one. */
 function nextPollMs(
   ours: ReadonlySet<WaitingCall>,
   call: WaitingCall,

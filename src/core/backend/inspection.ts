@@ -7,8 +7,8 @@ import type { WaitingOwner } from "./server_queue.ts";
 /** Shows that a holder has an open transaction that `guard()` has bound to the lock. */
 export interface GuardInfo {
   /**
-   * `true` if such a transaction keeps the lock. Nobody else can acquire the lock until it ends, even
-   * after the lease has expired or the lock was released by force.
+   * `true` if such a transaction keeps the lock. Nobody else can acquire the lock until it ends,
+   * even after the lease has expired or the lock was released by force.
    */
   isGuarded?: boolean;
   /**

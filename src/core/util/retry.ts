@@ -8,7 +8,8 @@ const FIRST_PAUSE_MS = 10;
 const LAST_PAUSE_MS = 200;
 
 /**
- * Calls `attempt` until it succeeds, or until it fails with an error that `isRetryable` doesn't accept.
+ * Calls `attempt` until it succeeds, or until it fails with an error that `isRetryable` doesn't
+ * accept.
  *
  * @param until When to make the last attempt, on the monotonic clock.
  * @param signal Cancels a pause. The call then rejects with the signal's reason.
