@@ -6,12 +6,7 @@ import { ONE_SERVER, requireMember } from "./core/backend/capability.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import { pagesOf } from "./core/backend/scan.ts";
 import { withReplyLimit } from "./core/backend/timeout.ts";
-import {
-  checkBoolean,
-  checkOptions,
-  checkString,
-  outOfRange,
-} from "./core/common/checks.ts";
+import { checkBoolean, checkKey, checkOptions } from "./core/common/checks.ts";
 import { inspectable, inspectAll, type LockInfo } from "./inspect.ts";
 
 /** Describes the targets that can list their keys, for error messages. */
@@ -75,8 +70,7 @@ export async function* listLocks(
   const { waiting = false, foreign = true } = options;
   checkBoolean(action, "waiting", waiting);
   checkBoolean(action, "foreign", foreign);
-  checkString(action, "pattern", pattern);
-  if (pattern === "") outOfRange(action, "pattern must not be empty", pattern);
+  checkKey(action, pattern, "pattern");
   const found = connect(on, inspection);
   const isWanted = ({ isForeign }: LockInfo) => foreign || !isForeign;
   if (waiting) {

@@ -9,10 +9,9 @@ import { inspection } from "./backends/redis/features/inspect.ts";
 import { connect, type LockTarget } from "./connect.ts";
 import {
   checkFunction,
+  checkKey,
   checkOptions,
-  checkString,
   kindOf,
-  outOfRange,
   wrongType,
 } from "./core/common/checks.ts";
 import { forceRelease } from "./force_release.ts";
@@ -77,8 +76,7 @@ export function lockPage(
   const action = "create the status page";
   checkOptions(action, options, OPTIONS);
   const { pattern = "lock:*", canRelease = () => false, nonce } = options;
-  checkString(action, "pattern", pattern);
-  if (pattern === "") outOfRange(action, "pattern must not be empty", pattern);
+  checkKey(action, pattern, "pattern");
   for (const [name, value] of Object.entries({ canRelease, nonce })) {
     if (value !== undefined) checkFunction(action, name, value, kindOf(value));
   }

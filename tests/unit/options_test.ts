@@ -569,10 +569,14 @@ test("a backend factory is refused in place of a backend", async () => {
       await assertRejects(
         () => acquireLock(on, "k", options),
         TypeError,
-        "`on` must be a backend, such as memory(), got the function itself; call it",
+        "the first argument must be a backend, such as memory(), got the function itself; call it",
       );
     }
-    await assertRejects(() => inspectLock(on, "k"), TypeError, "`on` must be");
+    await assertRejects(
+      () => inspectLock(on, "k"),
+      TypeError,
+      "the first argument must be",
+    );
   }
 });
 

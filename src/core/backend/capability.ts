@@ -24,7 +24,12 @@ export function requireMember<Member extends keyof Backend>(
   what: string,
 ): BackendWith<Member> {
   if (backend[member] === undefined) {
-    wrongType(action, `\`on\` must be ${what}`, backend, backend.name);
+    wrongType(
+      action,
+      `it needs ${what}`,
+      backend,
+      backend.name,
+    );
   }
   return backend as BackendWith<Member>;
 }

@@ -153,15 +153,19 @@ export function checkBoolean(
   }
 }
 
-/** Throws unless `key` is a non-empty string that reaches the server unchanged. */
+/**
+ * Throws unless `key` is a non-empty string that reaches the server unchanged. Pass `shown` if the
+ * value may be a secret.
+ */
 export function checkKey(
   action: string,
   key: unknown,
   name = "key",
+  shown?: string,
 ): asserts key is string {
-  checkString(action, name, key);
+  checkString(action, name, key, shown);
   if (key === "") outOfRange(action, `${name} must not be empty`, key);
-  checkText(action, key, name);
+  checkText(action, key, name, shown);
 }
 
 /** Matches half of a surrogate pair, for example in a string that was cut inside an emoji. */

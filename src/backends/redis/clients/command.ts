@@ -61,7 +61,7 @@ export function commandFunction(send: CommandFunction): RedisAdapter {
     } catch (error) {
       if (!isWrongType(error)) throw error;
       // The user has passed one of this library's functions, such as `memory`, without calling it.
-      const rule = "`on` must be a backend, such as memory()";
+      const rule = "the first argument must be a backend, such as memory()";
       wrongType("use this client", rule, send, "the function itself; call it");
     }
   };

@@ -8,10 +8,7 @@ import {
 } from "../../../core/backend/backend.ts";
 import { isReleased } from "../../../core/backend/claim.ts";
 import { fromRecord, HEAD_LENGTH } from "../../../core/backend/results.ts";
-import {
-  eachWithReplyLimit,
-  withReplyLimit,
-} from "../../../core/backend/timeout.ts";
+import { withReplyLimit } from "../../../core/backend/timeout.ts";
 import { LockBackendError } from "../../../core/common/errors.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import {
@@ -275,20 +272,25 @@ async function* scan(
   pattern: string,
   isForeignIncluded: boolean,
 ): AsyncGenerator<readonly string[]> {
+  const inTime = <T>(reply: Promise<T>) =>
+    withReplyLimit(backend, "list", pattern, reply);
+  const pages = scanUnbroken(redis, pattern);
   try {
-    const pages = scanUnbroken(redis, pattern);
-    for await (
-      const page of eachWithReplyLimit(backend, "list", pattern, pages)
-    ) {
+    for (;;) {
+      const page = await inTime(pages.next());
+      if (page.done) return;
       noteProgress(redis);
-      const keys = page.filter((key) => !isDerived(key));
+      const keys = page.value.filter((key) => !isDerived(key));
       yield isForeignIncluded || keys.length === 0
         ? keys
-        : await withReplyLimit(backend, "list", pattern, findOurs(redis, keys));
+        : await inTime(findOurs(redis, keys));
     }
   } catch (cause) {
     if (cause instanceof LockBackendError) throw cause;
     throw failure("list", pattern, cause, redis);
+  } finally {
+    // Not awaited, because this would wait for a page that has timed out.
+    pages.return(undefined).catch(() => {});
   }
 }
 

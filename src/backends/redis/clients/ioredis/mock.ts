@@ -1,8 +1,8 @@
 /** The adapter for ioredis-mock, an in-memory Redis that replaces ioredis in tests. */
 
-import type { RedisAdapter } from "./adapter.ts";
-import { scan } from "./command.ts";
-import type { MinimalClient } from "./minimal.ts";
+import type { RedisAdapter } from "../adapter.ts";
+import { scan } from "../command.ts";
+import type { MinimalClient } from "../minimal.ts";
 
 /** The members of an `ioredis-mock` client that the library uses. */
 export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
