@@ -8,20 +8,23 @@ import { join } from "node:path";
 import process from "node:process";
 
 import { lockPage } from "../src/page.ts";
-import { openScene } from "./demo/scene.ts";
+import { createSampleLocks } from "./demo/sample_locks.ts";
 import { startBrowser } from "../tests/support/browser.ts";
 import { servePage } from "../tests/support/page_server.ts";
 import { until } from "../tests/support/until.ts";
 import { ROOT } from "./install.mjs";
 
-const page = lockPage(await openScene(), { canRelease: () => true });
+const page = lockPage(await createSampleLocks(), { canRelease: () => true });
 const server = await servePage(page);
 const browser = await startBrowser();
 const PICTURES = [
   { name: "page", hash: "", width: 1_000, height: 580 },
   {
-    ...{ name: "page-phone", hash: "#lock=lock:catalog&q=catalog" },
-    ...{ width: 390, height: 800, isDark: true },
+    name: "page-phone",
+    hash: "#lock=lock:catalog&q=catalog",
+    width: 390,
+    height: 800,
+    isDark: true,
   },
 ];
 for (const { name, hash, ...options } of PICTURES) {
@@ -34,4 +37,4 @@ for (const { name, hash, ...options } of PICTURES) {
 }
 await browser[Symbol.asyncDispose]();
 server.close();
-process.exit(); // The scene goes on for ever.
+process.exit(); // The workers of the sample locks never stop.

@@ -1,4 +1,4 @@
-/** The demo as a whole: it ends well, ends when told to, and leaves nothing. */
+/** The demo succeeds, stops on a signal, and leaves nothing behind. */
 import {
   assert,
   assertEquals,
@@ -8,10 +8,10 @@ import {
 
 import {
   type Event,
-  handOvers,
-  overlaps,
-  overtakings,
-  turnsOf,
+  findOverlaps,
+  findOvertakings,
+  findTransfers,
+  holdsOf,
 } from "../../tools/demo/check.ts";
 import { type Script, spawnScript } from "../support/process.ts";
 import {
@@ -22,106 +22,110 @@ import {
 import { test } from "../support/test.ts";
 
 const main = new URL("../../tools/demo/main.ts", import.meta.url);
-/** No program is here to be found. */
-const NOWHERE = { PATH: "/nonexistent", REDIS_URL: "" };
+/** An environment in which the demo finds no server. */
+const NO_SERVER = { PATH: "/nonexistent", REDIS_URL: "" };
 const PASSWORD = "p4ss of nobody";
-/** It takes what it takes: mostly the ttl of the one who is killed. */
+/** A run mostly waits for the lease of the killed holder to expire. */
 const timeoutMs = 60_000;
 
-/** Runs the demo for `seconds`: its exit code, and all that it said. */
+/** Runs the demo for `seconds`, and returns its exit code and its output. */
 async function run(seconds: number, env: Record<string, string>) {
   await using script = spawnScript(main, [seconds], env);
   const { code } = await script.exited;
-  // What is no JSON, the script keeps with what went to stderr.
+  // The script's `stderr` also collects the lines of stdout that are not JSON.
   return { code, output: script.stderr };
 }
 
-/** Record in short: `".a +a -a +b †b"`. */
-function record(text: string): Event[] {
+/** Parses events from a short notation, such as `".a +a -a +b †b"`. */
+function parseEvents(text: string): Event[] {
   const kinds = {
-    ".": "come",
+    ".": "waiting",
     "!": "refused",
-    "+": "enter",
-    "-": "leave",
+    "+": "acquired",
+    "-": "released",
     "?": "lost",
-    "†": "dead",
+    "†": "killed",
   };
-  return text.split(" ").map(([kind, who], at) => ({
-    who,
-    what: kinds[kind as keyof typeof kinds] as Event["what"],
+  return text.split(" ").map(([kind, worker], at) => ({
+    worker,
+    type: kinds[kind as keyof typeof kinds] as Event["type"],
     at,
   }));
 }
 
-const clashes = (text: string) =>
-  overlaps(turnsOf(record(text))).map(([a, b]) => a.who + b.who);
+const overlaps = (text: string) =>
+  findOverlaps(holdsOf(parseEvents(text))).map(([a, b]) => a.worker + b.worker);
 
-test("the demo's check finds two at once, however they meet", () => {
-  assertEquals(clashes("+a +b -a -b"), ["ab"]);
-  assertEquals(clashes("+a +b -b -a"), ["ab"]);
-  assertEquals(clashes("+a +b -b +c -c -a"), ["ab", "ac"]);
-  assertEquals(clashes("+a -a +b +c †b -c"), ["bc"]);
-  assertEquals(clashes("+a +b -b"), ["ab"]); // a is inside to this day
+test("the demo's check finds every kind of overlap between holds", () => {
+  assertEquals(overlaps("+a +b -a -b"), ["ab"]);
+  assertEquals(overlaps("+a +b -b -a"), ["ab"]);
+  assertEquals(overlaps("+a +b -b +c -c -a"), ["ab", "ac"]);
+  assertEquals(overlaps("+a -a +b +c †b -c"), ["bc"]);
+  assertEquals(overlaps("+a +b -b"), ["ab"]); // a never releases
 });
 
-test("the demo's check is content with turns one after the other", () => {
-  assertEquals(clashes("+a -a +b -b +a -a"), []);
-  assertEquals(clashes("+a †a +b -b"), []);
-  assertEquals(clashes("+a -a †a +b -b"), []);
-  // Told that its time is up, however late it says so.
-  assertEquals(clashes("+a +b ?a -b"), []);
-  assertEquals(turnsOf(record("+a -a +b †b")).length, 2);
+test("the demo's check accepts consecutive holds", () => {
+  assertEquals(overlaps("+a -a +b -b +a -a"), []);
+  assertEquals(overlaps("+a †a +b -b"), []);
+  assertEquals(overlaps("+a -a †a +b -b"), []);
+  // A holder that reports its loss doesn't count, however late it does so.
+  assertEquals(overlaps("+a +b ?a -b"), []);
+  assertEquals(holdsOf(parseEvents("+a -a +b †b")).length, 2);
 });
 
-const pushers = (text: string) =>
-  overtakings(record(text)).map(([who, whom]) => who + whom);
+const overtakings = (text: string) =>
+  findOvertakings(parseEvents(text)).map(([a, b]) => a + b);
 
-test("the demo's check finds who went in before others who had come sooner", () => {
-  assertEquals(pushers(".a .b +b -b +a -a"), ["ba"]);
-  assertEquals(pushers(".a +a .b .c .d -a +d -d +b -b +c"), ["db", "dc"]);
-  assertEquals(pushers(".a +a .b -a .a +a -a +b"), ["ab"]);
-  assertEquals(pushers(".a .b .c †a +c -c +b"), ["cb"]);
-  assertEquals(pushers(".a .b +c -c +a -a +b"), ["ca", "cb"]);
-  assertEquals(pushers(".a +b"), ["ba"]); // a waits to this day
+test("the demo's check finds a worker that overtook a waiter", () => {
+  assertEquals(overtakings(".a .b +b -b +a -a"), ["ba"]);
+  assertEquals(overtakings(".a +a .b .c .d -a +d -d +b -b +c"), ["db", "dc"]);
+  assertEquals(overtakings(".a +a .b -a .a +a -a +b"), ["ab"]);
+  assertEquals(overtakings(".a .b .c †a +c -c +b"), ["cb"]);
+  assertEquals(overtakings(".a .b +c -c +a -a +b"), ["ca", "cb"]);
+  assertEquals(overtakings(".a +b"), ["ba"]); // a is never served
 });
 
-test("the demo's check is content with turns in order of arrival", () => {
-  assertEquals(pushers(".a +a .b .c -a .a +b -b +c -c +a -a"), []);
-  assertEquals(pushers(".a +a .b .c †b -a +c †c .a +a"), []);
-  assertEquals(pushers(".a +a .b .c !b -a +c -c .b +b"), []);
-  assertEquals(pushers("+a !b -a +b !a -b"), []);
+test("the demo's check accepts holds in order of arrival", () => {
+  assertEquals(overtakings(".a +a .b .c -a .a +b -b +c -c +a -a"), []);
+  assertEquals(overtakings(".a +a .b .c †b -a +c †c .a +a"), []);
+  assertEquals(overtakings(".a +a .b .c !b -a +c -c .b +b"), []);
+  assertEquals(overtakings("+a !b -a +b !a -b"), []);
 });
 
-test("the demo's hand-overs are to those who were waiting", () => {
+test("the demo only times releases that had a waiter", () => {
   const pairs = (text: string) =>
-    handOvers(turnsOf(record(text))).map(([a, b]) => a.who + b.who);
+    findTransfers(holdsOf(parseEvents(text))).map(([a, b]) =>
+      a.worker + b.worker
+    );
   assertEquals(pairs(".a +a .b .c -a +b -b +c -c"), ["ab", "bc"]);
-  assertEquals(pairs(".a +a -a .b +b -b +c -c"), []); // nobody was there yet
-  assertEquals(pairs(".a +a .b .c †a +b ?b +c -c"), []); // not given by anybody
+  assertEquals(pairs(".a +a -a .b +b -b +c -c"), []); // nobody was waiting
+  assertEquals(pairs(".a +a .b .c †a +b ?b +c -c"), []); // nobody released
   assertEquals(pairs(".a +a .b -a +b -b †a .c +c"), ["ab"]);
   assertEquals(pairs(".a +a .b !b -a +b"), []);
 });
 
-/** What a run that went well has to say. */
-function assertWell({ code, output }: { code: number | null; output: string }) {
+/** Checks the output of a successful run. */
+function assertSuccess(
+  { code, output }: { code: number | null; output: string },
+) {
   assertEquals(code, 0, output);
-  assertMatch(output, /never two at once: \d+ turns checked/);
-  assertMatch(output, /refused \d\.\d\d s/);
-  assertMatch(output, /waits: place [123]/);
-  assertMatch(output, /enters \+\d+ ms/);
-  assertMatch(output, /in order of arrival: \d+ turns checked/);
-  assertMatch(output, /typically [\d,]+ ms from one to the next/);
-  assertMatch(output, /'s death inside cost [\d,]+ ms/);
-  // Had it been given the lock, then a lease.
-  const [, cost] = /'s death in line cost ([\d,]+) ms/.exec(output) ?? [];
+  assertMatch(output, /none of the \d+ holds overlapped/);
+  assertMatch(output, /refused \(\d\.\d\ds\)/);
+  assertMatch(output, /queued as #[123]/);
+  assertMatch(output, /acquired \+\d+ms/);
+  assertMatch(output, /all \d+ calls that waited were served in order/);
+  assertMatch(output, /from a release to the next holder was [\d,]+ ms/);
+  assertMatch(output, /while it held the lock delayed the queue by [\d,]+ ms/);
+  // If the killed waiter had been granted the lock, the delay would be a whole lease.
+  const [, cost] = /waited delayed the queue by ([\d,]+) ms/.exec(output) ?? [];
   assert(Number(cost?.replace(",", "")) < 20_000, `${cost} ms: ${output}`);
   assertEquals(
-    output.match(/ (?:SIGKILL|plays dead) at \d+\.\d\d s$/gm)?.length,
+    output.match(/ (?:SIGKILL|fake crash) at \d+\.\d\d s$/gm)?.length,
     2,
   );
-  assertStringIncludes(output, "nothing left behind");
-  const [, total] = /all +(\d+) +\d+/.exec(output) ?? [];
-  assertStringIncludes(output, `never two at once: ${total} turns checked`);
+  assertStringIncludes(output, "Nothing was left behind");
+  const [, total] = /total +(\d+) +\d+/.exec(output) ?? [];
+  assertStringIncludes(output, `none of the ${total} holds overlapped`);
   // deno-lint-ignore no-control-regex
   assertEquals(/\x1b/.test(output), false, "colours, though it's no terminal");
   for (const line of output.split("\n")) assert(line.length <= 80, line);
@@ -131,7 +135,7 @@ test("the demo gives up on a server that cannot be reached", async () => {
   const url = `redis://:${encodeURIComponent(PASSWORD)}@127.0.0.1:1`;
   const { code, output } = await run(3, { REDIS_URL: url });
   assertEquals(code, 1, output);
-  assertStringIncludes(output, "cannot be reached (ECONNREFUSED)");
+  assertStringIncludes(output, "connect to the Redis server (ECONNREFUSED)");
   assertNoPassword(output);
 }, { timeoutMs });
 
@@ -142,10 +146,10 @@ function assertNoPassword(output: string) {
 }
 
 /**
- * Nobody is connected but us, and not one key is there, but for the index of queues, which
- * expires by itself.
+ * Checks that only the test is connected, and that no key is left except the index of queues,
+ * which expires by itself.
  */
-async function assertBare(server: RedisServer) {
+async function assertClean(server: RedisServer) {
   const keys = await server.command("KEYS", "*") as string[];
   assertEquals(keys.filter((key) => key !== "lock:inbox:queues"), []);
   await until(async () => await connections(server) === 1);
@@ -156,28 +160,28 @@ async function connections(server: RedisServer): Promise<number> {
     .length;
 }
 
-async function until(isSo: () => Promise<boolean>): Promise<void> {
-  // The test's own limit is the one that counts.
-  while (!await isSo()) await new Promise((done) => setTimeout(done, 20));
+async function until(condition: () => Promise<boolean>): Promise<void> {
+  // The test's timeout is the only limit.
+  while (!await condition()) await new Promise((done) => setTimeout(done, 20));
 }
 
-/** Whether somebody is inside or waits. */
+/** Whether a worker holds the lock or waits for it. */
 async function isBusy(server: RedisServer): Promise<boolean> {
   const keys = await server.command("KEYS", "*lock:demo:*") as string[];
-  return keys.some((key) => !key.endsWith(":book"));
+  return keys.some((key) => !key.endsWith(":log"));
 }
 
-/** Whether somebody waits while another is inside. */
+/** Whether a worker waits while another one holds the lock. */
 async function isQueued(server: RedisServer): Promise<boolean> {
   const lines = await server.command("KEYS", "{lock:demo:*}:line");
   return (lines as string[]).length > 0;
 }
 
 const missing = redisMissing();
-/** Whole runs, and the ways in which it ends early: they wait more than they do. */
+/** Complete and interrupted runs. They mostly wait, so they can run side by side. */
 const runs: [name: string, fn: () => Promise<void>][] = [];
 
-/** One that needs a server. */
+/** Adds a run that needs a server. */
 function serverRun(name: string, fn: () => Promise<void>): void {
   if (missing) test.unavailable(name, missing);
   else runs.push([name, fn]);
@@ -186,44 +190,45 @@ function serverRun(name: string, fn: () => Promise<void>): void {
 runs.push([
   "the demo runs in memory, and says so, where there is no server",
   async () => {
-    const result = await run(3, NOWHERE);
-    assertWell(result);
+    const result = await run(3, NO_SERVER);
+    assertSuccess(result);
     assertStringIncludes(result.output, "memory()");
-    assertStringIncludes(result.output, "On no server: no Redis-compatible");
+    assertStringIncludes(result.output, "No Redis server was found on PATH");
   },
 ]);
 
 serverRun(
-  "the demo runs on the server of REDIS_URL and leaves it bare",
+  "the demo runs on the server of REDIS_URL and leaves no keys",
   async () => {
     await using server = await startRedis({ password: PASSWORD });
     const result = await run(3, { REDIS_URL: server.url });
-    assertWell(result);
+    assertSuccess(result);
     assertMatch(
       result.output,
-      /processes take turns.*\nServer: \w+ [\d.]+, the one/,
+      /processes compete.*\nThe server is \w+ [\d.]+, at REDIS_URL/,
     );
     assertMatch(result.output, /╳ SIGKILL/);
     assertNoPassword(result.output);
-    await assertBare(server);
+    await assertClean(server);
   },
 );
 
 serverRun("the demo starts a server of its own, and stops it", async () => {
   const result = await run(3, { REDIS_URL: "" });
-  assertWell(result);
-  const [, port] = /started for this on port (\d+)/.exec(result.output) ?? [];
-  // If it is gone, the port is to be had.
+  assertSuccess(result);
+  const [, port] = /started for this demo on port (\d+)/.exec(result.output) ??
+    [];
+  // The port is only free if the demo's server has stopped.
   await using server = await startRedis({ port: Number(port) });
-  await assertBare(server);
+  await assertClean(server);
 });
 
-// Not all at the same time: each starts some processes.
+// The runs are split into two groups, because each of them starts several processes.
 test.sideBySide(runs.splice(0));
 
 runs.push(["SIGINT ends the demo in memory, too", async () => {
-  await using script = spawnScript(main, [60], NOWHERE);
-  await until(() => Promise.resolve(script.stderr.includes("waits: place")));
+  await using script = spawnScript(main, [60], NO_SERVER);
+  await until(() => Promise.resolve(script.stderr.includes("queued as")));
   script.kill("SIGINT");
   const { code } = await script.exited;
   assertEquals(code, 130, script.stderr);
@@ -243,14 +248,14 @@ for (const signal of ["SIGINT", "SIGTERM"] as const) {
       const { code } = await script.exited;
       assertEquals(code, 130, script.stderr);
       assertStringIncludes(script.stderr, "Stopped.");
-      await assertBare(server);
+      await assertClean(server);
     },
   );
 }
 
 test.sideBySide(runs);
 
-const killed = "the workers go home when the demo itself is killed";
+const killed = "the workers exit when the demo itself is killed";
 if (missing) test.unavailable(killed, missing);
 else {
   test(killed, async () => {
@@ -260,7 +265,7 @@ else {
     script.kill("SIGKILL");
     await until(async () => await connections(server) === 1);
     await until(async () => !await isBusy(server));
-    // Nobody is left to delete the book, so it goes by itself.
+    // Nobody is left to delete the log, so it has to expire.
     for (const key of await server.command("KEYS", "*") as string[]) {
       assert(Number(await server.command("PTTL", key)) > 0, `${key} stays`);
     }

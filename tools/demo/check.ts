@@ -1,95 +1,97 @@
-/** What any record of who came and went says: never two at once, and in order. */
+/** Checks a list of the demo's events for mutual exclusion and for the order of the queue. */
 
-/** One line of a record; `at` is a time, or merely a place in the order. */
+/** Something that happened to a worker. */
 export interface Event {
-  who: string;
-  /** "come" is to wait in line; who tries without is at once in, or refused. */
-  what: "come" | "refused" | "enter" | "leave" | "lost" | "dead";
+  worker: string;
+  /** A worker that doesn't wait has no "waiting" event before it acquires or is refused. */
+  type: "waiting" | "refused" | "acquired" | "released" | "lost" | "killed";
+  /** A time, or only an index in the order of events. */
   at: number;
 }
 
-/** From one's entering until it left, or died inside. */
-export interface Turn {
-  readonly who: string;
-  /** When it came to wait for this, if it did. */
-  readonly came: number | undefined;
+/** The period from a worker's acquisition until it released the lock, lost it or was killed. */
+export interface Hold {
+  readonly worker: string;
+  /** When the worker started to wait, or `undefined` if it didn't wait. */
+  readonly waitingSince: number | undefined;
   readonly from: number;
   to: number;
-  /** It ended by its own leaving. */
-  left: boolean;
-  /** It was told that the lock is no longer its own: the end is not its own. */
-  lost: boolean;
+  isReleased: boolean;
+  /** The worker lost the lock, so `to` is only the time when it noticed that. */
+  isLost: boolean;
 }
 
-/** The turns in a record that has each one's events in their order. */
-export function turnsOf(events: readonly Event[]): Turn[] {
-  const turns: Turn[] = [];
-  const latest = new Map<string, Turn>();
-  const came = new Map<string, number>();
-  for (const { who, what, at } of events) {
-    const turn = latest.get(who);
-    if (what === "come") {
-      came.set(who, at);
-    } else if (what === "refused") {
-      came.delete(who);
-    } else if (what === "enter") {
-      const entered: Turn = {
-        who,
-        came: came.get(who),
+/** Returns the holds in `events`. The events of each worker must be in order. */
+export function holdsOf(events: readonly Event[]): Hold[] {
+  const holds: Hold[] = [];
+  const latest = new Map<string, Hold>();
+  const waitingSince = new Map<string, number>();
+  for (const { worker, type, at } of events) {
+    const hold = latest.get(worker);
+    if (type === "waiting") {
+      waitingSince.set(worker, at);
+    } else if (type === "refused") {
+      waitingSince.delete(worker);
+    } else if (type === "acquired") {
+      const started: Hold = {
+        worker,
+        waitingSince: waitingSince.get(worker),
         from: at,
         to: Infinity,
-        left: false,
-        lost: false,
+        isReleased: false,
+        isLost: false,
       };
-      came.delete(who);
-      latest.set(who, entered);
-      turns.push(entered);
-    } else if (turn) {
-      turn.to = Math.min(turn.to, at);
-      if (what === "leave") turn.left = true;
-      if (what === "lost") turn.lost = true;
+      waitingSince.delete(worker);
+      latest.set(worker, started);
+      holds.push(started);
+    } else if (hold) {
+      hold.to = Math.min(hold.to, at);
+      if (type === "released") hold.isReleased = true;
+      if (type === "lost") hold.isLost = true;
     }
   }
-  return turns;
+  return holds;
 }
 
-/** The pairs that were inside at once, but for those who had been told so. */
-export function overlaps(turns: readonly Turn[]): [Turn, Turn][] {
-  const pairs: [Turn, Turn][] = [];
-  const sound = turns.filter((turn) => !turn.lost)
+/** Returns the pairs of holds that overlap. Holds that were reported as lost don't count. */
+export function findOverlaps(holds: readonly Hold[]): [Hold, Hold][] {
+  const pairs: [Hold, Hold][] = [];
+  const sorted = holds.filter((hold) => !hold.isLost)
     .sort((a, b) => a.from - b.from || a.to - b.to);
-  let longest: Turn | undefined;
-  for (const turn of sound) {
-    if (longest && turn.from < longest.to) pairs.push([longest, turn]);
-    if (!longest || turn.to > longest.to) longest = turn;
+  let lastToEnd: Hold | undefined;
+  for (const hold of sorted) {
+    if (lastToEnd && hold.from < lastToEnd.to) pairs.push([lastToEnd, hold]);
+    if (!lastToEnd || hold.to > lastToEnd.to) lastToEnd = hold;
   }
   return pairs;
 }
 
-/** Who went in before whom, though that one had come sooner and still waited. */
-export function overtakings(
+/** Returns a pair for each time that a worker acquired the lock ahead of an earlier waiter. */
+export function findOvertakings(
   events: readonly Event[],
-): [who: string, whom: string][] {
+): [worker: string, overtaken: string][] {
   const pairs: [string, string][] = [];
-  const line: string[] = [];
-  for (const { who, what } of events) {
-    const place = line.indexOf(who);
-    if (what === "enter") {
-      // Who never came to wait has overtaken all who did.
-      const before = place < 0 ? line : line.slice(0, place);
-      for (const whom of before) pairs.push([who, whom]);
+  const queue: string[] = [];
+  for (const { worker, type } of events) {
+    const index = queue.indexOf(worker);
+    if (type === "acquired") {
+      // A worker that never joined the queue has overtaken every waiter.
+      const ahead = index < 0 ? queue : queue.slice(0, index);
+      for (const overtaken of ahead) pairs.push([worker, overtaken]);
     }
-    // It has its turn, or gave up, or died: it waits no more.
-    if (place >= 0) line.splice(place, 1);
-    if (what === "come") line.push(who);
+    // Any event ends the worker's wait: it acquired the lock, gave up or was killed.
+    if (index >= 0) queue.splice(index, 1);
+    if (type === "waiting") queue.push(worker);
   }
   return pairs;
 }
 
-/** One leaves, and the next, who is waiting by then, goes in. */
-export function handOvers(turns: readonly Turn[]): [Turn, Turn][] {
-  const sorted = [...turns].sort((a, b) => a.from - b.from);
+/** Returns the consecutive holds where one worker released while the next was already waiting. */
+export function findTransfers(holds: readonly Hold[]): [Hold, Hold][] {
+  const sorted = [...holds].sort((a, b) => a.from - b.from);
   return sorted.slice(1)
-    .map((next, i): [Turn, Turn] => [sorted[i], next])
-    .filter(([{ left, to }, { came = to }]) => left && came < to);
+    .map((next, i): [Hold, Hold] => [sorted[i], next])
+    .filter(([{ isReleased, to }, { waitingSince = to }]) =>
+      isReleased && waitingSince < to
+    );
 }

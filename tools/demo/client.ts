@@ -1,7 +1,7 @@
-/** The demo's connections: what breaks is told at once, and nothing resent. */
+/** The demo's Redis connections, which fail immediately and never resend a command. */
 import { Redis } from "ioredis";
 
-/** A client that is connected; the error says why not, without the URL. */
+/** Returns a connected client, or throws an error that gives the reason but not the URL. */
 export async function openClient(url: string): Promise<Redis> {
   const redis = new Redis(url, {
     lazyConnect: true,
@@ -17,25 +17,25 @@ export async function openClient(url: string): Promise<Redis> {
     return redis;
   } catch (error) {
     close(redis);
-    // Of what the server said the first word: the rest may quote what was sent.
+    // Only the first word of the server's reply is safe, because the rest may quote a password.
     const { code = last.code, message } = error as typeof last;
     const word = /^[A-Z]{2,}\b/.exec(last.message ?? message ?? "")?.[0];
     throw new Error(
-      `The server cannot be reached (${code ?? word ?? "no answer"})`,
+      `Cannot connect to the Redis server (${code ?? word ?? "no reply"})`,
     );
   }
 }
 
-/** Closes it at once; one that has ended already would wait 2 s for its socket. */
+/** Disconnects. On a client that has already ended, disconnect() would start a timer of 2 s. */
 export function close(redis: Redis): void {
   if (redis.status !== "end") redis.disconnect();
 }
 
-/** Writes into the book; should nobody be left to delete it, it expires. */
-export async function write(
+/** Appends to the shared log. The log expires, in case the demo is killed before deleting it. */
+export async function appendToLog(
   redis: Redis,
-  book: string,
-  line: string,
+  logKey: string,
+  entry: string,
 ): Promise<void> {
-  await Promise.all([redis.rpush(book, line), redis.expire(book, 600)]);
+  await Promise.all([redis.rpush(logKey, entry), redis.expire(logKey, 600)]);
 }

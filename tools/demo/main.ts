@@ -1,339 +1,388 @@
 /**
- * Four workers, one lock, and two murders. First, who comes too late is refused.
- * Then they wait in line: who goes in next, how soon, and what it costs the
- * others when one of them is killed, in line or inside.
+ * Four workers compete for one lock. In the first part they don't wait, so they are refused while
+ * the lock is taken. In the second part they wait in the queue, and the demo kills one waiter and
+ * one holder to show how much that delays the others.
  *
  *     npm run demo
  *     deno task demo
- *     npm run demo -- 20        # seconds, if that is enough; 9 unless given
+ *     npm run demo -- 20        # runs for at least 20 seconds instead of 9
  */
 import process from "node:process";
 
 import {
   type Event,
-  handOvers,
-  overlaps,
-  overtakings,
-  type Turn,
-  turnsOf,
+  findOverlaps,
+  findOvertakings,
+  findTransfers,
+  type Hold,
+  holdsOf,
 } from "./check.ts";
 import {
-  alarm,
+  type Environment,
+  openEnvironment,
+  type Worker,
+} from "./environment.ts";
+import { type Report, TTL } from "./jobs.ts";
+import {
   bold,
   dim,
   inMs,
   inSeconds,
-  type Scene,
+  LEGEND,
+  red,
+  type RowEvent,
   Screen,
 } from "./screen.ts";
-import { type Actor, openStage, type Stage } from "./stage.ts";
-import { type Report, TTL } from "./turns.ts";
 
 const NAMES = ["ada", "bob", "cyd", "dee"];
-/** Longer than anybody here has to. */
+/** This is longer than any worker has to wait. */
 const WAIT_MS = 30_000;
-/** A turn with a middle to be killed in, and well within the ttl. */
-const LONG_MS = 1_100;
+/** A hold that leaves enough time to kill a worker, and still ends well within the ttl. */
+const LONG_HOLD_MS = 1_100;
 const seconds = Number(process.argv[2] ?? 9);
 if (!(seconds > 0 && seconds <= 3600)) {
-  console.error("How many seconds? E.g. npm run demo -- 20");
+  console.error(
+    "Pass the duration in seconds, up to 3600, for example: npm run demo -- 20",
+  );
   process.exit(2);
 }
 
-/** Ends the play before its end: with an error, or null for Ctrl-C. */
-const curtain = new AbortController();
+/** Stops the demo early. The reason is an error, or null if the user stopped it. */
+const stop = new AbortController();
 for (const name of ["SIGINT", "SIGTERM", "SIGHUP"] as const) {
   process.on(name, () => {
-    // Asked twice, we let the handlers of "exit" do what they can.
-    if (curtain.signal.aborted) process.exit(130);
-    curtain.abort(null);
+    // A second signal exits immediately, and leaves the cleanup to the "exit" handlers.
+    if (stop.signal.aborted) process.exit(130);
+    stop.abort(null);
   });
 }
-// `npm run demo | head`: whoever was watching has seen enough.
-process.stdout.on("error", () => curtain.abort(null));
+// The reader has closed the pipe, as in `npm run demo | head`.
+process.stdout.on("error", () => stop.abort(null));
 
 const screen = new Screen(NAMES);
-process.exitCode = await demo();
+process.exitCode = await main();
 
-async function demo(): Promise<number> {
-  let stage: Stage | undefined;
+async function main(): Promise<number> {
+  let environment: Environment | undefined;
   try {
-    stage = await openStage();
-    for (const line of stage.about) screen.say(line);
-    return await judge(stage, await play(stage)) ? 0 : 1;
+    environment = await openEnvironment();
+    for (const line of environment.introduction) screen.print(line);
+    screen.print(dim(`\n${LEGEND}`));
+    const run = await runWorkers(environment);
+    printTable(environment, run);
+    return await printChecks(environment, run) ? 0 : 1;
   } catch (error) {
     screen.end();
-    if (error === null) screen.say("\nStopped.");
-    else screen.say(alarm(`\nBroke off: ${(error as Error).message}`));
+    if (error === null) screen.print("\nStopped.");
+    else screen.print(red(`\nThe demo failed: ${(error as Error).message}`));
     return error === null ? 130 : 1;
   } finally {
-    await stage?.close();
+    await environment?.close();
   }
 }
 
-/** What the director hears of: what they report, and who was killed. */
-type News = Report | Extract<Scene, { type: "dead" }>;
+/** A worker's own report, or the fact that the demo has killed it. */
+type WorkerEvent = Report | Extract<RowEvent, { type: "killed" }>;
 
-/** Both acts: all that happened, and to whom. */
-async function play(stage: Stage) {
-  const record: Event[] = [];
-  /** Who waits, in order of arrival. */
-  const waiting: string[] = [];
-  const listeners = new Set<(name: string, news: News) => void>();
-  const hear = (name: string, news: News) => {
-    record.push({ who: name, what: news.type, at: news.at });
-    const place = waiting.indexOf(name);
-    if (place >= 0) waiting.splice(place, 1);
-    if (news.type === "come") waiting.push(name);
-    else screen.add(name, news);
-    for (const listener of [...listeners]) listener(name, news);
+type Run = Awaited<ReturnType<typeof runWorkers>>;
+
+/** Runs both parts. Returns all events, and separately the ones around the two kills. */
+async function runWorkers(environment: Environment) {
+  const events: Event[] = [];
+  /** The names of the waiters, in order of arrival. */
+  const waiters: string[] = [];
+  const listeners = new Set<(name: string, event: WorkerEvent) => void>();
+  const record = (name: string, event: WorkerEvent) => {
+    events.push({ worker: name, type: event.type, at: event.at });
+    const index = waiters.indexOf(name);
+    if (index >= 0) waiters.splice(index, 1);
+    if (event.type === "waiting") waiters.push(name);
+    else screen.add(name, event);
+    for (const listener of [...listeners]) listener(name, event);
   };
-  const fail = (error: Error) => curtain.abort(error);
+  const onError = (error: Error) => stop.abort(error);
 
-  /** The next news that is wanted, and of whom. */
-  const next = (wanted: (name: string, news: News) => boolean) =>
-    orCurtain<{ name: string } & News>((resolve) => {
-      const listener = (name: string, news: News) => {
-        if (!wanted(name, news)) return;
+  /** Waits for the next event that matches, and returns it with its worker's name. */
+  const next = (matches: (name: string, event: WorkerEvent) => boolean) =>
+    unlessStopped<{ name: string } & WorkerEvent>((resolve) => {
+      const listener = (name: string, event: WorkerEvent) => {
+        if (!matches(name, event)) return;
         listeners.delete(listener);
-        resolve({ name, ...news });
+        resolve({ name, ...event });
       };
       listeners.add(listener);
     });
-  const nextOf = (who: string, ...types: News["type"][]) =>
-    next((name, { type }) => name === who && types.includes(type));
-  const nextInside = () => next((_, { type }) => type === "enter");
+  const nextOf = (worker: string, ...types: WorkerEvent["type"][]) =>
+    next((name, { type }) => name === worker && types.includes(type));
+  const nextAcquisition = () => next((_, { type }) => type === "acquired");
 
-  const actors = await orCurtain<Actor[]>((resolve, reject) => {
-    const casting = NAMES.map((name) => stage.cast(name, { hear, fail }));
-    Promise.all(casting).then(resolve, reject);
+  const workers = await unlessStopped<Worker[]>((resolve, reject) => {
+    const starting = NAMES.map((name) =>
+      environment.startWorker(name, { onReport: record, onError })
+    );
+    Promise.all(starting).then(resolve, reject);
   });
   const kill = async (name: string) => {
-    const victim = actors.find((actor) => actor.name === name)!;
+    const worker = workers.find((worker) => worker.name === name)!;
     const at = Date.now();
-    victim.kill();
-    hear(name, { type: "dead", at, how: stage.death });
-    // In the same breath: nobody can come in between, for somebody is inside,
-    // or the ttl still runs.
-    await Promise.all([stage.write(`dead ${name}`), victim.gone]);
+    worker.kill();
+    record(name, { type: "killed", at, label: environment.killLabel });
+    // The log gets this entry before the next acquisition, because another worker still holds
+    // the lock, or the killed holder's lease is still running.
+    await Promise.all([
+      environment.appendToLog(`killed ${name}`),
+      worker.exited,
+    ]);
     return { name, at };
   };
 
-  const begunAt = Date.now();
-  screen.begin(
-    `1. Who comes too late is refused, and told for how long at most; ttl ${TTL} s.`,
-    begunAt,
-  );
-  const tryAgain = async ({ name, send }: Actor) => {
-    while (Date.now() - begunAt < Math.min(seconds * 150, 2_000)) {
-      send({ waitMs: 0, forMs: between(300, 500) });
-      await nextOf(name, "refused", "leave", "lost");
-      await rest(between(200, 500));
+  const startedAt = Date.now();
+  screen.startPart([
+    "1. Without waitMs, a caller is refused immediately if the lock is taken.",
+    "The error suggests how soon to retry, which is shown in parentheses.",
+  ], startedAt);
+  const tryRepeatedly = async ({ name, send }: Worker) => {
+    while (Date.now() - startedAt < Math.min(seconds * 150, 2_000)) {
+      send({ waitMs: 0, holdMs: randomBetween(300, 500) });
+      await nextOf(name, "refused", "released", "lost");
+      await sleep(randomBetween(200, 500));
     }
   };
-  await Promise.all(actors.map(tryAgain));
+  await Promise.all(workers.map(tryRepeatedly));
 
-  screen.begin(
-    '2. They wait in line; "+2 ms": so long after the one before had left.',
-    begunAt,
-  );
-  let isLong = false;
+  screen.startPart([
+    "2. With waitMs, callers wait in a queue. The demo kills a waiter, then a holder.",
+    '"+2ms" is the time since the previous holder released the lock or was killed.',
+  ], startedAt);
+  let useLongHolds = false;
   let isOver = false;
-  /** Nobody else may come before this one has its place: so that there is no
-   * doubt about the order of arrival. */
-  const come = async ({ name, send }: Actor) => {
-    const coming = nextOf(name, "come");
-    send({ waitMs: WAIT_MS, forMs: isLong ? LONG_MS : between(300, 500) });
-    const { at } = await coming;
+  /** Resolves when the worker has a position in the queue, or has acquired the lock. */
+  const joinQueue = async ({ name, send }: Worker) => {
+    const waiting = nextOf(name, "waiting");
+    const holdMs = useLongHolds ? LONG_HOLD_MS : randomBetween(300, 500);
+    send({ waitMs: WAIT_MS, holdMs });
+    const { at } = await waiting;
     for (;;) {
-      await rest(5);
-      const place = (await stage.line?.() ?? waiting).indexOf(name) + 1;
-      // Its turn may have come meanwhile, or at once.
-      if (!waiting.includes(name)) return;
-      if (place > 0) return screen.add(name, { type: "waits", at, place });
+      await sleep(5);
+      const queue = await environment.readQueue?.() ?? waiters;
+      const position = queue.indexOf(name) + 1;
+      // The worker may already have acquired the lock.
+      if (!waiters.includes(name)) return;
+      if (position > 0) {
+        return screen.add(name, { type: "queued", at, position });
+      }
     }
   };
+  // The workers join the queue one at a time, so that their order of arrival is certain.
   let arrivals = Promise.resolve();
-  const comeAgain = async (actor: Actor) => {
+  const waitRepeatedly = async (worker: Worker) => {
     while (!isOver) {
-      const ending = nextOf(actor.name, "leave", "lost", "dead");
-      arrivals = arrivals.then(() => come(actor));
+      const ending = nextOf(worker.name, "released", "lost", "killed");
+      arrivals = arrivals.then(() => joinQueue(worker));
       const [{ type }] = await Promise.all([ending, arrivals]);
-      if (type === "dead") return;
-      await rest(between(100, 400));
+      if (type === "killed") return;
+      await sleep(randomBetween(100, 400));
     }
   };
-  const murder = async () => {
-    await rest(begunAt + seconds * 400 - Date.now());
-    isLong = true;
-    const last = await next((_, news) =>
-      news.type === "enter" && news.forMs === LONG_MS && waiting.length > 1
+  const killWaiterAndHolder = async () => {
+    await sleep(startedAt + seconds * 400 - Date.now());
+    useLongHolds = true;
+    const holder = await next((_, event) =>
+      event.type === "acquired" && event.holdMs === LONG_HOLD_MS &&
+      waiters.length > 1
     );
-    // Those two came later than this one: they'll be in for long as well.
-    isLong = false;
-    await rest(100);
-    // The first in line: it would be next.
-    const [inLine, left, first] = await Promise.all([
-      kill(waiting[0]),
-      nextOf(last.name, "leave", "lost"),
-      nextInside(),
+    // The waiters arrived after this holder, so their holds will be long too.
+    useLongHolds = false;
+    await sleep(100);
+    // Kill the first waiter, which would have been the next holder.
+    const [killedWaiter, release, afterWaiter] = await Promise.all([
+      kill(waiters[0]),
+      nextOf(holder.name, "released", "lost"),
+      nextAcquisition(),
     ]);
-    await rest(200);
-    const [inside, heir] = await Promise.all([kill(first.name), nextInside()]);
-    await rest(begunAt + seconds * 1000 - Date.now());
+    await sleep(200);
+    const [killedHolder, afterHolder] = await Promise.all([
+      kill(afterWaiter.name),
+      nextAcquisition(),
+    ]);
+    await sleep(startedAt + seconds * 1000 - Date.now());
     isOver = true;
-    return { inLine, left, first, inside, heir };
+    return { killedWaiter, release, afterWaiter, killedHolder, afterHolder };
   };
-  const [events] = await Promise.all([murder(), ...actors.map(comeAgain)]);
+  const [kills] = await Promise.all([
+    killWaiterAndHolder(),
+    ...workers.map(waitRepeatedly),
+  ]);
 
-  const dead = [events.inLine.name, events.inside.name];
-  for (const { name, send } of actors) if (!dead.includes(name)) send("stop");
-  await orCurtain((resolve) => {
-    Promise.all(actors.map((actor) => actor.gone)).then(resolve);
+  const killed = [kills.killedWaiter.name, kills.killedHolder.name];
+  for (const { name, send } of workers) {
+    if (!killed.includes(name)) send("stop");
+  }
+  await unlessStopped((resolve) => {
+    Promise.all(workers.map((worker) => worker.exited)).then(resolve);
     setTimeout(resolve, 3_000).unref();
   });
   screen.end();
-  return { begunAt, record, ...events };
+  return { startedAt, events, ...kills };
 }
 
-/** What is to be said of it; true if all was well. */
-async function judge(
-  stage: Stage,
-  { begunAt, record, inLine, left, first, inside, heir }: Awaited<
-    ReturnType<typeof play>
-  >,
-): Promise<boolean> {
-  const told = turnsOf(record);
-  const book = (await stage.book()).map(read);
-  const written = turnsOf(book);
-  const leftovers = await stage.leftovers();
-
-  screen.say();
-  screen.say(dim("      worker   turns   refused     waited     inside"));
-  for (const who of NAMES) {
-    const turns = told.filter((turn) => turn.who === who);
-    const sum = (msOf: (turn: Turn) => number) =>
-      inSeconds(turns.reduce((ms, turn) => ms + msOf(turn), 0));
-    const killed = [inLine, inside].find(({ name }) => name === who);
-    screen.say([
-      `      ${screen.name(who, 6)}`,
-      `${turns.length}`.padStart(8),
-      `${refusals(who)}`.padStart(10),
-      sum(({ came, from }) => from - (came ?? from)).padStart(11),
+/** Prints the totals of each worker. */
+function printTable(
+  { killLabel }: Environment,
+  { startedAt, events, killedWaiter, killedHolder }: Run,
+): void {
+  const holds = holdsOf(events);
+  const refusals = events.filter(({ type }) => type === "refused");
+  screen.print("\nSummary\n");
+  screen.print(dim("      worker  acquired   refused     waited       held"));
+  for (const name of NAMES) {
+    const own = holds.filter(({ worker }) => worker === name);
+    const sum = (msOf: (hold: Hold) => number) =>
+      inSeconds(own.reduce((ms, hold) => ms + msOf(hold), 0));
+    const kill = [killedWaiter, killedHolder].find((it) => it.name === name);
+    screen.print([
+      `      ${screen.name(name, 6)}`,
+      `${own.length}`.padStart(10),
+      `${refusals.filter(({ worker }) => worker === name).length}`.padStart(10),
+      sum((hold) => hold.from - (hold.waitingSince ?? hold.from)).padStart(11),
       sum(({ from, to }) => to - from).padStart(11),
-      killed ? `   ${stage.death} at ${inSeconds(killed.at - begunAt)}` : "",
+      kill ? `   ${killLabel} at ${inSeconds(kill.at - startedAt)}` : "",
     ].join(""));
   }
-  screen.say([
-    `      ${"all".padEnd(6)}`,
-    `${told.length}`.padStart(8),
-    `${refusals()}`.padStart(10),
+  screen.print([
+    `      ${"total".padEnd(6)}`,
+    `${holds.length}`.padStart(10),
+    `${refusals.length}`.padStart(10),
   ].join(""));
-  screen.say();
+  screen.print();
+}
 
-  const clashes = [
-    ...overlaps(told).map((pair) => describe(pair, "by their reports")),
-    ...overlaps(written).map((pair) => describe(pair, "by the book")),
+/** Checks the run and prints the findings. Returns whether all checks passed. */
+async function printChecks(
+  environment: Environment,
+  { events, killedWaiter, release, afterWaiter, killedHolder, afterHolder }:
+    Run,
+): Promise<boolean> {
+  const { key, logName } = environment;
+  const reported = holdsOf(events);
+  const log = (await environment.readLog()).map(parseLogEntry);
+  const logged = holdsOf(log);
+  const leftovers = await environment.findLeftovers();
+
+  const violations = [
+    ...describeOverlaps(reported, "their own reports"),
+    ...describeOverlaps(logged, logName),
   ];
-  if (told.length !== written.length) {
-    clashes.push(`${told.length} turns reported, ${written.length} witnessed`);
-  }
-  if (clashes.length === 0) {
-    remark(
-      `never two at once: ${told.length} turns checked`,
-      `by the workers' own reports, and by ${stage.witness}`,
+  if (reported.length !== logged.length) {
+    violations.push(
+      `The workers reported ${reported.length} holds, but the log has ${logged.length}.`,
     );
-  } else remark(alarm("TWO AT ONCE"), ...clashes);
-  const lost = told.filter((turn) => turn.lost).length;
-  if (lost > 0) remark(`${lost} lost`, "stalled past the ttl, and told so");
-  const pushers = overtakings(book);
-  if (pushers.length === 0) {
-    const came = written.filter((turn) => turn.came !== undefined).length;
-    remark(
-      `in order of arrival: ${came} turns checked`,
-      "nobody was overtaken, by the book",
+  }
+  if (violations.length === 0) {
+    printFinding(
+      `Mutual exclusion: none of the ${reported.length} holds overlapped.`,
+      `This was checked against the workers' reports and ${logName}.`,
+    );
+  } else printFinding(red("FAILED: mutual exclusion"), ...violations);
+  const lost = reported.filter((hold) => hold.isLost).length;
+  if (lost > 0) {
+    printFinding(
+      `The lock was lost during ${lost} of the holds.`,
+      "The holder was paused for longer than the ttl, and was notified of that.",
+    );
+  }
+
+  const overtakings = findOvertakings(log);
+  if (overtakings.length === 0) {
+    const waits = logged.filter((hold) => hold.waitingSince !== undefined);
+    printFinding(
+      `Fairness: all ${waits.length} calls that waited were served in order of arrival.`,
+      `No waiter was overtaken, according to ${logName}.`,
     );
   } else {
-    const pairs = pushers.map(([who, whom]) => `${who} overtook ${whom}`);
-    remark(alarm("OUT OF ORDER"), ...pairs);
-  }
-  const gaps = handOvers(told).map(([a, b]) => b.from - a.to)
-    .sort((a, b) => a - b);
-  if (gaps.length > 0) {
-    remark(
-      `typically ${inMs(gaps[gaps.length >> 1])} from one to the next`,
-      `the middle one of ${gaps.length} hand-overs; the slowest took ${
-        inMs(gaps.at(-1)!)
-      }`,
+    printFinding(
+      red("FAILED: waiters were served out of order"),
+      ...overtakings.map(([worker, other]) => `${worker} overtook ${other}.`),
     );
   }
-  remark(
-    `${inLine.name}'s death in line cost ${inMs(first.at - left.at)}`,
-    `until ${first.name} went in, once ${left.name} had left`,
-  );
-  const leaseMs = Math.max(0, first.at + TTL * 1000 - inside.at);
-  remark(
-    `${inside.name}'s death inside cost ${inMs(heir.at - inside.at)}`,
-    `until ${heir.name} went in; for ${
-      inMs(leaseMs)
-    } of them the lease still ran`,
-  );
-  if (leftovers.length === 0) {
-    remark("nothing left behind", `${stage.key} is gone, and so is its line`);
-  } else remark(alarm("LEFT BEHIND"), ...leftovers);
-  return [clashes, pushers, leftovers].every(({ length }) => length === 0);
 
-  function refusals(who?: string): number {
-    return record.filter((one) =>
-      one.what === "refused" && (who === undefined || one.who === who)
-    ).length;
+  const gaps = findTransfers(reported).map(([a, b]) => b.from - a.to)
+    .sort((a, b) => a - b);
+  if (gaps.length > 0) {
+    const median = inMs(gaps[gaps.length >> 1]);
+    printFinding(
+      `The median time from a release to the next holder was ${median}.`,
+      `The slowest of ${gaps.length} took ${inMs(gaps.at(-1)!)}.`,
+    );
   }
+
+  const waiterDelay = inMs(afterWaiter.at - release.at);
+  printFinding(
+    `Killing ${killedWaiter.name} while it waited delayed the queue by ${waiterDelay}.`,
+    `That is the time from ${release.name}'s release until ${afterWaiter.name} acquired the lock.`,
+  );
+  const holderDelay = inMs(afterHolder.at - killedHolder.at);
+  const expiresAt = afterWaiter.at + TTL * 1000;
+  const leaseLeft = inMs(Math.max(0, expiresAt - killedHolder.at));
+  printFinding(
+    `Killing ${killedHolder.name} while it held the lock delayed the queue by ${holderDelay}.`,
+    `Its lease expired after ${leaseLeft}, and then ${afterHolder.name} acquired the lock.`,
+  );
+
+  if (leftovers.length === 0) {
+    printFinding(
+      "Nothing was left behind.",
+      `The key ${key} and its queue were removed.`,
+    );
+  } else printFinding(red("FAILED: keys were left behind"), ...leftovers);
+  return [violations, overtakings, leftovers].every((it) => it.length === 0);
 }
 
-/** A finding, and the small print below it. */
-function remark(finding: string, ...details: string[]): void {
-  screen.say(`  ${bold(finding)}`);
-  for (const detail of details) screen.say(dim(`      ${detail}`));
+function printFinding(finding: string, ...details: string[]): void {
+  screen.print(`  ${bold(finding)}`);
+  for (const detail of details) screen.print(dim(`      ${detail}`));
 }
 
-function describe([a, b]: [Turn, Turn], by: string): string {
-  return `${a.who} and ${b.who}, ${by}`;
+function describeOverlaps(holds: readonly Hold[], source: string): string[] {
+  return findOverlaps(holds).map(([a, b]) =>
+    `${a.worker} and ${b.worker} both held the lock, according to ${source}.`
+  );
 }
 
-/** A line of the book: its place is its time. */
-function read(line: string, at: number): Event {
-  const [what, who] = line.split(" ");
-  return { who, what: what as Event["what"], at };
+/** The log has no times, so an entry's index serves as its time. */
+function parseLogEntry(entry: string, index: number): Event {
+  const [type, worker] = entry.split(" ");
+  return { worker, type: type as Event["type"], at: index };
 }
 
-function between(least: number, most: number): number {
-  return least + Math.random() * (most - least);
+function randomBetween(min: number, max: number): number {
+  return min + Math.random() * (max - min);
 }
 
-function rest(ms: number): Promise<void> {
+function sleep(ms: number): Promise<void> {
   let timer: ReturnType<typeof setTimeout>;
-  return orCurtain<void>((resolve) =>
+  return unlessStopped<void>((resolve) =>
     timer = setTimeout(resolve, Math.max(0, ms))
   )
     .finally(() => clearTimeout(timer));
 }
 
-/** A promise that also rejects when the curtain falls. */
-function orCurtain<T>(
+/** Like `new Promise(start)`, but the promise also rejects when the demo is stopped. */
+function unlessStopped<T>(
   start: (
     resolve: (value: T) => void,
     reject: (error: unknown) => void,
   ) => void,
 ): Promise<T> {
-  const { signal } = curtain;
+  const { signal } = stop;
   return new Promise<T>((resolve, reject) => {
     if (signal.aborted) return reject(signal.reason);
-    const fall = () => reject(signal.reason);
-    signal.addEventListener("abort", fall, { once: true });
-    const heard = () => signal.removeEventListener("abort", fall);
+    const onAbort = () => reject(signal.reason);
+    signal.addEventListener("abort", onAbort, { once: true });
+    const cleanUp = () => signal.removeEventListener("abort", onAbort);
     start(
-      (value) => (heard(), resolve(value)),
-      (error) => (heard(), reject(error)),
+      (value) => (cleanUp(), resolve(value)),
+      (error) => (cleanUp(), reject(error)),
     );
   });
 }

@@ -1,5 +1,5 @@
 /**
- * The page for locks, on a living scene:
+ * Serves the status page with sample locks that keep changing:
  *
  *     npm run demo -- --page
  *     deno run -A tools/demo/page.ts
@@ -9,14 +9,14 @@ import process from "node:process";
 
 import { lockPage } from "@dreamer/utils/lock/page";
 import { servePage } from "../../tests/support/page_server.ts";
-import { openScene } from "./scene.ts";
+import { createSampleLocks } from "./sample_locks.ts";
 
-const page = lockPage(await openScene(), { canRelease: () => true });
+const page = lockPage(await createSampleLocks(), { canRelease: () => true });
 const { url } = await servePage(page, Number(process.env.PORT ?? 0));
-console.log(`${url}\nCtrl-C ends it.`);
+console.log(`The status page is at ${url}\nPress Ctrl-C to stop.`);
 if (process.stdout.isTTY) openBrowser();
 
-/** Without a desktop there is nothing to open it with. */
+/** Opens the page. A failure is ignored, because the machine may have no desktop. */
 function openBrowser(): void {
   const [command, ...args] = process.platform === "darwin"
     ? ["open"]

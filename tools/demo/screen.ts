@@ -1,61 +1,69 @@
-/** The running log: a column for the time, and a lane for each worker. */
+/** Prints the demo's timeline, which has a column for the time and a lane for each worker. */
 import process from "node:process";
 
-import type { Report } from "./turns.ts";
+import type { Report } from "./jobs.ts";
 
-/** What a lane shows: a worker's own report, its place, or its end. */
-export type Scene =
-  | Exclude<Report, { type: "come" }>
-  | { type: "waits"; at: number; place: number }
-  | { type: "dead"; at: number; how: string };
+/** An event that gets a row: a worker's report, its position in the queue, or its death. */
+export type RowEvent =
+  | Exclude<Report, { type: "waiting" }>
+  | { type: "queued"; at: number; position: number }
+  | { type: "killed"; at: number; label: string };
 
 const isColoured = process.stdout.isTTY === true &&
   (process.env.NO_COLOR ?? "") === "" && process.env.TERM !== "dumb";
 
-/** `text` in the colours of these SGR codes, where there are colours. */
+/** Wraps `text` in the given SGR codes, if the output supports colours. */
 export function paint(codes: string, text: string): string {
   return isColoured && text ? `\x1b[${codes}m${text}\x1b[0m` : text;
 }
 
 export const dim = (text: string): string => paint("2", text);
 export const bold = (text: string): string => paint("1", text);
-export const alarm = (text: string): string => paint("1;31", text);
+export const red = (text: string): string => paint("1;31", text);
 
-/** `1,893 ms` */
+/** Formats a duration like `1,893 ms`. */
 export function inMs(ms: number): string {
   return `${Math.round(ms).toLocaleString("en-US")} ms`;
 }
 
-/** `1.89 s` */
+/** Formats a duration like `1.89 s`. */
 export function inSeconds(ms: number): string {
   return `${(ms / 1000).toFixed(2)} s`;
 }
 
+/** Removes the space before the unit, so that a duration fits in a lane. */
+const compact = (duration: string) => duration.replace(" ", "");
+
 const COLOURS = ["36", "33", "32", "35"];
-/** Time and four lanes: 79 columns. */
-const TIME = 9;
-const LANE = 17;
+/** The time and four lanes fit in 80 columns, because the last lane has no padding. */
+const TIME_WIDTH = 9;
+const LANE_WIDTH = 18;
 
-/** Messages of one instant come through pipes of their own: we wait for the
- * slowest, so that the log shows things in the order in which they happened. */
-const PATIENCE_MS = 60;
-/** The order within a millisecond. */
-const RANK = ["leave", "lost", "dead", "enter", "waits", "refused"];
-/** What stands in a lane: of who is inside, waits, or is dead. */
-const INSIDE = "┃";
+/**
+ * Each worker reports through its own pipe, so events can arrive out of order. They are held back
+ * for this long and sorted.
+ */
+const DELAY_MS = 60;
+/** The order of events within the same millisecond. */
+const RANK = ["released", "lost", "killed", "acquired", "queued", "refused"];
+/** What a lane shows between two events of its worker. */
+const HOLDING = "┃";
 const WAITING = "·";
-const DEAD = "┊";
+const KILLED = "┊";
 
-/** Prints what happens, in order. */
+/** Explains the symbols in the lanes. */
+export const LEGEND =
+  `${HOLDING} holds the lock   ${WAITING} waits in the queue   ${KILLED} was killed`;
+
+/** Prints events in the order in which they happened. */
 export class Screen {
   readonly #names: readonly string[];
-  /** What stands in a lane between two events of its own. */
+  /** The current symbol of each lane. */
   readonly #bars: string[];
-  #begunAt = 0;
-  #enteredAt = 0;
-  /** When the last one left, or died inside. */
-  #leftAt = 0;
-  #scenes: { name: string; scene: Scene }[] = [];
+  #startedAt = 0;
+  /** When the last holder released the lock, lost it or was killed. */
+  #holdEndedAt = 0;
+  #pending: { name: string; event: RowEvent }[] = [];
   #timer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(names: readonly string[]) {
@@ -63,33 +71,33 @@ export class Screen {
     this.#bars = names.map(() => "");
   }
 
-  /** `name` in its own colour, at least `width` wide. */
+  /** Returns `name` in its worker's colour, padded to `width`. */
   name(name: string, width = 0): string {
     const colour = COLOURS[this.#names.indexOf(name) % COLOURS.length];
     return paint(`1;${colour}`, name.padEnd(width));
   }
 
-  /** A line as it is. */
-  say(line = ""): void {
+  print(line = ""): void {
     process.stdout.write(`${line}\n`);
   }
 
-  /** The head of an act; times count from `begunAt`. */
-  begin(title: string, begunAt: number): void {
+  /** Prints the heading of a part of the demo. Its times count from `startedAt`. */
+  startPart(heading: readonly string[], startedAt: number): void {
     this.#flush();
-    this.#begunAt = begunAt;
-    this.say(`\n${title}\n`);
-    const names = this.#names.map((name) => this.name(name, LANE)).join("");
-    this.say(dim("time".padStart(TIME - 3) + "   ") + names.trimEnd());
+    this.#startedAt = startedAt;
+    this.print(`\n${heading.join("\n   ")}\n`);
+    const names = this.#names.map((name) => this.name(name, LANE_WIDTH));
+    const time = "time".padStart(TIME_WIDTH - 2) + "  ";
+    this.print(dim(time) + names.join("").trimEnd());
   }
 
-  /** Takes note of what happened to `name`; it is shown a moment later. */
-  add(name: string, scene: Scene): void {
-    this.#scenes.push({ name, scene });
-    this.#timer ??= setTimeout(() => this.#show(PATIENCE_MS), PATIENCE_MS);
+  /** Adds an event of the worker `name`, which is printed after a short delay. */
+  add(name: string, event: RowEvent): void {
+    this.#pending.push({ name, event });
+    this.#timer ??= setTimeout(() => this.#printOlderThan(DELAY_MS), DELAY_MS);
   }
 
-  /** Shows what is left to be shown; what comes later is not. */
+  /** Prints the pending events, and ignores any later ones. */
   end(): void {
     this.#flush();
     this.add = () => {};
@@ -97,72 +105,70 @@ export class Screen {
 
   #flush(): void {
     clearTimeout(this.#timer);
-    this.#show(-Infinity);
+    this.#printOlderThan(-Infinity);
   }
 
-  #show(patienceMs: number): void {
+  #printOlderThan(ageMs: number): void {
     this.#timer = undefined;
-    const until = Date.now() - patienceMs;
-    const due = this.#scenes.filter(({ scene }) => scene.at <= until);
-    this.#scenes = this.#scenes.filter(({ scene }) => scene.at > until);
-    due.sort(({ scene: a }, { scene: b }) =>
+    const until = Date.now() - ageMs;
+    const due = this.#pending.filter(({ event }) => event.at <= until);
+    this.#pending = this.#pending.filter(({ event }) => event.at > until);
+    due.sort(({ event: a }, { event: b }) =>
       a.at - b.at || RANK.indexOf(a.type) - RANK.indexOf(b.type)
     );
-    for (const { name, scene } of due) this.#row(name, scene);
-    if (this.#scenes.length > 0) {
-      this.#timer = setTimeout(() => this.#show(PATIENCE_MS), PATIENCE_MS);
+    for (const { name, event } of due) this.#printRow(name, event);
+    if (this.#pending.length > 0) {
+      this.#timer = setTimeout(() => this.#printOlderThan(DELAY_MS), DELAY_MS);
     }
   }
 
-  #row(name: string, scene: Scene): void {
-    const here = this.#names.indexOf(name);
-    const text = this.#enact(here, scene);
-    const cells = this.#names.map((other, lane) => {
-      const cell = lane === here ? text : this.#bars[lane];
-      if (scene.type === "dead" && lane === here) {
-        return alarm(cell.padEnd(LANE));
-      }
-      if (scene.type === "refused" && lane === here) {
-        return dim(cell.padEnd(LANE));
-      }
-      return paint(COLOURS[this.#names.indexOf(other)], cell.padEnd(LANE));
+  #printRow(name: string, event: RowEvent): void {
+    const ownLane = this.#names.indexOf(name);
+    const text = this.#apply(ownLane, event);
+    const cells = this.#bars.map((bar, lane) => {
+      const cell = (lane === ownLane ? text : bar).padEnd(LANE_WIDTH);
+      if (event.type === "killed" && lane === ownLane) return red(cell);
+      if (event.type === "refused" && lane === ownLane) return dim(cell);
+      return paint(COLOURS[lane], cell);
     });
-    const time = ((scene.at - this.#begunAt) / 1000).toFixed(3);
-    this.say(dim(time.padStart(TIME - 2) + "  ") + cells.join("").trimEnd());
+    const time = ((event.at - this.#startedAt) / 1000).toFixed(3);
+    this.print(
+      dim(time.padStart(TIME_WIDTH - 2) + "  ") + cells.join("").trimEnd(),
+    );
   }
 
-  /** What the event's own cell says, and what its lane shows from now on. */
-  #enact(lane: number, scene: Scene): string {
+  /** Updates the symbols of the lanes, and returns the text of the event's own cell. */
+  #apply(lane: number, event: RowEvent): string {
     const bars = this.#bars;
-    const was = bars[lane];
-    if (was === INSIDE) this.#leftAt = scene.at;
-    switch (scene.type) {
-      case "enter": {
-        // Who died is off the server's books as of now.
-        for (const i of bars.keys()) if (bars[i] === DEAD) bars[i] = "";
-        bars[lane] = INSIDE;
-        this.#enteredAt = scene.at;
-        const gap = scene.at - this.#leftAt;
-        if (was !== WAITING) return "┏ enters";
-        return `┏ enters +${gap < 1000 ? inMs(gap) : inSeconds(gap)}`;
+    const previous = bars[lane];
+    if (previous === HOLDING) this.#holdEndedAt = event.at;
+    switch (event.type) {
+      case "acquired": {
+        // By now, the server has dropped the workers that were killed.
+        for (const i of bars.keys()) if (bars[i] === KILLED) bars[i] = "";
+        bars[lane] = HOLDING;
+        if (previous !== WAITING) return "┏ acquired";
+        const gapMs = event.at - this.#holdEndedAt;
+        const gap = gapMs < 1000 ? inMs(gapMs) : inSeconds(gapMs);
+        return `┏ acquired +${compact(gap)}`;
       }
-      case "leave":
+      case "released":
         bars[lane] = "";
-        return `┗ after ${inSeconds(scene.at - this.#enteredAt)}`;
+        return "┗ released";
       case "lost":
         bars[lane] = "";
-        return "┗ lost it";
-      case "dead":
-        bars[lane] = was && DEAD;
-        return `╳ ${scene.how}`;
-      case "waits":
+        return "┗ lost the lock";
+      case "killed":
+        bars[lane] = previous && KILLED;
+        return `╳ ${event.label}`;
+      case "queued":
         bars[lane] = WAITING;
-        return `○ waits: place ${scene.place}`;
+        return `○ queued as #${event.position}`;
       case "refused":
         bars[lane] = "";
-        return scene.retryAfterMs === undefined
+        return event.retryAfterMs === undefined
           ? "○ refused"
-          : `○ refused ${inSeconds(scene.retryAfterMs)}`;
+          : `○ refused (${compact(inSeconds(event.retryAfterMs))})`;
     }
   }
 }

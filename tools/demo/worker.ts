@@ -1,33 +1,33 @@
-/** A worker as a process of its own: `worker.ts <name> <key> <book>`. */
+/** Runs one worker of the demo as a process: `worker.ts <name> <key> <log key>`. */
 import process from "node:process";
 
 import { args, lines, say } from "../../tests/support/child.ts";
-import { openClient, write } from "./client.ts";
-import { type Order, Player } from "./turns.ts";
+import { appendToLog, openClient } from "./client.ts";
+import { type Command, JobRunner } from "./jobs.ts";
 
-// Ctrl-C reaches the whole group. The director hears it too, and says "stop":
-// so whoever is inside gives the lock back first.
+// Ctrl-C reaches the whole process group. The main process reacts by sending "stop", which lets
+// a holder release the lock before it exits.
 process.on("SIGINT", () => {});
-// With the director gone nobody reads what we say, and stdin has ended as well.
+// If the main process has died, writes to stdout fail. The end of stdin then stops this worker.
 process.stdout.on("error", () => {});
 
-const [name, key, book] = args;
+const [name, key, logKey] = args;
 try {
   const redis = await openClient(process.env.REDIS_URL ?? "");
-  const player = new Player({
+  const runner = new JobRunner({
     on: redis,
     key,
     name,
-    write: (line) => write(redis, book, line),
-    say,
+    appendToLog: (entry) => appendToLog(redis, logKey, entry),
+    report: say,
   });
   say({ type: "ready" });
-  for await (const order of lines<Order>()) {
-    if (order === "stop") break;
-    player.obey(order).catch(fail);
+  for await (const command of lines<Command>()) {
+    if (command === "stop") break;
+    runner.run(command).catch(fail);
   }
-  // Told to, or as the director is gone: then stdin has ended.
-  await player.obey("stop");
+  // Either "stop" arrived, or stdin ended because the main process has died.
+  await runner.run("stop");
   await redis.quit();
   process.exit(0);
 } catch (error) {

@@ -1,4 +1,4 @@
-/** Twelve locks of different kinds, some of them held and waited for since long. */
+/** Sample locks of different kinds for the status page, some with old holders and waiters. */
 
 import { acquireLock, type LockOptions, withLock } from "@dreamer/utils/lock";
 import { type Backend, memory } from "@dreamer/utils/lock/memory";
@@ -9,13 +9,13 @@ const S = 1_000;
 const MIN = 60 * S;
 const DAY = 1_440 * MIN;
 
-/** The lock that is the problem in the scene. */
-export const STUCK = "lock:booking:customer:17";
+/** The lock whose holder hangs. */
+const STUCK = "lock:booking:customer:17";
 
-/** Sets the scene, in the memory of this process. Some of it goes on for ever. */
-export async function openScene(): Promise<Backend> {
+/** Creates the locks in memory. Some of their workers run forever. */
+export async function createSampleLocks(): Promise<Backend> {
   const on = memory();
-  const past = new Past(on);
+  const backdater = new Backdater(on);
 
   const hold = async (
     agoMs: number,
@@ -23,7 +23,7 @@ export async function openScene(): Promise<Backend> {
     label: string | undefined,
     options?: Options,
   ) => {
-    past.set(key, label, agoMs);
+    backdater.set(key, label, agoMs);
     await acquireLock(on, key, { label, autoExtend: true, ...options });
   };
   const wait = async (
@@ -32,18 +32,18 @@ export async function openScene(): Promise<Backend> {
     label: string,
     options?: Options,
   ) => {
-    past.set(key, label, agoMs);
+    backdater.set(key, label, agoMs);
     const waiting = { label, waitMs: Infinity, localTurns: 0, ...options };
-    // Whoever gets the lock works for a while.
+    // A waiter that acquires the lock works for a while.
     const work = () => {
-      past.set(key, label, 0);
+      backdater.set(key, label, 0);
       return pause(20 * S);
     };
     void withLock(on, key, work, waiting);
-    await pause(1); // so that the next one comes later
+    await pause(1); // so that the next waiter arrives later
   };
 
-  // The problem: a job that hangs, and so renews its lock for ever.
+  // A job that hangs, and therefore renews its lock forever.
   await hold(42 * MIN, STUCK, "worker-2 pid 4112 import bookings");
   const invoice = "web-2 pid 311 pay invoice 7781";
   const waits = [38, 33, 31, 24, 21, 17, 16, 11, 7, 6, 4, 2.5, 1.2, 0.3];
@@ -51,19 +51,19 @@ export async function openScene(): Promise<Backend> {
     const label = `web-${i % 4 + 1} pid ${300 + i * 7} book a room`;
     await wait(minutes * MIN, STUCK, i === 3 ? invoice : label);
   }
-  // Its victim holds one lock while it waits for that one.
+  // One of its waiters holds another lock, and so blocks a further process.
   await hold(24.2 * MIN, "lock:invoice:7781", invoice);
   await wait(9 * MIN, "lock:invoice:7781", "web-1 pid 300 remind customers");
 
-  // A holder that died. Its lease ends by itself.
+  // A holder that crashed, and whose lease will expire.
   const stock = "lock:stock:sku-99812";
-  const dead = { autoExtend: false, ttl: 90 };
-  await hold(4 * S, stock, "web-4 pid 77 reserve", dead);
+  const crashed = { autoExtend: false, ttl: 90 };
+  await hold(4 * S, stock, "web-4 pid 77 reserve", crashed);
   for (const n of [3, 2, 1]) {
     await wait(n * S, stock, `web-${n} pid ${n}09 reserve`);
   }
 
-  // Readers with a writer.
+  // Readers hold a shared lock while a writer waits.
   for (const n of [4, 3, 2, 1]) {
     const label = `web-${n} pid ${n}02 read`;
     await hold(n * MIN, "lock:catalog", label, { shared: true });
@@ -71,16 +71,17 @@ export async function openScene(): Promise<Backend> {
   await wait(40 * S, "lock:catalog", "worker-1 pid 11 publish the catalog");
   await wait(20 * S, "lock:catalog", "web-1 pid 105 read", { shared: true });
 
-  // Calm ones.
+  // Locks that nobody waits for.
   await hold(3.2 * DAY, "lock:cron:leader", "worker-1 pid 9 scheduler");
   await hold(17 * MIN, "lock:search:reindex", "worker-5 pid 12 reindex", {
     ttl: 120,
   });
   await hold(2 * MIN, "lock:deploy", "ci job 8812", {
-    ...{ autoExtend: false, ttl: 1_680 },
+    autoExtend: false,
+    ttl: 1_680,
   });
   await hold(0, "lock:session:ann", undefined);
-  // Text from outside.
+  // A key and a label with markup, which the page has to escape.
   const markup = '<img src=x onerror="alert(1)">';
   await hold(MIN, "lock:mail:<b>news</b>", markup);
 
@@ -92,8 +93,8 @@ export async function openScene(): Promise<Backend> {
   return on;
 }
 
-/** Makes locks look as if holders and waiters had come earlier than they did. */
-class Past {
+/** Makes locks look as if holders and waiters had arrived earlier than they did. */
+class Backdater {
   readonly #agoMs = new Map<string, number>();
 
   constructor(on: Backend) {
@@ -106,10 +107,12 @@ class Past {
         ...entry,
         heldMs: heldMs + agoMs(owner),
         holders: holders?.map(({ heldMs = 0, ...it }) => ({
-          ...{ ...it, heldMs: heldMs + agoMs(it.owner) },
+          ...it,
+          heldMs: heldMs + agoMs(it.owner),
         })),
         line: line?.map(({ owner, waitedMs }) => ({
-          ...{ owner, waitedMs: waitedMs + agoMs(owner) },
+          owner,
+          waitedMs: waitedMs + agoMs(owner),
         })),
       };
     };
@@ -125,7 +128,7 @@ class Past {
   }
 }
 
-/** Each of `labels` takes the lock, works, rests, and begins again. */
+/** Starts a loop for each label that acquires the lock, works, releases it and pauses. */
 function takeTurns(
   on: Backend,
   key: string,
