@@ -114,13 +114,13 @@ test(
       "closed",
       { waitMs: Infinity },
     );
-    const told = assertRejects(() => waiting, LockBackendError);
+    const rejected = assertRejects(() => waiting, LockBackendError);
     await until(
       "it has its turn",
       async () => await servers[0].command("EXISTS", "closed:turn") === 1,
     );
     await Promise.all(here.map(({ close }) => close()));
-    await told;
+    await rejected;
     await holder.release();
     await Promise.all(there.map(({ close }) => close()));
     await Promise.all(servers.map((server) => server.stop()));

@@ -28,7 +28,9 @@ before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
 const to = ({ port }: RedisServer): ConnectOptions => ({
-  ...{ hostname: "127.0.0.1", port, backoff: () => 10 },
+  hostname: "127.0.0.1",
+  port,
+  backoff: () => 10,
 });
 
 test("a lazy client's first requests can be concurrent", async () => {

@@ -147,7 +147,7 @@ test("a bug in a command function is not reported as a timeout", async () => {
 test(
   "an unexpected HTTP reply is not reported as a timeout",
   async () => {
-    const answers = [
+    const cases = [
       ["<html>", "the response is not a Redis reply"],
       ['{"ok":true}', "the response is not a Redis reply"],
       [
@@ -155,10 +155,10 @@ test(
         "the server's request limit is exceeded",
       ],
     ];
-    for (const [answer, says] of answers) {
+    for (const [body, message] of cases) {
       const http = createServer((request, response) => {
         request.resume();
-        response.writeHead(answer.includes("ERR") ? 400 : 200).end(answer);
+        response.writeHead(body.includes("ERR") ? 400 : 200).end(body);
       });
       await new Promise<void>((done) => http.listen(0, "127.0.0.1", done));
       const { port } = http.address() as { port: number };
@@ -167,7 +167,7 @@ test(
       await assertRejects(
         () => acquireLock(on, "k", { ttl: 0.3 }),
         LockBackendError,
-        `Cannot acquire "k": ${says}`,
+        `Cannot acquire "k": ${message}`,
       );
       http.closeAllConnections();
       http.close();
@@ -198,8 +198,15 @@ test("foreign data beside a lock is named as the cause", async () => {
 });
 
 test("a missing permission is named with the client's prefix", async () => {
-  const rights = ["~other:*", "&*", "+@all"];
-  await server.command("ACL", "SETUSER", "ann", "on", ">secret", ...rights);
+  const permissions = ["~other:*", "&*", "+@all"];
+  await server.command(
+    "ACL",
+    "SETUSER",
+    "ann",
+    "on",
+    ">secret",
+    ...permissions,
+  );
   const url = server.url.replace("//", "//ann:secret@");
   const keyPrefix = "app:";
   const ioredis = new Redis(url, { keyPrefix });
@@ -217,8 +224,15 @@ test("a missing permission is named with the client's prefix", async () => {
 });
 
 test("listLocks() names the key that it has no permission for", async () => {
-  const rights = ["~jobs:*", "&*", "+@all"];
-  await server.command("ACL", "SETUSER", "bob", "on", ">secret", ...rights);
+  const permissions = ["~jobs:*", "&*", "+@all"];
+  await server.command(
+    "ACL",
+    "SETUSER",
+    "bob",
+    "on",
+    ">secret",
+    ...permissions,
+  );
   const bob = new Redis(server.url.replace("//", "//bob:secret@"));
   await assertRejects(
     () => listLocks(bob, "jobs:*", { waiting: true }).next(),

@@ -56,28 +56,28 @@ test("waiters of all clients are served in order, whether they subscribe or poll
     const all: Promise<void>[] = [];
     for (let round = 0; round < 2; round++) {
       for (const { it } of open) {
-        const place = all.length;
+        const position = all.length;
         const waiting = acquireLock(it.client, key, {
           waitMs: 25_000,
           localTurns: 0,
         });
         all.push(waiting.then(async (lock) => {
           assertEquals(++inside, 1, "two inside");
-          order.push(place);
+          order.push(position);
           assert(lock.isAcquired());
           inside--;
           assertEquals(await lock.release(), true);
         }));
         await until(
-          `${place + 1} are queued`,
+          `${position + 1} are queued`,
           async () =>
-            await server.command("ZCARD", `{${key}}:line`) === place + 1,
+            await server.command("ZCARD", `{${key}}:line`) === position + 1,
         );
       }
     }
     await holder.release();
     await Promise.all(all);
-    assertEquals(order, all.map((_, place) => place));
+    assertEquals(order, all.map((_, position) => position));
   } finally {
     for (const { it } of open) await it.close();
   }
@@ -108,8 +108,13 @@ test("competing clients of all kinds exclude each other, and none starves", asyn
         if (turn < TURNS) {
           next = acquireLock(it.client, key, options);
           await until(`${name} is queued`, async () => {
-            const line = await server.command("ZRANGE", `{${key}}:line`, 0, -1);
-            return (line as string[]).some((one) => one.endsWith(`:${name}`));
+            const queue = await server.command(
+              "ZRANGE",
+              `{${key}}:line`,
+              0,
+              -1,
+            );
+            return (queue as string[]).some((one) => one.endsWith(`:${name}`));
           });
         }
         inside--;

@@ -140,7 +140,10 @@ for (const name of ["ioredis", "ioredis5"] as const) {
     let close = () => {};
     await new Promise((onCut) => {
       close = ioredis(it.client as never).listen!("cut", {
-        ...{ onMessage() {}, onReady() {}, onFail() {}, onClosed() {} },
+        onMessage() {},
+        onReady() {},
+        onFail() {},
+        onClosed() {},
         onCut,
       });
     });
@@ -189,7 +192,7 @@ const CALLS: Record<string, (client: Redis) => Promise<boolean>> = {
 for (const [name, Client] of [["6", Redis], ["5", Redis5]] as const) {
   for (const [moment, when] of Object.entries(MOMENTS)) {
     test(`ioredis ${name}: a call ${moment} stays in its database`, async () => {
-      const astray: string[] = [];
+      const misplaced: string[] = [];
       for (const [call, isFound] of Object.entries(CALLS)) {
         for (const enableAutoPipelining of [false, true]) {
           for (const isFirst of [false, true]) {
@@ -207,13 +210,13 @@ for (const [name, Client] of [["6", Redis], ["5", Redis5]] as const) {
               client.stream.destroy();
             });
             if (!found) {
-              astray.push(`${call}, ${[enableAutoPipelining, isFirst]}`);
+              misplaced.push(`${call}, ${[enableAutoPipelining, isFirst]}`);
             }
             await Promise.all([client.quit(), once(client, "end")]);
           }
         }
       }
-      assertEquals(astray, []);
+      assertEquals(misplaced, []);
       await timersEnd();
     });
   }

@@ -40,27 +40,27 @@ for (const text of rareReplies) {
     await using fake = await startFakeRedis(() => `-${text}`);
     for (const { name, open } of clients) {
       await using it = await open(fake.url);
-      let asked = fake.requests.length;
+      let requestCount = fake.requests.length;
       for (const throwOnFail of [true, false]) {
         const error = await caught(() =>
           acquireLock(it.client, "errors:k", { throwOnFail })
         );
         assertBackendError(error, "errors:k", reply, text);
-        assertEquals(fake.requests.length, ++asked, name);
+        assertEquals(fake.requests.length, ++requestCount, name);
       }
     }
   });
 }
 
 for (
-  const [what, answer] of [
+  const [what, reply] of [
     ["QUEUED, as in a transaction of somebody else's", "+QUEUED"],
     ["a number", ":1"],
     ["an empty list", "*0"],
   ]
 ) {
   test(`${what}, in reply to SET, is an error`, async () => {
-    await using fake = await startFakeRedis(() => answer);
+    await using fake = await startFakeRedis(() => reply);
     for (const { open } of clients) {
       await using it = await open(fake.url);
       for (const throwOnFail of [true, false]) {
@@ -76,7 +76,7 @@ for (
 }
 
 for (
-  const [what, answer] of [
+  const [what, reply] of [
     ["QUEUED, as in a transaction of somebody else's", "+QUEUED"],
     ["another number", ":7"],
     ["an empty text", "$0\r\n"],
@@ -89,7 +89,7 @@ for (
     // A function has to prove that it honours NX, on a key of its own.
     let trial: string | undefined;
     await using fake = await startFakeRedis(([command, key]) => {
-      if (command.toUpperCase() !== "SET") return answer;
+      if (command.toUpperCase() !== "SET") return reply;
       const isFirst = key.startsWith("first:") && key !== trial;
       if (isFirst) trial = key;
       return key === free || isFirst ? "+OK" : "$-1";
@@ -101,7 +101,7 @@ for (
       const on = it.client;
       const held = await acquireLock(on, free, { ttl: 2 });
       const key = newKey();
-      const doings = {
+      const operations = {
         extend: () => held.extend(),
         lengthen: () => held.extend(20),
         release: () => held.release(),
@@ -112,9 +112,9 @@ for (
         force: () => forceRelease(on, key),
         inspect: () => inspectLock(on, key),
       };
-      for (const [doing, does] of Object.entries(doings)) {
-        const error = await caught(does);
-        assertInstanceOf(error, LockBackendError, `${name}: ${doing}`);
+      for (const [action, operation] of Object.entries(operations)) {
+        const error = await caught(operation);
+        assertInstanceOf(error, LockBackendError, `${name}: ${action}`);
         assertEquals(error.reply, undefined);
         assertNoSecrets(error);
       }

@@ -197,7 +197,7 @@ test("every call fails once the client's signal has aborted", async () => {
         : upstash(settings);
       const lock = await acquireLock(on, "aborted", { ttl: 20 });
       end.abort(reason);
-      const doings = [
+      const operations = [
         () => lock.extend(),
         () => lock.release(),
         () => acquireLock(on, "another"),
@@ -206,8 +206,8 @@ test("every call fails once the client's signal has aborted", async () => {
         () => acquireLock(on, "another", { fencing: true }),
         () => inspectLock(on, "aborted"),
       ];
-      for (const does of doings) {
-        const error = await assertRejects(does, LockBackendError);
+      for (const operation of operations) {
+        const error = await assertRejects(operation, LockBackendError);
         assert(/\(AbortError\)/.test(error.message), error.message);
       }
       assertEquals(lock.signal.aborted, false);
@@ -233,8 +233,8 @@ test("a release whose reply is lost is not reported as a loss", async () => {
     lost = undefined;
     throw new TypeError("fetch failed");
   };
-  const told: string[] = [];
-  const onEvent = ({ type }: { type: string }) => void told.push(type);
+  const events: string[] = [];
+  const onEvent = ({ type }: { type: string }) => void events.push(type);
   const client = new UpstashRedis({ url: http.url, token: http.token });
   const on = redis(client, { onEvent });
   try {
@@ -245,12 +245,12 @@ test("a release whose reply is lost is not reported as a loss", async () => {
     });
     assertEquals(await work, "done");
     assertEquals(lost, undefined);
-    assertEquals(told.filter((type) => type === "lost"), []);
+    assertEquals(events.filter((type) => type === "lost"), []);
     // One that was deleted is still reported.
     const lock = await acquireLock(on, "k");
     await server.command("DEL", "k");
     assertEquals(await lock.release(), false);
-    assertEquals(told.slice(-2), ["acquired", "lost"]);
+    assertEquals(events.slice(-2), ["acquired", "lost"]);
     const before = requests;
     await new Promise((resolve) => setTimeout(resolve, 1_200));
     assertEquals(requests - before, 0);
@@ -266,22 +266,22 @@ async function startTampering() {
   const { url, token } = closing.use(await startUpstash(server.url));
   const { fetch } = globalThis;
   const closed = new AbortController();
-  type Course = (send: () => Promise<Response>) => Promise<Response>;
-  let next: { text: string; course: Course } | undefined;
+  type Interceptor = (send: () => Promise<Response>) => Promise<Response>;
+  let next: { text: string; interceptor: Interceptor } | undefined;
   globalThis.fetch = (url, init) => {
     const send = () => fetch(url, init);
     if (!next || !String(init?.body).includes(next.text)) return send();
-    const { course } = next;
+    const { interceptor } = next;
     next = undefined;
-    return course(send);
+    return interceptor(send);
   };
   return {
     server,
     open: () => new UpstashRedis({ url, token, signal: closed.signal }),
     /** Resolves when the request has come. */
-    divert: (text: string, course: Course) =>
+    divert: (text: string, interceptor: Interceptor) =>
       new Promise<void>((done) => {
-        next = { text, course: (send) => (done(), course(send)) };
+        next = { text, interceptor: (send) => (done(), interceptor(send)) };
       }),
     async [Symbol.asyncDispose]() {
       closed.abort();
@@ -307,12 +307,15 @@ test("a slow poll does not leave a lock with a custom uuid without a holder", as
   const acquired = lock.acquire({ uuid: "mine" });
   await until("it waits", () => http.server.command("EXISTS", "{named}:line"));
   const [released, release] = gate();
-  let answered!: Promise<Response>;
-  await http.divert("{named}:fence", (send) => answered = released.then(send));
+  let delayedResponse!: Promise<Response>;
+  await http.divert(
+    "{named}:fence",
+    (send) => delayedResponse = released.then(send),
+  );
   await holder.release();
   assert(await acquired && await lock.release());
   release();
-  await answered;
+  await delayedResponse;
   await until(
     "it is free",
     async () => await http.server.command("EXISTS", "named") === 0,
@@ -325,7 +328,9 @@ for (const fault of ["is overtaken", "is sent again"]) {
     const ran: string[] = [];
     const open = () =>
       new Debounce({
-        ...{ id: "save", redis: http.open(), wait: 500 },
+        id: "save",
+        redis: http.open(),
+        wait: 500,
         callback: (text: string) => void ran.push(text),
       });
     const here = open();
@@ -356,13 +361,15 @@ test("a call of Debounce that gets no reply does not delay the next", async () =
   await using http = await startTampering();
   const ran: string[] = [];
   const save = new Debounce({
-    ...{ id: "save", redis: http.open(), wait: 10 },
+    id: "save",
+    redis: http.open(),
+    wait: 10,
     callback: (text: string) => void ran.push(text),
   });
   const [hasRun, run] = gate();
-  const isUnderWay = http.divert("{save}:burst", (send) => hasRun.then(send));
+  const intercepted = http.divert("{save}:burst", (send) => hasRun.then(send));
   const older = save.call("older");
-  await isUnderWay;
+  await intercepted;
   await save.call("last");
   run();
   await older;

@@ -43,7 +43,9 @@ test.sideBySide(
       const ran: number[] = [];
       const [one, two] = [here, there].map(({ client }) =>
         new Debounce({
-          ...{ id, redis: client, wait: 3_000 },
+          id,
+          redis: client,
+          wait: 3_000,
           callback: (nth: number) => void ran.push(nth),
         })
       );

@@ -49,14 +49,14 @@ after(async () => {
 class Former {
   /** By what servers know it, and what they have told it. */
   readonly inbox = "f39c4d5db88d1635";
-  readonly told: string[] = [];
+  readonly messages: string[] = [];
   readonly #at: RedisServer;
   readonly #subscriber: Redis;
 
   constructor(at = server) {
     this.#at = at;
     this.#subscriber = new Redis(at.url);
-    this.#subscriber.on("message", (_, message) => this.told.push(message));
+    this.#subscriber.on("message", (_, message) => this.messages.push(message));
   }
 
   subscribe(): Promise<unknown> {
@@ -67,13 +67,13 @@ class Former {
   async enqueue(key: string, member: string): Promise<string[]> {
     const keys = [key, `{${key}}:line`, `{${key}}:fence`];
     const args = [...keys, "", "", member, ""];
-    const [answer] = await this.#at.command(
+    const [reply] = await this.#at.command(
       "EVAL",
       ENQUEUE,
       3,
       ...args,
     ) as string[];
-    return answer.split(" ");
+    return reply.split(" ");
   }
 
   /** Releases the lock to the next: the answer in its fields. */
@@ -135,9 +135,9 @@ test("several locks of version 0.1 under one owner can be resumed", async () => 
   for (const key of ["order:1", "order:2"]) {
     await server.command("SET", key, owner, "PX", 20_000);
   }
-  const terms = `"owner":"${owner}","ttl":20,"autoExtend":false`;
+  const fields = `"owner":"${owner}","ttl":20,"autoExtend":false`;
   const json =
-    `{"key":"order:1",${terms},"others":[{"key":"order:2",${terms}}]}`;
+    `{"key":"order:1",${fields},"others":[{"key":"order:2",${fields}}]}`;
   const lock = await DistributedLock.resume(client, json);
   assert(await lock.release());
   assertEquals(await server.command("EXISTS", "order:1", "order:2"), 0);
@@ -163,12 +163,12 @@ for (
           `${String(nth).repeat(32)}@${former.inbox}${tail}`
         );
         const first = await acquireLock(client, key, options);
-        const answer = await former.enqueue(
+        const reply = await former.enqueue(
           key,
           `20000 ${tokens} ${owners[0]}`,
         );
         // Taken, by one who will notify it, and it is the first who waits.
-        assertEquals([answer[0], answer[5], answer[6]], ["0", "1", "0"]);
+        assertEquals([reply[0], reply[5], reply[6]], ["0", "1", "0"]);
         const waiting = acquireLock(client, key, { ...PATIENT, ...options });
         await queued(key, 2);
         const last = await former.enqueue(key, `20000 ${tokens} ${owners[1]}`);
@@ -176,8 +176,8 @@ for (
 
         // To version 0.1.
         assert(await first.release());
-        await until("it is notified", () => former.told.length > 0);
-        const [message] = former.told.splice(0);
+        await until("it is notified", () => former.messages.length > 0);
+        const [message] = former.messages.splice(0);
         const token = tokens === 0 ? "-" : "(\\d{16})";
         const pattern = `^turn 20000 \\d{10} \\d{1,6} ${token} ${owners[0]}$`;
         assertMatch(message, new RegExp(pattern));
@@ -196,8 +196,8 @@ for (
           assert(lock.fencingToken! >= Number(again[4]) + tokens);
         }
         assert(await lock.release());
-        await until("the last is notified", () => former.told.length > 0);
-        assertStringIncludes(former.told[0], owners[1]);
+        await until("the last is notified", () => former.messages.length > 0);
+        assertStringIncludes(former.messages[0], owners[1]);
         assertEquals((await former.release(key, owners[1]))[0], "1");
         assertEquals(await server.command("EXISTS", key, `{${key}}:line`), 0);
       }),
@@ -215,8 +215,8 @@ test(
       await queued("forced", 1);
       assert(await forceRelease(client, "forced"));
       const lock = await waiting;
-      await until("it is told", () => former.told.length > 0);
-      assertEquals(former.told, [`end ${owner}`]);
+      await until("it is told", () => former.messages.length > 0);
+      assertEquals(former.messages, [`end ${owner}`]);
       // The other way round.
       const [, inbox] = lock.owner.split("@");
       const lost = new Promise<void>((resolve) =>
@@ -339,9 +339,9 @@ test(
     }
     const lock = await waiting;
     assert(await lock.release());
-    for (const [i, { told }] of formers.entries()) {
-      await until("it is told", () => told.length > 0);
-      assertEquals(told, ["free 0"]);
+    for (const [i, { messages }] of formers.entries()) {
+      await until("it is told", () => messages.length > 0);
+      assertEquals(messages, ["free 0"]);
       const reserved = `${watching} ${formers[0].inbox} 0`;
       const owner = await servers[i].command("GET", key);
       // It is reserved for a fifth of a second.

@@ -88,7 +88,7 @@ function open() {
 const lengthOf = ({ duration: [s, ns] }: ReadableSpan) => s * 1e3 + ns / 1e6;
 
 /** A backend out of reach, but for acquiring. */
-function unanswered(on: Backend): void {
+function makeUnresponsive(on: Backend): void {
   const fail = () => Promise.reject(new LockBackendError(KEY, "no answer"));
   Object.assign(on, { extend: fail, release: fail });
 }
@@ -175,7 +175,7 @@ test("otel: what fails is an exception of the span, and counted", async () => {
   const clock = new FakeClock();
   const on = memory({ clock, onEvent: seen.onEvent });
   const lock = await acquireLock(on, KEY, { ttl: 10 });
-  unanswered(on);
+  makeUnresponsive(on);
   await lock.extend().catch(() => {});
   await clock.advance(1_000);
   await lock.release().catch(() => {});
@@ -211,7 +211,7 @@ test("otel: each holder has a span of its own, which begins after its wait", asy
   const clock = new FakeClock();
   const on = memory({ clock, onEvent: seen.onEvent });
   const { now } = Date;
-  const begunAt = clock.wall();
+  const startedAt = clock.wall();
   Date.now = () => clock.wall();
   try {
     const holds = [];
@@ -228,7 +228,7 @@ test("otel: each holder has a span of its own, which begins after its wait", asy
   }
   const spans = (await seen.spans()).map((span) => [
     span.attributes["lock.label"],
-    span.startTime[0] * 1_000 - begunAt,
+    span.startTime[0] * 1_000 - startedAt,
     lengthOf(span),
   ]);
   assertEquals(spans, [["b", 1_000, 2_000], ["c", 3_000, 1_000], [
@@ -244,9 +244,9 @@ test("otel: holders on a distant server are told apart", async () => {
   const on = memory({ clock, onEvent: seen.onEvent });
   const attempt = on.tryAcquireShared!.bind(on);
   on.tryAcquireShared = async (claim, isFenced) => {
-    const answer = await attempt(claim, isFenced);
+    const reply = await attempt(claim, isFenced);
     await pause(clock, 60);
-    return answer;
+    return reply;
   };
   const { now } = Date;
   Date.now = () => clock.wall();

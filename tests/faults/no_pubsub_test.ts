@@ -153,19 +153,19 @@ concurrently(({ test, queueTest }) => {
 
   test("the first waiter polls less often the longer it waits", async () => {
     await using own = await startRedis();
-    let asked = 0;
+    let polls = 0;
     const send: CommandFunction = (args) => {
-      asked++;
+      polls++;
       return own.command(...args);
     };
     const holder = await acquireLock(send, "held");
     const next = acquireLock(send, "held", { waitMs: 25_000 });
-    await until("it stands there", () => asked > 12);
-    const before = asked;
-    const begunAt = performance.now();
-    await until("it goes on", () => asked - before >= 10);
+    await until("it stands there", () => polls > 12);
+    const before = polls;
+    const startedAt = performance.now();
+    await until("it goes on", () => polls - before >= 10);
     // Of 120 ms each, give or take a half; it was asked every 25 ms at first.
-    const tookMs = performance.now() - begunAt;
+    const tookMs = performance.now() - startedAt;
     assert(tookMs > 10 * 50, `10 times in ${tookMs} ms`);
     assertEquals(await holder.release(), true);
     assertEquals(await (await next).release(), true);

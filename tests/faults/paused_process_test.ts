@@ -23,7 +23,7 @@ import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { spawnSleeper } from "../support/sleeper_process.ts";
 
 /** Every way to look at a lock; after a stall any of them may be the first. */
-const LOOKS = [
+const CHECKS = [
   ...["isAcquired", "remainingMs", "assertHeld"],
   ...["aborted", "reason", "throwIfAborted"],
 ];
@@ -42,10 +42,10 @@ async function acquireSoon(on: LockTarget, key: string) {
 async function endsAlone(
   server: RedisServer,
   sleeper: Script,
-  look: string,
+  check: string,
   next: DistributedLock,
 ) {
-  const { name, reason } = await sleeper.next(`ended, ${look}`);
+  const { name, reason } = await sleeper.next(`ended, ${check}`);
   assertEquals([name, reason], ["LockLostError", "expired"]);
   assertEquals(await sleeper.exited, { code: 0, signal: null });
   assertEquals(sleeper.stderr, "", "nothing is printed");
@@ -65,22 +65,22 @@ concurrently(({ test, queueTest }) => {
         await using opened = await kind.open(server.url);
         const key = `stall:${kind.name}:stopped`;
         await using sleeper = spawnSleeper(
-          ...["watch", kind, server, key, 12, ...LOOKS] as const,
+          ...["watch", kind, server, key, 12, ...CHECKS] as const,
         );
-        for (const look of LOOKS) await sleeper.next(`held, ${look}`);
+        for (const check of CHECKS) await sleeper.next(`held, ${check}`);
         sleeper.kill("SIGSTOP");
-        const all = await Promise.all(LOOKS.map(async (look) => {
-          const next = await acquireSoon(opened.client, `${key}:${look}`);
-          return { look, next, acquiredAt: Date.now() };
+        const all = await Promise.all(CHECKS.map(async (check) => {
+          const next = await acquireSoon(opened.client, `${key}:${check}`);
+          return { check, next, acquiredAt: Date.now() };
         }));
         sleeper.kill("SIGCONT");
-        for (const { look, next, acquiredAt } of all) {
+        for (const { check, next, acquiredAt } of all) {
           const { lastHeld, stillHeld, reason } = await sleeper.next(
-            `lost, ${look}`,
+            `lost, ${check}`,
           );
-          assert(Number(lastHeld) <= acquiredAt, `two holders, by ${look}`);
+          assert(Number(lastHeld) <= acquiredAt, `two holders, by ${check}`);
           assertEquals([stillHeld, reason], [[], "expired"]);
-          await endsAlone(server, sleeper, look, next);
+          await endsAlone(server, sleeper, check, next);
         }
       },
     );
@@ -88,16 +88,23 @@ concurrently(({ test, queueTest }) => {
     test(`${kind.name}: a holder whose event loop was blocked finds its lock lost`, async () => {
       await using server = await startRedis();
       await using opened = await kind.open(server.url);
-      await Promise.all(["isAcquired", "aborted"].map(async (look) => {
+      await Promise.all(["isAcquired", "aborted"].map(async (check) => {
         const key = `stall:${kind.name}:blocked`;
-        await using sleeper = spawnSleeper("block", kind, server, key, 3, look);
+        await using sleeper = spawnSleeper(
+          "block",
+          kind,
+          server,
+          key,
+          3,
+          check,
+        );
         const { isAcquired } = await sleeper.next("blocked");
         assertEquals(isAcquired, true, "it was not renewed");
-        const next = await acquireSoon(opened.client, `${key}:${look}`);
+        const next = await acquireSoon(opened.client, `${key}:${check}`);
         sleeper.send("go on");
-        const { stillHeld, reason } = await sleeper.next(`lost, ${look}`);
+        const { stillHeld, reason } = await sleeper.next(`lost, ${check}`);
         assertEquals([stillHeld, reason], [[], "expired"]);
-        await endsAlone(server, sleeper, look, next);
+        await endsAlone(server, sleeper, check, next);
       }));
     });
   }

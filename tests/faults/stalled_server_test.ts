@@ -45,18 +45,18 @@ concurrently(({ test }) => {
 
     test(`${kind.name}: a holder reports the loss before a frozen server would expire its lock`, async () => {
       await using frozen = await startRedis();
-      const look = "isAcquired";
-      const key = `frozen:${look}`;
+      const check = "isAcquired";
+      const key = `frozen:${check}`;
       await using sleeper = spawnSleeper(
-        ...["keep", kind, frozen, "frozen", 4, look] as const,
+        ...["keep", kind, frozen, "frozen", 4, check] as const,
       );
-      await sleeper.next(`held, ${look}`);
+      await sleeper.next(`held, ${check}`);
       const leftMs = await renewed(frozen, key, 4);
       // When the server would have let the next one in.
       const expiresAt = Date.now() + leftMs;
       frozen.freeze();
       const { lastHeld, stillHeld, reason } = await sleeper.next(
-        `lost, ${look}`,
+        `lost, ${check}`,
       );
       assertEquals([stillHeld, reason], [[], "unreachable"]);
       assert(Number(lastHeld) < expiresAt, "the server was first");

@@ -38,7 +38,7 @@ function shows(tab: Tab, text: string): Promise<void> {
 /** A page of its own server, with a lock that somebody waits for. */
 class World implements AsyncDisposable {
   readonly on: Backend = memory();
-  readonly questions: string[] = [];
+  readonly requests: string[] = [];
   lock!: DistributedLock;
   next!: Promise<DistributedLock>;
   tab!: Tab;
@@ -48,7 +48,7 @@ class World implements AsyncDisposable {
 
   static async open(
     options: LockPageOptions = {},
-    look?: TabOptions,
+    tabOptions?: TabOptions,
     login = "",
   ): Promise<World> {
     const world = new World();
@@ -59,12 +59,12 @@ class World implements AsyncDisposable {
     const page = lockPage(aged(on), options);
     world.#server = await servePage((request) => {
       const { searchParams } = new URL(request.url);
-      world.questions.push(searchParams.get("part") ?? "");
+      world.requests.push(searchParams.get("part") ?? "");
       const response = world.intercept?.();
       return response ? Promise.resolve(response) : page(request);
     });
     const url = world.#server.url.replace("//", `//${login}`);
-    world.tab = await browser.open(url, look);
+    world.tab = await browser.open(url, tabOptions);
     await world.shows("1 waiter for lock:booking:17");
     return world;
   }
@@ -136,8 +136,8 @@ test("with the keyboard alone", async () => {
   await tab.press("Enter");
   await world.shows("Held by");
   // The next answer of the server does not take the focus away.
-  const count = world.questions.length;
-  await until("it asks again", () => world.questions.length > count + 1);
+  const count = world.requests.length;
+  await until("it asks again", () => world.requests.length > count + 1);
   assertEquals(await focused(), KEY);
   await tab.press("Tab");
   assertEquals(await focused(), "Release …");
@@ -154,17 +154,19 @@ test("a screen reader says first what the problem is, and what a release does", 
   await using world = await World.open({ canRelease: () => true });
   const { tab } = world;
   const heading = `1 waiter for ${KEY}`;
-  const said = (await tab.readAloud()).filter((it) => !/^StaticText/.test(it));
-  assertEquals(said, [
+  const announced = (await tab.readAloud()).filter((it) =>
+    !/^StaticText/.test(it)
+  );
+  assertEquals(announced, [
     ...["RootWebArea 1 waiter – Locks", `heading ${heading}`],
     `button Release the lock … ${heading}`,
     "searchbox Search keys, holders and waiters",
     `button ${KEY}`,
   ]);
   await tab.click("#free");
-  const asked = await tab.readAloud();
+  const withDialog = await tab.readAloud();
   assertEquals(
-    asked.find((it) => it.startsWith("alertdialog")),
+    withDialog.find((it) => it.startsWith("alertdialog")),
     `alertdialog Release ${KEY}? The next waiter, next, will acquire the lock ` +
       `immediately. Releasing the lock does not stop ${LABEL}, which may take ` +
       "a while to notice and can keep writing at the same time as the next " +
@@ -297,7 +299,7 @@ test("a hidden tab asks nothing", async () => {
   await world.tab.hide();
   const hidden = () => world.tab.read("document.hidden");
   await until("it is hidden", hidden);
-  const count = world.questions.length;
+  const count = world.requests.length;
   await new Promise((done) => setTimeout(done, 3_000));
-  assertEquals(world.questions.length, count);
+  assertEquals(world.requests.length, count);
 });

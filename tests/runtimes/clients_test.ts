@@ -65,7 +65,7 @@ interface Kind {
   readonly isCalled: boolean;
   open(): Promise<OpenClient>;
   /** Asks the server that has `key`, on a connection of the test's. */
-  ask(key: string, ...command: (string | number)[]): Promise<unknown>;
+  send(key: string, ...command: (string | number)[]): Promise<unknown>;
 }
 
 /** Older versions are tested under Node: they depend on it as the latest ones do. */
@@ -78,19 +78,19 @@ const kinds: readonly Kind[] = [
     name,
     isCalled,
     open: () => open(server.url),
-    ask: (_, ...command) => server.command(...command),
+    send: (_, ...command) => server.command(...command),
   })),
   ...allClusterClients.map(({ name, isCalled, open }): Kind => ({
     name,
     isCalled,
     open: () => open(cluster.urls),
-    ask: (...command) => cluster.commandFor(...command),
+    send: (...command) => cluster.commandFor(...command),
   })),
   ...allSentinelClients.map(({ name, open }): Kind => ({
     name,
     isCalled: true,
     open: () => open(group),
-    ask: (_, ...command) => group.primary.command(...command),
+    send: (_, ...command) => group.primary.command(...command),
   })),
 ];
 
@@ -123,7 +123,7 @@ test("redis sentinel: the first lock of a new client is released once", async ()
   client.destroy();
 });
 
-for (const { name, isCalled, open, ask } of kinds) {
+for (const { name, isCalled, open, send } of kinds) {
   /** Two clients, as two processes have them: for all tests, as some are slow to make. */
   let both: Promise<LockTarget[]> | undefined;
   const openBoth = async () => {
@@ -142,7 +142,7 @@ for (const { name, isCalled, open, ask } of kinds) {
       await fn(here, there, key);
       await until(
         "nothing is left",
-        async () => await ask(key, "EXISTS", key, `{${key}}:line`) === 0,
+        async () => await send(key, "EXISTS", key, `{${key}}:line`) === 0,
       );
     }, LISTENS_ON);
 
@@ -153,10 +153,10 @@ for (const { name, isCalled, open, ask } of kinds) {
   ) => {
     const label = "Grüße: 你好 7";
     const lock = await acquireLock(here, key, { fencing: true, label });
-    assertEquals(await ask(key, "GET", key), lock.owner);
+    assertEquals(await send(key, "GET", key), lock.owner);
     assertEquals(await acquireLock(there, key, { throwOnFail: false }), null);
     await lock.extend(90);
-    assert(Number(await ask(key, "PTTL", key)) > 60_000);
+    assert(Number(await send(key, "PTTL", key)) > 60_000);
     const info = await inspectLock(there, key);
     assertEquals(
       [info.held, info.label, info.fencingToken],
@@ -176,22 +176,22 @@ for (const { name, isCalled, open, ask } of kinds) {
       ]
     ) {
       const lock = await acquireLock(here, key);
-      await ask(key, ...command);
+      await send(key, ...command);
       const loss = await assertRejects(() => lock.extend(), LockLostError);
       assertEquals(loss.reason, reason);
       assertEquals(await lock.release(), false);
-      await ask(key, "DEL", key);
+      await send(key, "DEL", key);
     }
   });
 
   does("an error of the server is told by its word", async (here, _, key) => {
-    await ask(key, "RPUSH", key, "a list");
+    await send(key, "RPUSH", key, "a list");
     const error = await assertRejects(
       () => acquireLock(here, key, { throwOnFail: false }),
       LockBackendError,
     );
     assertEquals(error.reply, "WRONGTYPE");
-    await ask(key, "DEL", key);
+    await send(key, "DEL", key);
   });
 
   does("several keys are taken all, or none", async (here, there, key) => {
@@ -245,14 +245,14 @@ for (const { name, isCalled, open, ask } of kinds) {
         }));
         await until(
           `${nth + 1} in line`,
-          async () => await ask(key, "ZCARD", `{${key}}:line`) === nth + 1,
+          async () => await send(key, "ZCARD", `{${key}}:line`) === nth + 1,
         );
       }
       assertEquals(await holder.release(), true);
       await Promise.all(all);
       assertEquals(order, [0, 1, 2]);
-      const isDeaf = events.some(({ type }) => type === "push-failed");
-      assertEquals(isDeaf, !isCalled);
+      const hasPushFailed = events.some(({ type }) => type === "push-failed");
+      assertEquals(hasPushFailed, !isCalled);
     },
   );
 }
@@ -376,13 +376,13 @@ for (
     const key = `closed: ${name}`;
     const holder = await acquireLock(other.client, key);
     const waiting = acquireLock(it.client, key, { waitMs: Infinity });
-    const told = assertRejects(() => waiting, LockBackendError);
+    const rejected = assertRejects(() => waiting, LockBackendError);
     await until(
       "it is in line",
       async () => await server.command("ZCARD", `{${key}}:line`) === 1,
     );
     await it.close();
-    await told;
+    await rejected;
     await assertRejects(
       () => acquireLock(it.client, key),
       LockBackendError,

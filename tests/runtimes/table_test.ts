@@ -36,12 +36,12 @@ test("docs/clients.md has a line for each client, and it is true", () => {
   const [head, , ...rows] = (page.match(/^\|.*\|$/gm) ?? [])
     .map((line) => line.split("|").slice(1, -1).map((cell) => cell.trim()));
   const column = head.findIndex((name) => name.toLowerCase() === runtime);
-  const told = rows.filter((row) => row[column] === "yes")
+  const documented = rows.filter((row) => row[column] === "yes")
     .map(([title, _deno, _bun, _node, ...rest]) => [title, ...rest]);
 
   const lostReply = (resends: unknown) =>
     resends ? "sent again, found" : "cleaned up";
-  const shown = [
+  const actual = [
     ...allClients.map((kind) => ({ ...kind, end: lostReply(kind.resends) })),
     ...allClusterClients.map((kind) => ({ ...kind, end: "–" })),
   ].map(({ name, isCalled, end }) => [
@@ -49,5 +49,5 @@ test("docs/clients.md has a line for each client, and it is true", () => {
     isCalled ? "notified" : "poll",
     end,
   ]);
-  assertEquals(told.sort(), shown.sort());
+  assertEquals(documented.sort(), actual.sort());
 });

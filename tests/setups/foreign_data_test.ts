@@ -64,15 +64,18 @@ concurrently(({ test, queueTest }) => {
       await server.command("SET", key, "another library's", "PX", 60_000);
       const next = startWaiting(on, key);
       await untilQueued(server, key, 1);
-      const asked = async () =>
+      const countScriptCalls = async () =>
         Number(
           /cmdstat_evalsha:calls=(\d+)/.exec(
             String(await server.command("INFO", "commandstats")),
           )?.[1] ?? 0,
         );
-      const before = await asked();
+      const before = await countScriptCalls();
       // Behind a holder of this library, the waiter would poll once at most.
-      await until("it is asked for", async () => await asked() > before + 4);
+      await until(
+        "it is asked for",
+        async () => await countScriptCalls() > before + 4,
+      );
       await server.command("DEL", key);
       const lock = await served(next);
       assert(await lock.release());
@@ -88,19 +91,19 @@ concurrently(({ test, queueTest }) => {
         scene.open(),
         scene.open(),
       ]);
-      const [spoilt, sound] = ["spoilt", "sound"].map((it) => `${it}:${key}`);
+      const [corrupt, intact] = ["spoilt", "sound"].map((it) => `${it}:${key}`);
       for (const fencing of [false, true]) {
         const all = await Promise.all(
-          [spoilt, sound].map((it) => acquireLock(here, it)),
+          [corrupt, intact].map((it) => acquireLock(here, it)),
         );
-        const waiting = [spoilt, sound].map((it) =>
+        const waiting = [corrupt, intact].map((it) =>
           startWaiting(there, it, { fencing })
         );
-        for (const it of [spoilt, sound]) await untilQueued(server, it, 1);
-        const beside = `{${spoilt}}:${fencing ? "fence" : "line"}`;
+        for (const it of [corrupt, intact]) await untilQueued(server, it, 1);
+        const beside = `{${corrupt}}:${fencing ? "fence" : "line"}`;
         await server.command("DEL", beside);
         await server.command("LPUSH", beside, "foreign");
-        if (fencing) await server.command("DEL", spoilt);
+        if (fencing) await server.command("DEL", corrupt);
         // After it resubscribes, the client polls for all keys in one command.
         await server.command("CLIENT", "KILL", "TYPE", "pubsub");
         const error = await waiting[0].catch((error) => error);

@@ -19,10 +19,10 @@ after(() => server.stop());
 
 /** Runs `fn` while everybody lacks these rights. */
 async function without(
-  rights: readonly string[],
+  permissions: readonly string[],
   fn: () => Promise<void>,
 ): Promise<void> {
-  await server.command("ACL", "SETUSER", "default", ...rights);
+  await server.command("ACL", "SETUSER", "default", ...permissions);
   try {
     await fn();
   } finally {
@@ -42,14 +42,14 @@ for (const { name, open } of clients) {
     ["-del", "DEL in scripts, which locks need"],
     ["-get", "GET in scripts, which locks need"],
   ] as const;
-  for (const [right, what] of lacking) {
-    test(`${name}: a user with ${right} is told so, and granted nothing`, async () => {
+  for (const [permission, what] of lacking) {
+    test(`${name}: a user with ${permission} is told so, and granted nothing`, async () => {
       await server.command("SCRIPT", "FLUSH");
       await using it = await open(server.url);
       const key = `rights:${name}`;
       const taken = `${key}:taken`;
       await server.command("SET", taken, "somebody", "PX", 60_000);
-      await without([right], async () => {
+      await without([permission], async () => {
         await assertRejects(
           () => acquireLock(it.client, taken),
           LockBackendError,
@@ -81,8 +81,8 @@ for (const { name, open } of clients) {
   test(`${name}: without TIME in scripts there are plain locks, and no others`, async () => {
     await using it = await open(server.url);
     const key = `time:${name}`;
-    const rights = ["-time"];
-    await without(rights, async () => {
+    const permissions = ["-time"];
+    await without(permissions, async () => {
       for (const options of [{ waitMs: 1_000 }, { fencing: true }]) {
         await assertRejects(
           () => acquireLock(it.client, key, options),
@@ -98,7 +98,7 @@ for (const { name, open } of clients) {
     const lock = await acquireLock(it.client, key);
     // Somebody who may ask for the time waits for one who may not.
     await server.command("ZADD", `{${key}}:line`, 1, "5000 0 somebody");
-    await without(rights, async () => {
+    await without(permissions, async () => {
       assertEquals(await lock.release(), true);
     });
     await server.command("DEL", `{${key}}:line`);
@@ -202,8 +202,8 @@ test("the check of permissions changes no key, also where the lock is held", asy
 
 /** A client of a user of its own, whose rights `revoke` takes away. */
 async function ownUser(name: string) {
-  const set = (...rights: string[]) =>
-    server.command("ACL", "SETUSER", name, ...rights);
+  const set = (...permissions: string[]) =>
+    server.command("ACL", "SETUSER", name, ...permissions);
   await set("on", ">secret", "allkeys", "allchannels", "+@all");
   const it = await clients[0].open(
     server.url.replace("//", `//${name}:secret@`),
@@ -217,9 +217,9 @@ const halfway = [
   ["-zadd", { permits: 2 }, 2],
   ["-pexpireat", { permits: 2 }, 2],
 ] as const;
-for (const [nth, [right, options, count]] of halfway.entries()) {
+for (const [nth, [permission, options, count]] of halfway.entries()) {
   test(
-    `a release that stops at ${right} grants nothing, and loses nothing: ${
+    `a release that stops at ${permission} grants nothing, and loses nothing: ${
       JSON.stringify(options)
     }`,
     async () => {
@@ -241,18 +241,18 @@ for (const [nth, [right, options, count]] of halfway.entries()) {
           "they wait",
           async () => (await inspectLock(others.client, key)).waiting === count,
         );
-        await revoke(right);
+        await revoke(permission);
         await server.command("CONFIG", "RESETSTAT");
         return { all };
       });
-      const told = /cmdstat_publish:calls=[1-9]/.test(
+      const hasPublished = /cmdstat_publish:calls=[1-9]/.test(
         String(await server.command("INFO", "commandstats")),
       );
       const locks = await Promise.all(waiting.all);
       for (const lock of locks) {
         assertEquals(await lock.release(), true);
       }
-      assertEquals(told, false);
+      assertEquals(hasPublished, false);
     },
     { allowTimers: "who waited listens on for a second" },
   );

@@ -9,7 +9,7 @@ import { compare } from "./comparison/compare.ts";
 import { withSection } from "./comparison/document.ts";
 import { compared, libraryNamed } from "./comparison/libraries/all.ts";
 import { scenarios } from "./comparison/scenarios/all.ts";
-import { judge, readHistory } from "./soak/history.ts";
+import { checkHistory, readHistory } from "./soak/history.ts";
 import { sites, soak } from "./soak/soak.ts";
 import { section, summary } from "./comparison/table.ts";
 import { describe, failureOf } from "./comparison/verdict.ts";
@@ -44,15 +44,15 @@ for (const signal of ["SIGINT", "SIGTERM"]) {
 }
 
 const isFine = options.judge !== undefined
-  ? judgeAgain(options.judge)
+  ? checkSavedHistory(options.judge)
   : options.seconds === undefined
   ? await compareAll()
   : await soak(siteIn(options.on), numberIn("seconds") ?? 0, numberIn("seed"));
 process.exit(isFine ? 0 : 1);
 
 /** Prints the violations in a history; gives whether there are none. */
-function judgeAgain(file: string): boolean {
-  const found = judge(readHistory(file));
+function checkSavedHistory(file: string): boolean {
+  const found = checkHistory(readHistory(file));
   console.log(found.join("\n") || "no violation");
   return found.length === 0;
 }

@@ -33,9 +33,9 @@ for (const { name, open } of clients) {
     quitter.abort(new Error("SIGTERM"));
     await assertRejects(() => waiting, Error, "SIGTERM");
     assertEquals(await count(), 0);
-    const hasty = { ttl: 60, waitMs: 50 };
+    const shortWait = { ttl: 60, waitMs: 50 };
     await assertRejects(
-      () => acquireLock(waiter.client, "k", hasty),
+      () => acquireLock(waiter.client, "k", shortWait),
       LockNotAcquiredError,
     );
     assertEquals(await count(), 0);

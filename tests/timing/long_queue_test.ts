@@ -82,7 +82,7 @@ function wait(on: LockTarget, key: string, options: LockOptions = {}) {
   return waiting;
 }
 
-const inLine = (key: string, count: number, at: RedisServer) =>
+const untilQueueHas = (key: string, count: number, at: RedisServer) =>
   until(
     `${count} in the queue`,
     async () =>
@@ -147,7 +147,7 @@ testEachClient(
     };
     const stop = new AbortController();
     const waiting = wait(other.client, "left", { signal: stop.signal });
-    await inLine("left", 1, own);
+    await untilQueueHas("left", 1, own);
     stop.abort(new Error("enough"));
     // Bun's has no such thing: there it is what is answered in its place.
     await (client.quit?.() ?? client.send("PING", []));
@@ -182,7 +182,7 @@ testEachClient(
         }
       })
     ).flat();
-    await inLine(key, 10, own);
+    await untilQueueHas(key, 10, own);
     let tried = 0;
     let slipped = 0;
     const trying = Promise.all(Array.from({ length: 4 }, async () => {
@@ -281,14 +281,14 @@ testEachClient(
     const waiting = await kind.open(own.url);
     const holder = await acquireLock(holding.client, "idle");
     const next = wait(waiting.client, "idle");
-    await inLine("idle", 1, own);
+    await untilQueueHas("idle", 1, own);
     await until("one listens", async () => await listening(own) === 1);
     await holder.release();
     await (await next).release();
     await until("it listens no more", async () => await listening(own) === 0);
     const again = await acquireLock(holding.client, "idle");
     const last = wait(waiting.client, "idle").catch((error) => error);
-    await inLine("idle", 1, own);
+    await untilQueueHas("idle", 1, own);
     await until("one listens", async () => await listening(own) === 1);
     await waiting.close();
     await until("it went with it", async () => await listening(own) === 0);
@@ -311,7 +311,7 @@ testEachClient(
         options,
       });
     }
-    await inLine("closing", 2, own);
+    await untilQueueHas("closing", 2, own);
     script.send({ do: "close" });
     await script.next("closed");
     assertEquals(await script.exited, { code: 0, signal: null });
@@ -328,7 +328,7 @@ for (const how of ["without waiting", "from the queue"]) {
       let holder = await acquireLock(other.client, "held", { ttl: 60 });
       if (how === "from the queue") {
         const next = wait(other.client, "held", { ttl: 60 });
-        await inLine("held", 1, own);
+        await untilQueueHas("held", 1, own);
         await holder.release();
         holder = await next;
         // It makes a full lease of the short one, and asks for no more.
@@ -341,14 +341,14 @@ for (const how of ["without waiting", "from the queue"]) {
             .then((lock) => lock.release()),
       );
       // Half of them share a place.
-      await inLine("held", 51, own);
+      await untilQueueHas("held", 51, own);
       // What comes in the first heartbeat is the end of standing in line.
       await new Promise((go) => setTimeout(go, 1_300));
       const before = await commands(own);
-      const begunAt = performance.now();
+      const startedAt = performance.now();
       await new Promise((go) => setTimeout(go, 4_000));
       const sent = await commands(own) - before;
-      const seconds = (performance.now() - begunAt) / 1_000;
+      const seconds = (performance.now() - startedAt) / 1_000;
       assert(sent >= 1, "nobody asks any more");
       assert(sent <= seconds + 1, `${sent} commands in ${seconds} s`);
       await holder.release();
@@ -370,7 +370,7 @@ testEachClient(
         { length: count },
         () => wait(on, key, { localTurns: 0 }).then((lock) => lock.release()),
       );
-      await inLine(key, count, own);
+      await untilQueueHas(key, count, own);
       await holder.release();
       await Promise.all(all);
       // The holder's own two, a subscription, and what is asked from time to time.
@@ -397,7 +397,7 @@ testEachClient(
       for (const script of scripts) {
         script.send({ do: "pass", count: 25, key, options });
       }
-      await inLine(key, 75, own);
+      await untilQueueHas(key, 75, own);
       const line = await own.command("ZRANGE", `{${key}}:line`, 0, -1);
       const inOrder = (line as string[]).map((member) => member.split(" ")[2]);
       await holder.release();
@@ -477,7 +477,7 @@ testEachClient(
         { length: count },
         (_, i) => wait(it.client, "k", { signal: end.signal, localTurns: i }),
       );
-      await inLine("k", count, own);
+      await untilQueueHas("k", count, own);
       end.abort();
       const ended = await Promise.allSettled(waiting);
       // As one ends a client that is still to send what it was told to.

@@ -51,11 +51,11 @@ for (const kind of runtimeClients) {
     const signals = locks.map(({ signal }) => signal);
 
     await server.command("CONFIG", "RESETSTAT");
-    const begunAt = performance.now();
+    const startedAt = performance.now();
     // More than a lease, so that all of them were renewed.
     await pause(4 * PERIOD_MS);
     const run = await scriptsRun();
-    const periods = (performance.now() - begunAt) / PERIOD_MS;
+    const periods = (performance.now() - startedAt) / PERIOD_MS;
     assert(run / periods <= MOST_PER_PERIOD, `${run} in ${periods} periods`);
 
     assertEquals(signals.filter(({ aborted }) => aborted).length, 0, "lost");

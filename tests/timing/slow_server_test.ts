@@ -175,11 +175,11 @@ for (const { name, open } of direct) {
       () => acquireLock(it.client, "taken"),
       LockNotAcquiredError,
     );
-    const asking = acquireLock(it.client, "taken", { ttl: 0.5 });
-    asking.catch(() => {});
+    const acquiring = acquireLock(it.client, "taken", { ttl: 0.5 });
+    acquiring.catch(() => {});
     await new Promise(setImmediate);
     stall(700);
-    await assertRejects(() => asking, LockNotAcquiredError);
+    await assertRejects(() => acquiring, LockNotAcquiredError);
   });
 }
 
@@ -189,7 +189,7 @@ test(
     await using server = await startRedis();
     const client = new Redis(server.url);
     const taken = await acquireLock(client, "busy:taken");
-    const hurry = { waitMs: 50, throwOnFail: false } as const;
+    const shortWait = { waitMs: 50, throwOnFail: false } as const;
     for (
       const [keys, isFree] of [
         ["busy:free", true],
@@ -198,10 +198,10 @@ test(
       ] as const
     ) {
       // Warm, so that what is asked for goes out before the stall.
-      const asking = acquireLock(client, keys, hurry);
+      const acquiring = acquireLock(client, keys, shortWait);
       await undefined;
       stall(400);
-      const lock = await asking;
+      const lock = await acquiring;
       assertEquals(lock !== null, isFree, String(keys));
       await lock?.release();
     }

@@ -213,17 +213,38 @@ function _misspelt(on: LockTarget) {
  * out may also be given as undefined, by whoever passes on what came to him.
  */
 function _leftOut(on: LockTarget, it: undefined) {
-  const patience = { retries: it, factor: it, minTimeout: it, maxTimeout: it };
+  const retryOptions = {
+    retries: it,
+    factor: it,
+    minTimeout: it,
+    maxTimeout: it,
+  };
   const mutex = { lockTimeout: it, automaticExtensionThreshold: it };
   const backend: Backend = {
     ...memory({ clock: it, onEvent: it }),
-    ...{ line: it, notices: it, bursts: it, clock: it, onEvent: it },
-    ...{ tryAcquireAll: it, confirm: it, watch: it, isClosed: it, scan: it },
+    line: it,
+    notices: it,
+    bursts: it,
+    clock: it,
+    onEvent: it,
+    tryAcquireAll: it,
+    confirm: it,
+    watch: it,
+    isClosed: it,
+    scan: it,
   };
   const options: LockOptions = {
-    ...{ ttl: it, signal: it, throwOnFail: it, errorMessage: it, label: it },
-    ...{ waitMs: it, autoExtend: it, maxHoldMs: it, fencing: it },
-    ...{ localTurns: it, replicas: it },
+    ttl: it,
+    signal: it,
+    throwOnFail: it,
+    errorMessage: it,
+    label: it,
+    waitMs: it,
+    autoExtend: it,
+    maxHoldMs: it,
+    fencing: it,
+    localTurns: it,
+    replicas: it,
   };
   return [
     acquireLock(on, "k", options),
@@ -236,12 +257,19 @@ function _leftOut(on: LockTarget, it: undefined) {
       .acquire({ lease: it, retry: { attempts: it, delay: it }, uuid: it }),
     new Debounce({ id: "k", redis: backend, wait: it, callback: () => {} }),
     new Redlock([backend], {
-      ...{ driftFactor: it, retryDelayMs: it, retryJitterMs: it },
-      ...{ maxRetryAttempts: it, automaticExtensionThreshold: it },
+      driftFactor: it,
+      retryDelayMs: it,
+      retryJitterMs: it,
+      maxRetryAttempts: it,
+      automaticExtensionThreshold: it,
     }).withLock("k", 5, () => {}, { extensionThresholdMs: it }),
     new RedisMutex({
-      ...{ client: "", lockPrefix: it, retryOptions: it, fifo: it, Redis: it },
+      client: "",
+      lockPrefix: it,
+      retryOptions: it,
+      fifo: it,
+      Redis: it,
       ...mutex,
-    }).withLock("k", () => {}, { ...mutex, retryOptions: patience }),
+    }).withLock("k", () => {}, { ...mutex, retryOptions }),
   ];
 }

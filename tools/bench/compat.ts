@@ -41,7 +41,8 @@ export async function compat(
       for (const [i, { name }] of subjects.entries()) {
         const { ratio, absolute } = durations[i];
         alone.push({
-          ...{ api, lock: name },
+          api,
+          lock: name,
           "relative to the original": i === 0 ? 1 : ratio,
           "µs": absolute.median,
         });

@@ -53,7 +53,10 @@ export async function contended(
       const isPeer = PEERS.includes(subject);
       try {
         const history = await runTurn(isPeer ? peers : queues, {
-          ...{ subject, waiters: WAITERS, holdMs, leadMs: 500 + cycleMs },
+          subject,
+          waiters: WAITERS,
+          holdMs,
+          leadMs: 500 + cycleMs,
           windowMs: isWarmUp && !quick ? WARM_UP_MS : windowMs,
           // A queue soon serves every waiter, but polling can take much longer.
           drainMs: isPeer ? 300 : 10_000,
@@ -99,14 +102,22 @@ async function idle(pool: WorkerPool): Promise<Report> {
     const [waiting, holding] = await Promise.all([
       pool.run(0, {
         ...job,
-        ...{ waiters: IDLE_WAITERS, holdMs: 0, isOnce: true },
-        ...{ startAt: startAt + 200, from: startAt + 700, to: stopAt - 50 },
+        waiters: IDLE_WAITERS,
+        holdMs: 0,
+        isOnce: true,
+        startAt: startAt + 200,
+        from: startAt + 700,
+        to: stopAt - 50,
       }),
       // The holder is a separate process, so that its commands are not counted.
       pool.run(1, {
         ...job,
-        ...{ waiters: 1, holdMs: IDLE_MS, isOnce: true },
-        ...{ startAt, from: startAt, to: stopAt },
+        waiters: 1,
+        holdMs: IDLE_MS,
+        isOnce: true,
+        startAt,
+        from: startAt,
+        to: stopAt,
       }),
     ]);
     const [holder, ...others] = readLogs([waiting, holding]);

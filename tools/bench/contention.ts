@@ -91,7 +91,11 @@ export async function runTurn(pool: WorkerPool, turn: Turn): Promise<History> {
     holdMs,
     isOnce: false,
     // The waiters continue briefly, so that the end of the window is like the rest of it.
-    ...{ startAt, from, to, stopAt: to + 20, drainMs },
+    startAt,
+    from,
+    to,
+    stopAt: to + 20,
+    drainMs,
   };
   let replies: Reply[];
   try {
@@ -106,7 +110,10 @@ export async function runTurn(pool: WorkerPool, turn: Turn): Promise<History> {
   // A waiter that is still polling would disturb the next subject.
   if (stillWaiting > 0) await pool.restart();
   return {
-    ...{ waiters, from, to, stillWaiting },
+    waiters,
+    from,
+    to,
+    stillWaiting,
     acquisitions: readLogs(replies, permits),
     commandsPerLock: total("commands") / total("acquisitions"),
   };

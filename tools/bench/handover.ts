@@ -39,7 +39,9 @@ export async function handover({ url, quick }: Settings): Promise<Report> {
   await using pool = await WorkerPool.create(url);
   const measure = async (subject: string, isWarmUp: boolean) => {
     const history = await runTurn(pool, {
-      ...{ subject, waiters: PROCESSES, holdMs: HOLD_MS },
+      subject,
+      waiters: PROCESSES,
+      holdMs: HOLD_MS,
       leadMs: 300,
       windowMs: isWarmUp && !quick ? WARM_UP_MS : windowMs,
       drainMs: 10_000,

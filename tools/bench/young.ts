@@ -45,8 +45,12 @@ async function runInNewProcesses(
 ): Promise<Rates> {
   await using pool = await WorkerPool.create(url);
   const { acquisitions, from, to } = await runTurn(pool, {
-    ...{ subject, waiters: WAITERS, holdMs: 0 },
-    ...{ leadMs: 0, windowMs: runMs, drainMs: 10_000 },
+    subject,
+    waiters: WAITERS,
+    holdMs: 0,
+    leadMs: 0,
+    windowMs: runMs,
+    drainMs: 10_000,
   });
   const rate = (start: number) =>
     acquisitions.filter(({ acquiredAt }) =>

@@ -32,7 +32,9 @@ async function whileWaiting(
       (await db.query(`SELECT FROM ${from}`)).length;
     await until("it waits", () => count("dreamer_lock.queue"));
     await fn({
-      ...{ sql, waiting, restart: server.restart },
+      sql,
+      waiting,
+      restart: server.restart,
       release: () => lock.release(),
       listeners: () => count("pg_stat_activity WHERE query ILIKE 'listen%'"),
     }).finally(() => sql.close());

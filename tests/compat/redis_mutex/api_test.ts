@@ -82,14 +82,14 @@ both("example: using withLock", async ({ mutex, on }) => {
 both("example: checking lock availability", async ({ mutex }) => {
   const lock = mutex(OPTIONS);
   const resource = "my-resource";
-  const said: string[] = [];
+  const logged: string[] = [];
 
   const check = async () => {
     try {
       await lock.checkLock(resource);
-      said.push("Lock is available!");
+      logged.push("Lock is available!");
     } catch (error) {
-      said.push(`Lock is not available: ${error}`);
+      logged.push(`Lock is not available: ${error}`);
     }
   };
   await check();
@@ -97,7 +97,7 @@ both("example: checking lock availability", async ({ mutex }) => {
   await check();
   await unlock();
   await check();
-  assertEquals(said, [
+  assertEquals(logged, [
     "Lock is available!",
     "Lock is not available: LOCKED: One of my-resource is currently acquired " +
     "by another process.",
@@ -166,10 +166,10 @@ both("example: custom retry options", async ({ mutex }) => {
 
 both("example: custom lock timeout", async ({ mutex, on }) => {
   const lock = mutex({ lockPrefix: "redis", lockTimeout: 5000 }); // 5 seconds
-  const asked = Date.now();
+  const requestedAt = Date.now();
   const { unlock, expiration } = await lock.lock("my-resource");
   assertLess(expiration, Date.now() + 5_000);
-  assertGreater(expiration, asked + 4_500);
+  assertGreater(expiration, requestedAt + 4_500);
   const { remainingMs = 0 } = await inspectLock(on, "redis:lock-my-resource");
   assert(remainingMs > 2_500 && remainingMs <= 5_000, `${remainingMs} ms`);
   await unlock();
@@ -183,25 +183,25 @@ both("example: custom lock prefix", async ({ mutex, on }) => {
 });
 
 both("example: the simple one", async ({ mutex }) => {
-  const said: unknown[] = [];
+  const logged: unknown[] = [];
   async function main() {
     const lock = mutex(OPTIONS);
     const resource = "my-resource";
     try {
       const { unlock } = await lock.lock(resource);
-      said.push("Lock acquired for resource:", resource);
+      logged.push("Lock acquired for resource:", resource);
 
       // Simulate some work
       await sleep(20);
 
       await unlock();
-      said.push("Lock released for resource:", resource);
+      logged.push("Lock released for resource:", resource);
     } catch (error) {
-      said.push("Error acquiring lock:", error);
+      logged.push("Error acquiring lock:", error);
     }
   }
   await main();
-  assertEquals(said, [
+  assertEquals(logged, [
     ...["Lock acquired for resource:", "my-resource"],
     ...["Lock released for resource:", "my-resource"],
   ]);
@@ -242,9 +242,9 @@ both(
   "withLock({ fencing }) passes a greater token each time",
   async ({ mutex }) => {
     const lock = mutex();
-    const draw = () =>
+    const nextToken = () =>
       lock.withLock("a", (_, token) => token!, { fencing: true });
-    assertLess(await draw(), await draw());
+    assertLess(await nextToken(), await nextToken());
     assertEquals(await lock.withLock("a", (...given) => given.length), 1);
     const several = lock.withLock(["a", "b"], () => {}, { fencing: true });
     await assertRejects(() => several, RangeError, "for several resources");

@@ -121,7 +121,9 @@ test("withLock() renews as soon as the threshold is left", async () => {
   const clock = new FakeClock();
   const client = memory({ clock });
   const mutex = new RedisMutex({
-    ...{ client, lockPrefix: "p", lockTimeout: 10_000 },
+    client,
+    lockPrefix: "p",
+    lockTimeout: 10_000,
     automaticExtensionThreshold: 9_000,
   });
   for (const ms of [undefined, 8_000]) {

@@ -29,7 +29,7 @@ import {
 
 useServer();
 
-const PATIENCE: [RetryOptions | undefined, number][] = [
+const RETRY_CASES: [RetryOptions | undefined, number][] = [
   [undefined, 1_023_000],
   [{}, 1_023_000],
   [{ retries: 3 }, 7_000],
@@ -44,7 +44,7 @@ const PATIENCE: [RetryOptions | undefined, number][] = [
 ];
 
 test("it waits for as long as promise-retry would have paused", async () => {
-  for (const [retryOptions, totalMs] of PATIENCE) {
+  for (const [retryOptions, totalMs] of RETRY_CASES) {
     const clock = new FakeClock();
     const client = memory({ clock });
     const lock = new RedisMutex({ client, retryOptions, lockTimeout: 1e9 });

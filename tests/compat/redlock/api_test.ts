@@ -307,7 +307,7 @@ for (const { name, open } of kinds) {
   if (name.startsWith("memory")) continue;
   inWorld("withLock() outlives its ttl", async (clients, others) => {
     const log: string[] = [];
-    const answer = await new Redlock(clients)
+    const result = await new Redlock(clients)
       .withLock("long", 1_000, async (...args: unknown[]) => {
         assertEquals(args, []);
         await sleep(1_400);
@@ -316,7 +316,7 @@ for (const { name, open } of kinds) {
         log.push("done");
         return 42;
       });
-    assertEquals([answer, ...log], [42, "done"]);
+    assertEquals([result, ...log], [42, "done"]);
     const lock = await new Redlock(others, ONCE).acquire("long", 300);
     assertEquals(await lock?.release(), true);
   });

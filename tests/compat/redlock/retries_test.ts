@@ -86,16 +86,18 @@ test("3 retries wait for 900 ms, and 0 retries don't wait", async () => {
   const on = memory({ clock });
   const held = await new Redlock([on]).acquire("patience", 60_000);
   assertEquals(await new Redlock([on], ONCE).acquire("patience", 1_000), null);
-  let answer: unknown;
+  let result: unknown;
   const acquired = new Redlock([on]).acquire("patience", 1_000)
-    .then((lock) => answer = lock);
+    .then((lock) => result = lock);
   await clock.advance(890);
-  assertEquals(answer, undefined);
+  assertEquals(result, undefined);
   await clock.advance(20);
-  assertEquals(answer, null);
+  assertEquals(result, null);
   await acquired;
   const ever = new Redlock([on], {
-    ...{ maxRetryAttempts: Infinity, retryDelayMs: 0, retryJitterMs: 0 },
+    maxRetryAttempts: Infinity,
+    retryDelayMs: 0,
+    retryJitterMs: 0,
   });
   const last = ever.acquire("patience", 1_000);
   await clock.advance(30_000);
@@ -108,14 +110,18 @@ test("the wait for several keys counts from a slow server's first refusal", asyn
   const on = memory({ clock });
   const { tryAcquireAll } = on;
   on.tryAcquireAll = async (...args) => {
-    const answer = await tryAcquireAll!.apply(on, args);
+    const result = await tryAcquireAll!.apply(on, args);
     clock.stall(5_000);
     on.tryAcquireAll = tryAcquireAll;
-    return answer;
+    return result;
   };
   const holder = await acquireLock(on, "b", { ttl: 60 });
-  const patience = { retryDelayMs: 100, retryJitterMs: 0, maxRetryAttempts: 5 };
-  const acquiring = new Redlock([on], patience).acquire(["a", "b"], 10_000);
+  const retryOptions = {
+    retryDelayMs: 100,
+    retryJitterMs: 0,
+    maxRetryAttempts: 5,
+  };
+  const acquiring = new Redlock([on], retryOptions).acquire(["a", "b"], 10_000);
   await settle();
   await clock.advance(400);
   await holder.release();

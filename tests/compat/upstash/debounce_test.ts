@@ -52,10 +52,10 @@ test.sideBySide(worlds.map(({ name, open }) => [
       await debouncedFunction.call(arg);
     }
 
-    const begun = performance.now();
+    const startedAt = performance.now();
     await Promise.all(["a", "b", "c"].map(triggerExpensiveWork));
     assertEquals(worked, ["c"]);
-    assert(performance.now() - begun >= 999);
+    assert(performance.now() - startedAt >= 999);
   },
 ]));
 
@@ -71,7 +71,9 @@ for (const { name, open } of worlds) {
     const ran: unknown[][] = [];
     const [here, there] = [on, other].map((redis) =>
       new Debounce({
-        ...{ id: "across", redis, wait: 400 },
+        id: "across",
+        redis,
+        wait: 400,
         callback: (...args) => ran.push(args),
       })
     );
@@ -108,7 +110,9 @@ for (const { name, open } of worlds) {
     async (world) => {
       const boom = new Error("boom");
       const failing = new Debounce({
-        ...{ id: "failing", redis: world.on, wait: 30 },
+        id: "failing",
+        redis: world.on,
+        wait: 30,
         callback: (_: number) => Promise.reject(boom),
       });
       const [first, second] = [failing.call(1), failing.call(2)];
@@ -119,7 +123,9 @@ for (const { name, open } of worlds) {
       ]);
       assertEquals((outcomes[1] as PromiseRejectedResult).reason, boom);
       const throwing = new Debounce({
-        ...{ id: "throwing", redis: world.on, wait: 10 },
+        id: "throwing",
+        redis: world.on,
+        wait: 10,
         callback: () => {
           throw boom;
         },
@@ -150,22 +156,22 @@ for (const { name, open } of worlds) {
       const one = await debouncer!.join("twice", 0);
       const two = await debouncer!.join("twice", 0);
       assert(two > one && Number.isSafeInteger(two));
-      const ask = (number: number) =>
+      const poll = (number: number) =>
         debouncer!.ask({ key: "twice", number, waitMs: 0 });
-      assertEquals([await ask(two), await ask(two)], ["run", "run"]);
-      assertEquals(await ask(one), "done");
+      assertEquals([await poll(two), await poll(two)], ["run", "run"]);
+      assertEquals(await poll(one), "done");
     },
   );
 
   inWorld("there are never two runs within one wait", async ({ on }) => {
     const { debouncer } = connect(on, everything);
     const [key, waitMs] = [`spaced on ${name}`, 60_000];
-    const ask = async (nextMs?: number) => {
+    const poll = async (nextMs?: number) => {
       const number = await debouncer!.join(key, waitMs);
       return debouncer!.ask({ key, number, waitMs, nextMs });
     };
-    assertEquals(await ask(), "run");
-    const inMs = Number(await ask());
+    assertEquals(await poll(), "run");
+    const inMs = Number(await poll());
     assert(inMs > 40_000 && inMs <= waitMs, `${inMs} ms`);
   });
 
@@ -173,15 +179,15 @@ for (const { name, open } of worlds) {
     const { debouncer } = connect(on, everything);
     const [key, waitMs] = [`over on ${name}`, 100];
     const join = () => debouncer!.join(key, waitMs);
-    const ask = (number: number) => debouncer!.ask({ key, number, waitMs });
+    const poll = (number: number) => debouncer!.ask({ key, number, waitMs });
     const first = await join();
     await sleep(150);
     const last = await join();
     // By then a run was due, but the last call may have its own.
     await sleep(110);
-    assertEquals(typeof await ask(first), "number");
-    assertEquals(await ask(last), "run");
-    assertEquals(await ask(first), "done");
+    assertEquals(typeof await poll(first), "number");
+    assertEquals(await poll(last), "run");
+    assertEquals(await poll(first), "done");
   });
 
   inWorld("a caller that is very late is treated as dead", async ({ on }) => {
@@ -190,14 +196,14 @@ for (const { name, open } of worlds) {
     const waitMs = 60_000;
     const patient = await debouncer!.join(key, waitMs);
     const late = await debouncer!.join(key, 0);
-    const ask = (number: number, nextMs?: number) =>
+    const poll = (number: number, nextMs?: number) =>
       debouncer!.ask({ key, number, waitMs, nextMs });
-    assertEquals(await ask(patient, 0), "done");
-    const inMs = Number(await ask(patient));
+    assertEquals(await poll(patient, 0), "done");
+    const inMs = Number(await poll(patient));
     assert(inMs > 0 && inMs <= 250, `${inMs} ms`);
     await sleep(260);
-    assertEquals(await ask(patient), "run");
-    assertEquals(await ask(late), "done");
+    assertEquals(await poll(patient), "run");
+    assertEquals(await poll(late), "done");
   });
 }
 
@@ -212,20 +218,22 @@ async function steadily(
   const runs: { at: number; arg: number }[] = [];
   const done: number[] = [];
   const it = new Debounce({
-    ...{ id: "steady", redis, wait },
+    id: "steady",
+    redis,
+    wait,
     callback: (arg: number) => void runs.push({ at: clock.now(), arg }),
   });
   const calls: Promise<unknown>[] = [];
-  const begunAt = clock.now();
+  const startedAt = clock.now();
   for (let ms = 0; ms < forMs; ms += everyMs) {
-    const at = clock.now() - begunAt;
-    calls.push(it.call(at).then(() => done.push(clock.now() - begunAt - at)));
+    const at = clock.now() - startedAt;
+    calls.push(it.call(at).then(() => done.push(clock.now() - startedAt - at)));
     await clock.advance(everyMs);
   }
   await clock.advance(3 * wait);
   await Promise.all(calls);
   return {
-    runs: runs.map(({ at, arg }) => ({ at: at - begunAt, arg })),
+    runs: runs.map(({ at, arg }) => ({ at: at - startedAt, arg })),
     /** How long each call took. */
     done,
   };
@@ -241,14 +249,14 @@ test("calls that keep coming run once in every wait", async () => {
       8_000,
     );
     const gaps = runs.slice(1).map(({ at }, i) => at - runs[i].at);
-    const story = `every ${everyMs}: ${JSON.stringify(runs)}`;
-    assert(runs[0].at <= 2_010, story);
-    for (const gap of gaps) assert(gap >= 1_000 && gap <= 1_010, story);
+    const details = `every ${everyMs}: ${JSON.stringify(runs)}`;
+    assert(runs[0].at <= 2_010, details);
+    for (const gap of gaps) assert(gap >= 1_000 && gap <= 1_010, details);
     // What was last is not lost, and each call has its own arguments.
     const last = Math.ceil(8_000 / everyMs) * everyMs - everyMs;
-    assertEquals(runs.at(-1)!.arg, last, story);
-    for (const { at, arg } of runs) assert(at - arg >= 1_000, story);
-    assert(Math.min(...done) >= 1_000 && Math.max(...done) <= 2_000, story);
+    assertEquals(runs.at(-1)!.arg, last, details);
+    for (const { at, arg } of runs) assert(at - arg >= 1_000, details);
+    assert(Math.min(...done) >= 1_000 && Math.max(...done) <= 2_000, details);
     assertEquals(clock.pending, 0);
   }
 });
@@ -276,7 +284,9 @@ test("after a stall it is the last call that runs", async () => {
   const clock = new FakeClock();
   const ran: number[] = [];
   const it = new Debounce({
-    ...{ id: "stall", redis: memory({ clock }), wait: 100 },
+    id: "stall",
+    redis: memory({ clock }),
+    wait: 100,
     callback: (i: number) => void ran.push(i),
   });
   const calls = [1, 2, 3].map((i) => it.call(i));
@@ -315,7 +325,9 @@ test("on a server calls that keep coming run, and leave no key", async () => {
   const wait = 300;
   const runs: number[] = [];
   const it = new Debounce({
-    ...{ id: "steady", redis: opened.client, wait },
+    id: "steady",
+    redis: opened.client,
+    wait,
     callback: () => void runs.push(performance.now()),
   });
   const calls: Promise<void>[] = [];
@@ -341,24 +353,24 @@ test("a server's clock that is set back holds up no call for more than a wait", 
   const debouncer = connect(opened.client, everything).debouncer!;
   const [key, waitMs, hourUs] = ["set back", 60_000, 3_600_000_000];
   const join = () => debouncer.join(key, waitMs);
-  const ask = (number: number) => debouncer.ask({ key, number, waitMs });
+  const poll = (number: number) => debouncer.ask({ key, number, waitMs });
   const move = async (us: number) => {
     for (const field of ["at", "ranAt", "due"]) {
       await server.command("HINCRBY", `{${key}}:burst`, field, us);
     }
   };
-  assertEquals(await ask(await join()), "run");
+  assertEquals(await poll(await join()), "run");
   for (const isBeforeCalls of [true, false]) {
     if (isBeforeCalls) await move(hourUs);
     const [first, last] = [await join(), await join()];
     if (!isBeforeCalls) await move(hourUs);
     for (const number of [first, last]) {
-      const inMs = Number(await ask(number));
+      const inMs = Number(await poll(number));
       assert(inMs > 0 && inMs < 2 * waitMs, `${inMs} ms`);
     }
     // A wait passes.
     await move(-waitMs * 1_000);
-    assertEquals([await ask(last), await ask(first)], ["run", "done"]);
+    assertEquals([await poll(last), await poll(first)], ["run", "done"]);
   }
 });
 
@@ -367,7 +379,9 @@ test("a call runs even if the server loses its data", async () => {
   await using opened = await open(server.url);
   const ran: number[] = [];
   const it = new Debounce({
-    ...{ id: "forgotten", redis: opened.client, wait: 300 },
+    id: "forgotten",
+    redis: opened.client,
+    wait: 300,
     callback: (i: number) => void ran.push(i),
   });
   const calls = [1, 2, 3].map((i) => it.call(i));
@@ -425,7 +439,9 @@ test("a server's failure rejects the call", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   const { client, close } = await open(own.url, { offline: "fail" });
   const it = new Debounce({
-    ...{ id: "down", redis: client, wait: 1_000 },
+    id: "down",
+    redis: client,
+    wait: 1_000,
     callback: () => {},
   });
   const call = it.call();

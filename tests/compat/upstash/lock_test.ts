@@ -328,13 +328,13 @@ test("releasing a lock with a uuid ends the subscription", async () => {
   assert(await lock.acquire());
   const named = new Lock({ id: "ears", redis: opened.client, retry });
   const acquired = named.acquire({ uuid: "named" });
-  const ears = () => server.command("PUBSUB", "CHANNELS", "lock:inbox:*");
-  await until("it waits", async () => (await ears() as string[]).length > 0);
+  const inboxes = () => server.command("PUBSUB", "CHANNELS", "lock:inbox:*");
+  await until("it waits", async () => (await inboxes() as string[]).length > 0);
   await lock.release();
   assert(await acquired);
   assert(await named.release());
   // Sooner than the lease of the turn would be over.
-  const isQuiet = async () => (await ears() as string[]).length === 0;
+  const isQuiet = async () => (await inboxes() as string[]).length === 0;
   await until("it listens no more", isQuiet, 6_000);
 });
 
@@ -525,9 +525,9 @@ test("Lock.extend() says false if the lock is released meanwhile", async () => {
   const { prolong } = redis;
   let releasing: Promise<boolean> | undefined;
   redis.prolong = async (...args) => {
-    const answer = await prolong!.apply(redis, args);
+    const reply = await prolong!.apply(redis, args);
     releasing = lock.release();
-    return answer;
+    return reply;
   };
   assertEquals([await lock.extend(1_000), await releasing], [false, true]);
 });

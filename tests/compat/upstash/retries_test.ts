@@ -17,13 +17,13 @@ test("a failed acquire() ends with its last try, after 200 ms by default", async
   const redis = memory({ clock });
   const holder = new Lock({ id: "patience", redis });
   assert(await holder.acquire());
-  let answer: boolean | undefined;
+  let result: boolean | undefined;
   const lock = new Lock({ id: "patience", redis });
-  const acquired = lock.acquire().then((isMine) => answer = isMine);
+  const acquired = lock.acquire().then((isMine) => result = isMine);
   await clock.advance(195);
-  assertEquals(answer, undefined);
+  assertEquals(result, undefined);
   await clock.advance(10); // and not 306
-  assertEquals(answer, false);
+  assertEquals(result, false);
   await acquired;
   assert(await holder.release());
   assertEquals(clock.pending, 0);

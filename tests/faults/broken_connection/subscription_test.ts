@@ -33,14 +33,17 @@ test(
       const order: string[] = [];
       const options = { ttl: 60, waitMs: 30_000, localTurns: 0 } as const;
       const lock = await acquireLock(holder, "k", options);
-      const wait = async (name: string, on: LockTarget, place: number) => {
+      const wait = async (name: string, on: LockTarget, position: number) => {
         const waiting = acquireLock(on, "k", options).then(async (lock) => {
           order.push(name);
           await lock.release();
         });
         waiting.catch(() => {});
         const count = () => server.command("ZCARD", "{k}:line");
-        await until("it is in the queue", async () => await count() === place);
+        await until(
+          "it is in the queue",
+          async () => await count() === position,
+        );
         return { waiting };
       };
       const all = [

@@ -152,10 +152,10 @@ concurrently(({ test }) => {
           proxy.hold(true);
           const calling = call(client).catch((error) => error.message);
           await until("it has asked", () => sent.length > 0);
-          const unanswered = [...sent];
+          const pending = [...sent];
           proxy.cut();
           await until("it has a socket", () => client.status === "connect");
-          for (const command of unanswered) {
+          for (const command of pending) {
             command.reject(
               new Error("timed out"),
             );
@@ -229,7 +229,7 @@ concurrently(({ test }) => {
       await using proxy = await startProxy(former.port);
       await using here = await open(proxy.url);
       const key = "moves-on";
-      const asks = () =>
+      const countPolls = () =>
         proxy.requests.filter((words) => words.includes(`{${key}}:line`))
           .length;
       const calling = withLock(here.client, key, () => "done", {
@@ -237,7 +237,7 @@ concurrently(({ test }) => {
         waitMs: 20_000,
       });
       calling.catch(() => {});
-      await until("it was told twice", () => asks() > 2);
+      await until("it was told twice", () => countPolls() > 2);
       proxy.moveTo(primary.port);
       let isLost = false;
       proxy.hangUpOn((words) =>

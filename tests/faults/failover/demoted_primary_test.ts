@@ -85,15 +85,15 @@ test("a replica is not trusted to say that a lock is free, taken or lost", async
     spareMs: 1_000,
     before: undefined,
   };
-  const asks: string[] = [];
-  const answers: Promise<unknown>[] = [];
+  const descriptions: string[] = [];
+  const outcomes: Promise<unknown>[] = [];
   for (const key of ["free", "taken", "shared", "several"]) {
     for (const permits of [0, 9]) {
       const claim = claimOf(key, permits);
       const all: Record<string, () => Promise<unknown>> = {
         release: () => backend.release(claim),
-        extend: () => backend.extend([claim]).then(([answer]) => answer),
-        renew: () => backend.extend([claim], true).then(([answer]) => answer),
+        extend: () => backend.extend([claim]).then(([reply]) => reply),
+        renew: () => backend.extend([claim], true).then(([reply]) => reply),
         shorten: () => backend.shorten(claim),
         prolong: () => backend.prolong(claim, 1_000),
         inquire: () => backend.inquire(claim),
@@ -106,21 +106,21 @@ test("a replica is not trusted to say that a lock is free, taken or lost", async
         all["acquire several"] = () =>
           backend.tryAcquireAll([claim, claimOf("other")], false);
       }
-      for (const [name, ask] of Object.entries(all)) {
-        asks.push(`${name}: ${key}, ${permits} permits`);
-        answers.push(ask().catch((error) => error));
+      for (const [name, send] of Object.entries(all)) {
+        descriptions.push(`${name}: ${key}, ${permits} permits`);
+        outcomes.push(send().catch((error) => error));
       }
     }
   }
-  asks.push("read a result", "release by force");
-  answers.push(
+  descriptions.push("read a result", "release by force");
+  outcomes.push(
     backend.results.read("free").catch((error) => error),
     backend.forceRelease("free").catch((error) => error),
   );
-  const wrong = (await Promise.all(answers)).flatMap((answer, i) =>
-    answer instanceof LockBackendError && answer.reply === "READONLY"
+  const wrong = (await Promise.all(outcomes)).flatMap((outcome, i) =>
+    outcome instanceof LockBackendError && outcome.reply === "READONLY"
       ? []
-      : [`${asks[i]}: ${JSON.stringify(answer)}`]
+      : [`${descriptions[i]}: ${JSON.stringify(outcome)}`]
   );
   await server.command("REPLICAOF", "NO", "ONE");
   assertEquals(wrong, []);
@@ -132,7 +132,7 @@ test("a replica is not trusted to say that a lock is held", async () => {
   await backend.tryAcquire(claims[0]);
   await backend.tryAcquireShared(claimOf("held by 2", 2), false);
   await backend.tryAcquireShared(claims[1], false);
-  const ask = () =>
+  const inquireAll = () =>
     Promise.all(
       claims.map((claim) =>
         backend.inquire(claim).then((it) => it.verdict, (error) => error.reply)
@@ -140,11 +140,13 @@ test("a replica is not trusted to say that a lock is held", async () => {
     );
   // It may have missed that the lease was made shorter.
   await server.command("REPLICAOF", "127.0.0.1", await freePort());
-  const ofReplica = await ask();
+  const ofReplica = await inquireAll();
   await server.command("REPLICAOF", "NO", "ONE");
   assertEquals(ofReplica, ["READONLY", "READONLY"]);
   // Asking changes nothing.
-  for (let i = 0; i < 2; i++) assertEquals(await ask(), ["done", "done"]);
+  for (let i = 0; i < 2; i++) {
+    assertEquals(await inquireAll(), ["done", "done"]);
+  }
 });
 
 test("once() does not run again because a replica lacks the last result", async () => {
@@ -170,13 +172,13 @@ test("the status page reports READONLY when it releases a lock on a replica", as
   await using replica = await startRedis();
   await replica.command("REPLICAOF", replica.host, await freePort());
   const client = new Redis(replica.url);
-  const answer = await lockPage(client, { canRelease: () => true })(
+  const response = await lockPage(client, { canRelease: () => true })(
     new Request("http://locks.example/?part=release&key=lock:a&id=0", {
       method: "POST",
       headers: { "x-lock-page": "1" },
     }),
   ).finally(() => client.disconnect());
-  assertStringIncludes((await answer.json()).error, "READONLY");
+  assertStringIncludes((await response.json()).error, "READONLY");
 });
 
 concurrently(({ test }) => {
@@ -303,13 +305,14 @@ concurrently(({ test }) => {
 
   test("READONLY is recognised inside a script error of Redis 6", async () => {
     // As those before version 7 put it, with the script's digest and line.
-    const said = "ERR Error running script (call to f_9ab3): @user_script:5: " +
+    const message =
+      "ERR Error running script (call to f_9ab3): @user_script:5: " +
       "@user_script: 5: -READONLY You can't write against a read only replica.";
     const nobody = {
       set: () => Promise.resolve(null),
-      get: () => Promise.reject(new Error(said)),
+      get: () => Promise.reject(new Error(message)),
       del: () => Promise.resolve(0),
-      eval: () => Promise.reject(new Error(said)),
+      eval: () => Promise.reject(new Error(message)),
     };
     const error = await assertRejects(
       () => acquireLock(nobody, "key"),

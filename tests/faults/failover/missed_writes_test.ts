@@ -297,8 +297,8 @@ concurrently(({ test }) => {
       const next = { ...requestOf(), replaces: former };
       if (!isHeld) await server.command("SET", "k", "somebody", "EX", 600);
       await backend.queue!.enqueue([former]);
-      const [answer] = await backend.queue!.enqueue([next]);
-      assertEquals("granted" in answer && answer.granted, isHeld);
+      const [reply] = await backend.queue!.enqueue([next]);
+      assertEquals("granted" in reply && reply.granted, isHeld);
 
       await server.command("FLUSHALL");
       await server.command("SET", "k", former.owner, "EX", 600);

@@ -30,7 +30,7 @@ test("a standby is not trusted to say that a key is free or has no result", asyn
   const backend = new PostgresBackend(adapterOf(standby.client));
   const replies = await Promise.all(
     [backend.forceRelease("none"), backend.results.read("none")]
-      .map((answer) => answer.catch(({ reply }) => reply)),
+      .map((request) => request.catch(({ reply }) => reply)),
   );
   assertEquals(replies, ["25006", "25006"]);
 });

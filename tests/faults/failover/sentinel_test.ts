@@ -170,8 +170,8 @@ concurrently(({ test }) => {
       await releaseEach(locks);
       await group.sentinel.command("SENTINEL", "FAILOVER", GROUP);
       await until("clients are sent there", async () => {
-        const asked = ["GET-MASTER-ADDR-BY-NAME", GROUP];
-        const address = await group.sentinel.command("SENTINEL", ...asked);
+        const query = ["GET-MASTER-ADDR-BY-NAME", GROUP];
+        const address = await group.sentinel.command("SENTINEL", ...query);
         return String(address).endsWith(`,${group.replica.port}`);
       });
       // Sentinel does it some seconds later.

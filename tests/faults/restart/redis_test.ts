@@ -285,13 +285,13 @@ concurrently(({ test, queueTest }) => {
     await using it = await clients[0].open(proxy.url);
     const handed = await acquireLock(it.client, "handed", { ttl: 600 });
     const end = new AbortController();
-    const letGo = proxy.keepBack("OK");
+    const deliverReply = proxy.keepBack("OK");
     const options = { ttl: 600, signal: end.signal };
     const aborted = acquireLock(it.client, "aborted", options).catch(() => {});
     await until("it is granted", () => server.command("EXISTS", "aborted"));
     await server.command("SAVE");
     end.abort();
-    letGo();
+    deliverReply();
     await aborted;
     await releaseEach([
       await DistributedLock.resume(it.client, handed.toJSON()),

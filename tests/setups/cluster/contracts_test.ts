@@ -101,7 +101,7 @@ for (const { name, isCalled, open } of clusterClients) {
         localTurns: 0,
         throwOnFail: true as const,
       };
-      const inLine = (count: number) =>
+      const untilQueueHas = (count: number) =>
         until(
           `${count} in line`,
           async () =>
@@ -109,13 +109,13 @@ for (const { name, isCalled, open } of clusterClients) {
         );
       const holder = await acquireLock(it.client, key);
       const first = acquireLock(it.client, key, options);
-      await inLine(1);
+      await untilQueueHas(1);
       await cluster.command("CONFIG", "RESETSTAT");
       const others = Array.from(
         { length: 50 },
         () => acquireLock(it.client, key, options),
       );
-      await inLine(51);
+      await untilQueueHas(51);
       const stats = await cluster.commandFor(key, "INFO", "commandstats");
       const [, calls] = /cmdstat_eval(?:sha)?:calls=(\d+)/.exec(String(stats))!;
       assert(Number(calls) < 10, `${calls} scripts`);
@@ -271,7 +271,8 @@ test(
       await Promise.all(
         keys.map((key) =>
           withLock(client, key, (lock) => lock.extend(20), {
-            ...{ waitMs: 10_000, fencing: true },
+            waitMs: 10_000,
+            fencing: true,
           })
         ),
       );

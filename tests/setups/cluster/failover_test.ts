@@ -90,13 +90,13 @@ for (const fault of ["crashes", "hangs"]) {
 for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
   test(`${name}: a lock whose slot the client has lost is acquired`, async () => {
     await using cluster = await startCluster();
-    const [away, asked] = cluster.masters;
+    const [away, seed] = cluster.masters;
     const { createCluster } = await import(name);
-    const client = createCluster({ rootNodes: [{ url: asked.url }] });
+    const client = createCluster({ rootNodes: [{ url: seed.url }] });
     client.on("error", () => {});
     // For a moment in each failover, the others don't know who has its slots.
     away.freeze();
-    await asked.command("CLUSTER", "DELSLOTS", ...slotRange(0, 5_462));
+    await seed.command("CLUSTER", "DELSLOTS", ...slotRange(0, 5_462));
     await client.connect();
     away.thaw();
     try {

@@ -27,13 +27,13 @@ after(() => cluster.stop());
 /** Who can't listen asks, and may have died: that costs the others a lease. */
 const called = clusterClients.filter(({ isCalled }) => isCalled);
 
-const stories = called.map(({ name, open }) =>
+const runs = called.map(({ name, open }) =>
   [
     `${name}: a waiter gets the lock after those ahead of it are killed`,
     async () => {
       await using it = await open(cluster.urls);
       const key = `dead:${name}`;
-      const inLine = (count: number) =>
+      const untilQueueHas = (count: number) =>
         until(
           `${count} in line`,
           async () =>
@@ -50,10 +50,10 @@ const stories = called.map(({ name, open }) =>
       const holder = await acquireLock(it.client, key);
       for (const [i, script] of dying.entries()) {
         script.send({ do: "acquire", id: "it", key, options: PATIENT });
-        await inLine(i + 1);
+        await untilQueueHas(i + 1);
       }
       const next = acquireLock(it.client, key, PATIENT);
-      await inLine(3);
+      await untilQueueHas(3);
       for (const script of dying) {
         script.kill();
         await script.exited;
@@ -63,18 +63,20 @@ const stories = called.map(({ name, open }) =>
       const lock = await next;
       const tookMs = performance.now() - releasedAt;
       if (process.env.LINE_DELAYS) {
-        const told = `two killed in line (${name}): ${Math.round(tookMs)} ms`;
-        process.stderr.write(`DELAY ${told}\n`);
+        const summary = `two killed in line (${name}): ${
+          Math.round(tookMs)
+        } ms`;
+        process.stderr.write(`DELAY ${summary}\n`);
       }
       assert(tookMs < LIMIT_MS, `${tookMs} ms after two dead ones`);
       assertEquals(await lock.release(), true);
-      await inLine(0);
+      await untilQueueHas(0);
     },
   ] as const
 );
 
 test.sideBySide(
-  stories,
+  runs,
   () => timersEnd(),
 );
 
@@ -86,32 +88,30 @@ test("a waiter that one master skips is not notified through another", async () 
   const channel = `lock:inbox:${generateOwner().slice(0, 16)}*`;
   const inbox = channel.slice("lock:inbox:".length);
   const [hold, first, second] = [undefined, inbox, undefined].map((inbox) => ({
-    ...{
-      key,
-      owner: generateOwner(undefined, inbox),
-      ttlMs: 30_000,
-      fencing: false,
-    },
+    key,
+    owner: generateOwner(undefined, inbox),
+    ttlMs: 30_000,
+    fencing: false,
   }));
   assert((await on.tryAcquire(hold)).granted);
   // As one that has lost its connection to the master of the key, and no other.
-  const answers = await Promise.allSettled(
+  const replies = await Promise.allSettled(
     cluster.masters.map((master) => master.command("GET", key)),
   );
-  const home = answers.findIndex(({ status }) => status === "fulfilled");
+  const home = replies.findIndex(({ status }) => status === "fulfilled");
   const [elsewhere] = cluster.masters.filter((_, i) => i !== home);
-  const ear = new Redis(elsewhere.url);
-  const heard: string[] = [];
-  ear.on("message", (_channel, word) => heard.push(word));
-  await ear.subscribe(channel);
+  const subscriber = new Redis(elsewhere.url);
+  const messages: string[] = [];
+  subscriber.on("message", (_channel, message) => messages.push(message));
+  await subscriber.subscribe(channel);
   await on.queue!.enqueue([first]);
   await on.queue!.enqueue([second]);
   assertEquals((await on.queue!.release(hold, undefined)).verdict, "done");
   assertEquals((await on.inquire!(second)).verdict, "done");
   // Behind whatever was called out before.
   await cluster.masters[home].command("PUBLISH", channel, "the end");
-  await until("it hears that", () => heard.includes("the end"));
-  assertEquals(heard, ["the end"], "two have the key");
+  await until("it hears that", () => messages.includes("the end"));
+  assertEquals(messages, ["the end"], "two have the key");
   assertEquals(await on.release(second), "done");
-  ear.disconnect();
+  subscriber.disconnect();
 });

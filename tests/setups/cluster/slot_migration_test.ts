@@ -77,26 +77,28 @@ for (const [what, options] of Object.entries(PREFIXES)) {
 interface Scene {
   readonly name: string;
   readonly key: string;
-  readonly line: string;
+  readonly queueKey: string;
   readonly fence: string;
   /** Two clients, as of two processes. */
   readonly on: readonly [LockTarget, LockTarget];
 }
 
-const stories: [name: string, fn: () => Promise<void>][] = [];
+const scenarios: [name: string, fn: () => Promise<void>][] = [];
 
-function story(sentence: string, fn: (scene: Scene) => Promise<void>): void {
+function scenario(sentence: string, fn: (scene: Scene) => Promise<void>): void {
   for (const { name, open } of clusterClients) {
-    stories.push([`${name}: ${sentence}`, async () => {
+    scenarios.push([`${name}: ${sentence}`, async () => {
       await using here = await open(cluster.urls);
       await using there = await open(cluster.urls);
       const key = `slot:${name}:${sentence}`;
-      const [line, fence] = [`{${key}}:line`, `{${key}}:fence`];
-      await fn({ name, key, line, fence, on: [here.client, there.client] });
+      const [queueKey, fence] = [`{${key}}:line`, `{${key}}:fence`];
+      await fn({ name, key, queueKey, fence, on: [here.client, there.client] });
       await until("no key is left", async () => {
         for (const master of cluster.masters) {
           // Whoever has not got the slot answers MOVED.
-          const left = await master.command("EXISTS", key, line).catch(() => 0);
+          const left = await master.command("EXISTS", key, queueKey).catch(() =>
+            0
+          );
           if (left !== 0) return false;
         }
         return true;
@@ -109,10 +111,10 @@ function story(sentence: string, fn: (scene: Scene) => Promise<void>): void {
 const REFUSED_MS = 150;
 const pass = (ms: number) => new Promise<void>((go) => setTimeout(go, ms));
 
-function inLine(line: string, count: number): Promise<void> {
+function untilQueueHas(queueKey: string, count: number): Promise<void> {
   return until(
     `${count} in line`,
-    async () => await cluster.commandFor(line, "ZCARD", line) === count,
+    async () => await cluster.commandFor(queueKey, "ZCARD", queueKey) === count,
   );
 }
 
@@ -124,8 +126,8 @@ function wait(on: LockTarget, key: string, options: LockOptions = {}) {
   return waiting;
 }
 
-story("a lock moves together with its waiters", async (scene) => {
-  const { key, line, fence, on } = scene;
+scenario("a lock moves together with its waiters", async (scene) => {
+  const { key, queueKey, fence, on } = scene;
   const holder = await acquireLock(on[0], key, { fencing: true });
   const order: number[] = [];
   const all: Promise<DistributedLock>[] = [];
@@ -133,13 +135,13 @@ story("a lock moves together with its waiters", async (scene) => {
     const waiting = wait(on[nth % 2], key, { fencing: true });
     waiting.then(() => order.push(nth), () => {});
     all.push(waiting);
-    await inLine(line, all.length);
+    await untilQueueHas(queueKey, all.length);
   }
   const move = await cluster.move(key);
   await move.keys(key);
   const released = holder.release();
   await pass(REFUSED_MS);
-  await move.keys(line);
+  await move.keys(queueKey);
   await move.keys(fence);
   await pass(REFUSED_MS);
   assertEquals(order, [], "the slot is open");
@@ -157,21 +159,24 @@ story("a lock moves together with its waiters", async (scene) => {
   assertEquals(order, [0, 1, 2, 3]);
 });
 
-story("a waiter that arrives during a migration is served", async (scene) => {
-  const { key, line, on } = scene;
-  const holder = await acquireLock(on[0], key, { ttl: 30 });
-  const move = await cluster.move(key);
-  let isServed = false;
-  const waiting = wait(on[1], key);
-  waiting.then(() => isServed = true, () => {});
-  await pass(REFUSED_MS);
-  await move.finish();
-  await inLine(line, 1);
-  assert(!isServed, "two holders");
-  holder.assertHeld();
-  assertEquals(await holder.release(), true);
-  assertEquals(await (await waiting).release(), true);
-});
+scenario(
+  "a waiter that arrives during a migration is served",
+  async (scene) => {
+    const { key, queueKey, on } = scene;
+    const holder = await acquireLock(on[0], key, { ttl: 30 });
+    const move = await cluster.move(key);
+    let isServed = false;
+    const waiting = wait(on[1], key);
+    waiting.then(() => isServed = true, () => {});
+    await pass(REFUSED_MS);
+    await move.finish();
+    await untilQueueHas(queueKey, 1);
+    assert(!isServed, "two holders");
+    holder.assertHeld();
+    assertEquals(await holder.release(), true);
+    assertEquals(await (await waiting).release(), true);
+  },
+);
 
 /** GLIDE repeats a refused script until it is too late. The background releases it. */
 async function releaseAfter(
@@ -182,7 +187,7 @@ async function releaseAfter(
   await move.finish();
 }
 
-story(
+scenario(
   "a lock is acquired and released in a slot that stays open",
   async (scene) => {
     const { name, key, on } = scene;
@@ -207,7 +212,7 @@ story(
   },
 );
 
-story("a renewed lock stays held during a migration", async (scene) => {
+scenario("a renewed lock stays held during a migration", async (scene) => {
   const { key, on } = scene;
   let losses = 0;
   const renewals: LockEvent[] = [];
@@ -230,7 +235,7 @@ story("a renewed lock stays held during a migration", async (scene) => {
   assertEquals(losses, 0);
 });
 
-story("a lock is resumed in an open slot", async ({ key, on }) => {
+scenario("a lock is resumed in an open slot", async ({ key, on }) => {
   const json = JSON.stringify(await acquireLock(on[0], key, { ttl: 30 }));
   const move = await cluster.move(key);
   const lock = await DistributedLock.resume(on[1], json);
@@ -238,7 +243,7 @@ story("a lock is resumed in an open slot", async ({ key, on }) => {
   assertEquals(await lock.release(), true);
 });
 
-story(
+scenario(
   "the last shared holder keeps its lock in an open slot",
   async (scene) => {
     const { key, on } = scene;
@@ -254,7 +259,7 @@ story(
   },
 );
 
-story(
+scenario(
   "the only holder of a permit renews and releases it in an open slot",
   async ({ name, key, on }) => {
     const lock = await acquireLock(on[0], key, { ttl: 30, permits: 2 });
@@ -266,14 +271,14 @@ story(
   },
 );
 
-story("no release is half done where all keys exist", async (scene) => {
-  const { key, line, on } = scene;
+scenario("no release is half done where all keys exist", async (scene) => {
+  const { key, queueKey, on } = scene;
   const options = { ttl: 600, shared: true, fencing: true } as const;
   const first = await acquireLock(on[0], key, options);
   const last = await acquireLock(on[0], key, options);
   await first.release();
   const next = wait(on[1], key);
-  await inLine(line, 1);
+  await untilQueueHas(queueKey, 1);
   const move = await cluster.move(key);
   const releasing = last.release().catch(() => {});
   await pass(REFUSED_MS);
@@ -282,7 +287,7 @@ story("no release is half done where all keys exist", async (scene) => {
   assertEquals(await (await next).release(), true);
 });
 
-story("a result is replaced in an open slot", async ({ key, on }) => {
+scenario("a result is replaced in an open slot", async ({ key, on }) => {
   const options = { keep: 0.05, stale: 30 };
   await once(on[0], key, () => 1, options);
   const lock = await acquireLock(on[0], key);
@@ -293,14 +298,14 @@ story("a result is replaced in an open slot", async ({ key, on }) => {
   assertEquals(await once(on[1], key, () => 2, options), 2);
 });
 
-story(
+scenario(
   "a lock is inspected and released after a short move",
   async ({ key, on }) => {
     await acquireLock(on[0], key, { ttl: 600 });
     const move = await cluster.move(key);
-    const looking = inspectLock(on[1], `{${key}}:other`);
+    const inspecting = inspectLock(on[1], `{${key}}:other`);
     const freeing = forceRelease(on[1], key);
-    const both = Promise.all([looking.then(({ held }) => held), freeing]);
+    const both = Promise.all([inspecting.then(({ held }) => held), freeing]);
     both.catch(() => {});
     await pass(REFUSED_MS);
     await move.finish();
@@ -308,7 +313,7 @@ story(
   },
 );
 
-story(
+scenario(
   "a value is written and a result forgotten after a short move",
   async ({ key, on }) => {
     await once(on[0], key, () => 1, { keep: 600 });
@@ -324,10 +329,10 @@ story(
   },
 );
 
-story(
+scenario(
   "a lock has one holder while its slot moves repeatedly",
   async (scene) => {
-    const { name, key, line, on } = scene;
+    const { name, key, queueKey, on } = scene;
     let inside = 0;
     let done = 0;
     let isMoving = true;
@@ -360,7 +365,7 @@ story(
         await until("it goes on", () => done > before);
         const move = await cluster.move(key);
         await pass(times * 10);
-        if (times % 2 === 0) await move.keys(line);
+        if (times % 2 === 0) await move.keys(queueKey);
         else await move.keys(key);
         await pass(30);
         await move.finish();
@@ -374,44 +379,47 @@ story(
   },
 );
 
-story("a slot that nobody serves for a while loses nothing", async (scene) => {
-  const { key, line, on } = scene;
-  const slot = Number(
-    await cluster.masters[0].command("CLUSTER", "KEYSLOT", key),
-  );
-  const home = await (async () => {
-    for (const master of cluster.masters) {
-      const slots = await master.command("GET", key).then(
-        () => true,
-        () => false,
-      );
-      if (slots) return master;
-    }
-    throw new Error("Nobody has it");
-  })();
-  const holder = await acquireLock(on[0], key, { ttl: 30 });
-  const next = wait(on[1], key);
-  await inLine(line, 1);
-  await home.command("CLUSTER", "DELSLOTS", slot);
-  const options = { ttl: 30, throwOnFail: false } as const;
-  const error = await assertRejects(
-    () => acquireLock(on[1], key, options),
-    LockBackendError,
-  );
-  // ioredis tells of the last of many tries, at whichever master that was.
-  assert(/^(CLUSTERDOWN|MOVED|ASK)$/.test(error.reply!), error.reply);
-  const later = wait(on[0], key);
-  const released = holder.release();
-  await pass(200);
-  await home.command("CLUSTER", "ADDSLOTS", slot);
-  assertEquals(await released, true);
-  const order: string[] = [];
-  next.then(() => order.push("next"), () => {});
-  later.then(() => order.push("later"), () => {});
-  assertEquals(await (await next).release(), true);
-  assertEquals(await (await later).release(), true);
-  assertEquals(order, ["next", "later"]);
-});
+scenario(
+  "a slot that nobody serves for a while loses nothing",
+  async (scene) => {
+    const { key, queueKey, on } = scene;
+    const slot = Number(
+      await cluster.masters[0].command("CLUSTER", "KEYSLOT", key),
+    );
+    const home = await (async () => {
+      for (const master of cluster.masters) {
+        const slots = await master.command("GET", key).then(
+          () => true,
+          () => false,
+        );
+        if (slots) return master;
+      }
+      throw new Error("Nobody has it");
+    })();
+    const holder = await acquireLock(on[0], key, { ttl: 30 });
+    const next = wait(on[1], key);
+    await untilQueueHas(queueKey, 1);
+    await home.command("CLUSTER", "DELSLOTS", slot);
+    const options = { ttl: 30, throwOnFail: false } as const;
+    const error = await assertRejects(
+      () => acquireLock(on[1], key, options),
+      LockBackendError,
+    );
+    // ioredis tells of the last of many tries, at whichever master that was.
+    assert(/^(CLUSTERDOWN|MOVED|ASK)$/.test(error.reply!), error.reply);
+    const later = wait(on[0], key);
+    const released = holder.release();
+    await pass(200);
+    await home.command("CLUSTER", "ADDSLOTS", slot);
+    assertEquals(await released, true);
+    const order: string[] = [];
+    next.then(() => order.push("next"), () => {});
+    later.then(() => order.push("later"), () => {});
+    assertEquals(await (await next).release(), true);
+    assertEquals(await (await later).release(), true);
+    assertEquals(order, ["next", "later"]);
+  },
+);
 
 test("the documented user follows a lock that has moved", async () => {
   for (const words of documentedUser()) await cluster.command(...words);
@@ -431,4 +439,4 @@ test("the documented user follows a lock that has moved", async () => {
   await timersEnd();
 });
 
-test.sideBySide(stories, timersEnd, { atOnce: 2 });
+test.sideBySide(scenarios, timersEnd, { atOnce: 2 });

@@ -214,8 +214,10 @@ test("locks are listed on a master that has joined since the client connected", 
     await node.command("CLUSTER", "ADDSLOTS", slotOf("late:1"));
     for (const master of cluster.masters) await meet(node, master);
     await until("all know of it", async () => {
-      const told = await cluster.command("CLUSTER", "SLOTS");
-      return told.every((slots) => String(slots).includes(`,${node.port},`)) &&
+      const slotMaps = await cluster.command("CLUSTER", "SLOTS");
+      return slotMaps.every((slots) =>
+        String(slots).includes(`,${node.port},`)
+      ) &&
         await node.command("SET", "late:1", "somebody", "EX", 600).catch(() =>
           false
         );

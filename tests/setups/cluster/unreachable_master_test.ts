@@ -25,7 +25,7 @@ before(async () => {
 });
 after(() => cluster.stop());
 
-const isInLine = async (key: string) =>
+const isQueued = async (key: string) =>
   await cluster.commandFor(key, "EXISTS", `{${key}}:line`) === 1;
 
 test(
@@ -36,7 +36,7 @@ test(
     const all = await Promise.all(kinds.map(({ open }) => open(cluster.urls)));
     const [healthy, , hanging] = cluster.masters;
     try {
-      const stories = await Promise.all(all.map(async ({ client }, i) => {
+      const runs = await Promise.all(all.map(async ({ client }, i) => {
         const hold = (tag: string) =>
           acquireLock(client, `held:${i}:${tag}`, {
             ttl: 10,
@@ -57,7 +57,7 @@ test(
         return { lock, key: keys[0], waiting: waits[0] };
       }));
       hanging.freeze();
-      await Promise.all(stories.map(async ({ lock, key, waiting }) => {
+      await Promise.all(runs.map(async ({ lock, key, waiting }) => {
         let leastMs = Infinity;
         await until("it is renewed, or lost", () => {
           const { remainingMs } = lock;
@@ -106,21 +106,21 @@ for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis"]) {
       await client.connect();
       await using other = await clusterClients[0].open(cluster.urls);
       const key = `gave-up:${name}`;
-      const ask = (...words: string[]) => cluster.commandFor(key, ...words);
+      const send = (...words: string[]) => cluster.commandFor(key, ...words);
       const end = new AbortController();
       try {
         const holder = await acquireLock(other.client, key);
         const options = { waitMs: Infinity, signal: end.signal };
         acquireLock(client, key, options).catch(() => {});
-        await until("it waits", () => isInLine(key));
+        await until("it waits", () => isQueued(key));
         const node = await client.nodeClient(client.slots[slotOf(key)].master);
-        await ask("CLIENT", "KILL", "ID", String(await node.clientId()));
+        await send("CLIENT", "KILL", "ID", String(await node.clientId()));
         await until(
           "it is subscribed there no more",
-          async () => String(await ask("PUBSUB", "CHANNELS", "lock:*")) === "",
+          async () => String(await send("PUBSUB", "CHANNELS", "lock:*")) === "",
         );
         assert(await holder.release());
-        assertEquals(await ask("EXISTS", key), 0);
+        assertEquals(await send("EXISTS", key), 0);
       } finally {
         end.abort();
         // They throw for the node that is closed.

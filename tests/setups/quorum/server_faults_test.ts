@@ -56,19 +56,19 @@ class World implements AsyncDisposable {
     });
   }
 
-  /** On which servers, of those that can be asked, `key` is. */
-  async having(key: string, asked = this.servers): Promise<number> {
-    const answers = await Promise.all(
-      asked.map(({ command }) => command("EXISTS", key)),
+  /** Counts the servers in `among` that have `key`. */
+  async countServersWith(key: string, among = this.servers): Promise<number> {
+    const replies = await Promise.all(
+      among.map(({ command }) => command("EXISTS", key)),
     );
-    return answers.filter((answer) => answer === 1).length;
+    return replies.filter((reply) => reply === 1).length;
   }
 
-  /** The key is, or is not, on so many servers by and by. */
-  async comes(key: string, count: number, asked?: RedisServer[]) {
+  /** Waits until exactly `count` servers have `key`. */
+  async untilOn(key: string, count: number, among?: RedisServer[]) {
     await until(
       `${key} on ${count}`,
-      async () => await this.having(key, asked) === count,
+      async () => await this.countServersWith(key, among) === count,
     );
   }
 
@@ -102,14 +102,14 @@ for (const killed of [1, 2]) {
     const [away, here] = [servers.slice(0, killed), servers.slice(killed)];
     for (const server of away) await server.kill();
     await live(on, "k");
-    await world.comes("k", 0, here);
+    await world.untilOn("k", 0, here);
     const lock = await acquireLock(on, "k", { ttl: 3, autoExtend: true });
     for (const server of away) await server.restart();
     // By the claim that waited for it, or by a renewal.
-    await world.comes("k", 5);
+    await world.untilOn("k", 5);
     assert(lock.isAcquired());
     assertEquals(await lock.release(), true);
-    await world.comes("k", 0);
+    await world.untilOn("k", 0);
   });
 }
 
@@ -134,7 +134,7 @@ test("three of five servers killed: an error with a cause per server", async () 
     assertEquals(cause.errors.length, 3);
     for (const each of cause.errors) assertInstanceOf(each, LockBackendError);
   }
-  await world.comes("k", 0, servers.slice(3));
+  await world.untilOn("k", 0, servers.slice(3));
   // What is held can't be renewed, and ends in time.
   await until("it is lost", () => signal.aborted);
   assertEquals(signal.reason.reason, "unreachable");
@@ -160,8 +160,8 @@ test("calls finish while one server is paused", async () => {
     stopped.thaw();
     // What it was asked all the while is done by now, in vain.
     await stopped.command("PING");
-    await world.comes(key, 0);
-    await world.comes(`${key}:with`, 0);
+    await world.untilOn(key, 0);
+    await world.untilOn(`${key}:with`, 0);
   }
 });
 
@@ -170,17 +170,17 @@ test("a server that comes back empty takes no lock away", async () => {
   const { servers, on } = world;
   const other = await world.quorum();
   const lock = await acquireLock(on, "k", { ttl: 30 });
-  await world.comes("k", 5);
+  await world.untilOn("k", 5);
   for (const { command } of servers.slice(1, 3)) await command("FLUSHALL");
   const refused = await acquireLock(other, "k", { throwOnFail: false });
   assertStrictEquals(refused, null);
-  await world.comes("k", 3);
+  await world.untilOn("k", 3);
   await lock.extend();
-  await world.comes("k", 5);
+  await world.untilOn("k", 5);
   for (const { command } of servers.slice(0, 2)) await command("FLUSHALL");
   lock.assertHeld();
   assertEquals(await lock.release(), true);
-  await world.comes("k", 0);
+  await world.untilOn("k", 0);
 });
 
 test("a lost reply leaves no key behind", async () => {
@@ -199,7 +199,7 @@ test("a lost reply leaves no key behind", async () => {
     await dropped;
     lock.assertHeld();
     assertEquals(await lock.release(), true);
-    await world.comes(key, 0);
+    await world.untilOn(key, 0);
     // Not every client shows that it was closed: what is asked behind the last
     // attempt is answered after it.
     await until("all is cleaned up", async () => {
@@ -254,7 +254,7 @@ test(
     let last = 0;
     let fallen = 0;
     const rounds = 6;
-    const befalls = [
+    const faults = [
       () => servers[1].freeze(),
       () => servers[1].thaw(),
       () => servers[3].kill(),
@@ -266,7 +266,7 @@ test(
           if (++inside !== 1) crowded++;
           if (lock.fencingToken! <= last) fallen++;
           last = lock.fencingToken!;
-          if (done++ % 6 === 5) await befalls.shift()?.();
+          if (done++ % 6 === 5) await faults.shift()?.();
           await new Promise((go) => setTimeout(go, 1));
           lock.assertHeld();
           inside--;
@@ -276,8 +276,8 @@ test(
     const workers = quorums.flatMap((on) => [work(on), work(on)]);
     await Promise.all(workers);
     assertEquals([crowded, fallen, done], [0, 0, workers.length * rounds]);
-    assertEquals(befalls.length, 0);
+    assertEquals(faults.length, 0);
     assertFalse(world.events.some(({ type }) => type === "lost"));
-    await world.comes("k", 0);
+    await world.untilOn("k", 0);
   },
 );

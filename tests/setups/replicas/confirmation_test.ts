@@ -33,16 +33,17 @@ import { sentinelClients } from "../../support/sentinel_clients.ts";
 import { test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
-const stories: [name: string, fn: () => Promise<void>][] = [];
+const scenarios: [name: string, fn: () => Promise<void>][] = [];
 let shared: Promise<RedisGroup> | undefined;
 const group = () => shared ??= startGroup();
 
 /** Who can send WAIT behind a write on the same connection. */
-const canAsk = ({ name }: { name: string }) => /^(io)?redis(?!3)/.test(name);
+const canSendWait = ({ name }: { name: string }) =>
+  /^(io)?redis(?!3)/.test(name);
 
 /** The ways to a primary with a replica that can ask it. */
 const ways = [
-  ...clients.filter(canAsk).map(({ name, open }) => ({
+  ...clients.filter(canSendWait).map(({ name, open }) => ({
     name,
     open: ({ primary }: RedisGroup) => open(primary.url),
   })),
@@ -69,7 +70,7 @@ async function notReplicated(
 }
 
 for (const { name, open } of ways) {
-  stories.push([
+  scenarios.push([
     `${name}: a lock is granted once a replica has it`,
     async () => {
       const there = await group();
@@ -117,11 +118,11 @@ for (const { name, open } of ways) {
   ]);
 }
 
-stories.push(["a replica that is stopped has confirmed nothing", async () => {
+scenarios.push(["a replica that is stopped has confirmed nothing", async () => {
   await using own = await startGroup();
   own.replica.freeze();
   await Promise.all(
-    clients.filter(canAsk).map(async ({ name, open }) => {
+    clients.filter(canSendWait).map(async ({ name, open }) => {
       if (/[45]$/.test(name)) return;
       await using wire = await startProxy(own.primary.port);
       await using it = await open(wire.url);
@@ -155,7 +156,7 @@ stories.push(["a replica that is stopped has confirmed nothing", async () => {
   own.replica.thaw();
 }]);
 
-stories.push([
+scenarios.push([
   "a replica far away is waited for, longer each time",
   async () => {
     await using primary = await startRedis();
@@ -171,7 +172,7 @@ stories.push([
     );
     wire.delayReplies(70);
     await Promise.all(
-      clients.filter(canAsk).map(async ({ name, open }) => {
+      clients.filter(canSendWait).map(async ({ name, open }) => {
         await using it = await open(primary.url);
         const options = { replicas: 1, ttl: 15, waitMs: 25_000 } as const;
         const lock = await acquireLock(it.client, `far:${name}`, options);
@@ -182,7 +183,7 @@ stories.push([
   },
 ]);
 
-stories.push(["a former primary grants nothing", async () => {
+scenarios.push(["a former primary grants nothing", async () => {
   await using own = await startGroup();
   const { primary, replica, sentinel } = own;
   const { open } = clients.find(({ name }) => name === "ioredis")!;
@@ -198,10 +199,10 @@ stories.push(["a former primary grants nothing", async () => {
   assertEquals(error.confirmed, 0);
 }]);
 
-stories.push(["a Cluster's keys are confirmed where they are", async () => {
+scenarios.push(["a Cluster's keys are confirmed where they are", async () => {
   await using cluster = await startCluster();
   await Promise.all(
-    clusterClients.filter(canAsk).map(async ({ name, open }) => {
+    clusterClients.filter(canSendWait).map(async ({ name, open }) => {
       await using it = await open(cluster.urls);
       const keys = ["a", "b", "c"].map((key) => `${name}:${key}`);
       await Promise.all(keys.map(async (key) => {
@@ -217,11 +218,11 @@ stories.push(["a Cluster's keys are confirmed where they are", async () => {
   assertEquals(await cluster.command("DBSIZE"), [0, 0, 0]);
 }]);
 
-stories.push([
+scenarios.push([
   "confirmation is requested again after the primary was a replica",
   async () => {
     await Promise.all(
-      clients.filter(canAsk).map(async ({ open }) => {
+      clients.filter(canSendWait).map(async ({ open }) => {
         await using primary = await startRedis();
         await using other = await startRedis();
         await using silent = await startProxy(other.port);
@@ -246,12 +247,12 @@ stories.push([
   },
 ]);
 
-stories.push([
+scenarios.push([
   "a client that can't confirm with replicas is refused before anything is sent",
   async () => {
     const { primary } = await group();
     const others = await Promise.all(
-      clients.filter((kind) => !canAsk(kind)).map(({ open }) =>
+      clients.filter((kind) => !canSendWait(kind)).map(({ open }) =>
         open(primary.url)
       ),
     );
@@ -287,7 +288,7 @@ stories.push([
   },
 ]);
 
-test.sideBySide(stories, async () => {
+test.sideBySide(scenarios, async () => {
   await (await group())[Symbol.asyncDispose]();
   await timersEnd();
 }, { atOnce: 2 });

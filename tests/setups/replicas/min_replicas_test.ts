@@ -117,35 +117,35 @@ test("an old server that wants replicas is asked by a plain write first", async 
     await unproven.release(claimOf("k"));
     assertEquals((await unproven.tryAcquire(claimOf("k"))).granted, false);
     sent.length = 0;
-    const doings = [
-      () => backend.extend([first]).then(([answer]) => answer),
+    const operations = [
+      () => backend.extend([first]).then(([reply]) => reply),
       () => unproven.tryAcquire(claimOf("k")).catch((error) => error),
       () =>
         backend.queue.enqueue([{ ...claimOf("k"), fencing: false }])
-          .then(([answer]) => answer),
+          .then(([reply]) => reply),
       () => backend.tryAcquireFenced(claimOf("k")).catch((error) => error),
     ];
     // Set after the first lock of this client.
     await want(1);
-    for (const does of doings.slice(0, 2)) {
-      assertEquals((await does()).reply, "NOREPLICAS");
+    for (const operation of operations.slice(0, 2)) {
+      assertEquals((await operation()).reply, "NOREPLICAS");
       assertEquals(sent.splice(0), ["EVAL", "SET {k}:check"]);
     }
     for (const replicas of [0, 1]) {
       await want(replicas);
-      for (const does of doings) {
+      for (const operation of operations) {
         passedMs += 1_000;
-        const answer = await does();
-        const isRefused = answer instanceof LockBackendError;
-        assertEquals(isRefused && answer.reply, replicas > 0 && "NOREPLICAS");
+        const outcome = await operation();
+        const isRefused = outcome instanceof LockBackendError;
+        assertEquals(isRefused && outcome.reply, replicas > 0 && "NOREPLICAS");
         const script = replicas > 0 ? [] : ["EVAL"];
         assertEquals(sent.splice(0), ["SET {k}:check", ...script]);
       }
     }
     // The server counts its replicas once a second: so often it is asked.
     await want(0);
-    await doings[0]();
-    await doings[0]();
+    await operations[0]();
+    await operations[0]();
     assertEquals(sent, ["SET {k}:check", "EVAL", "EVAL"]);
   } finally {
     performance.now = now;

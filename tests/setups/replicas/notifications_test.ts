@@ -28,8 +28,8 @@ test("a waiter that the server does not see is not told that it has the lock", a
   const subscriber = new Redis(replica.url);
   try {
     const inbox = "f39c4d5db88d1635";
-    const heard: string[] = [];
-    subscriber.on("message", (_, message) => heard.push(message));
+    const received: string[] = [];
+    subscriber.on("message", (_, message) => received.push(message));
     await subscriber.subscribe(CHANNEL + inbox);
     const backend = direct(primary);
     const kinds = { plain: [0, false], fenced: [0, true], shared: [2, false] };
@@ -47,9 +47,9 @@ test("a waiter that the server does not see is not told that it has the lock", a
     // It comes behind all that was published before.
     await until("it hears the primary", async () => {
       await primary.command("PUBLISH", CHANNEL + inbox, "last");
-      return heard.includes("last");
+      return received.includes("last");
     });
-    assertEquals(heard.filter((message) => message !== "last"), []);
+    assertEquals(received.filter((message) => message !== "last"), []);
   } finally {
     subscriber.disconnect();
   }
@@ -63,18 +63,18 @@ test("an earlier version does not notify that waiter either", async () => {
   const subscriber = new Redis(replica.url);
   try {
     const inbox = direct(primary, { listen: () => () => {} }).queue.inbox!;
-    const heard: string[] = [];
-    subscriber.on("message", (_, message) => heard.push(message));
+    const received: string[] = [];
+    subscriber.on("message", (_, message) => received.push(message));
     await subscriber.subscribe(CHANNEL + inbox);
     await until("it hears the primary", async () => {
       await primary.command("PUBLISH", CHANNEL + inbox, "first");
-      return heard.length > 0;
+      return received.length > 0;
     });
     const notify = ["EVAL", FORMER_NOTIFY, 0, inbox, "turn"] as const;
     assertEquals(await primary.command(...notify), 0);
     await primary.command("PUBLISH", CHANNEL + inbox, "last");
-    await until("it hears the last", () => heard.includes("last"));
-    assertEquals(heard.filter((message) => message === "turn"), []);
+    await until("it hears the last", () => received.includes("last"));
+    assertEquals(received.filter((message) => message === "turn"), []);
   } finally {
     subscriber.disconnect();
   }

@@ -170,8 +170,11 @@ test("subscriptions add no listeners to the clients of its pool", async () => {
     let close = () => {};
     await new Promise<void>((onReady, onFail) => {
       close = port.listen!("listeners", {
-        ...{ onMessage() {}, onCut() {}, onClosed() {} },
-        ...{ onReady, onFail },
+        onMessage() {},
+        onCut() {},
+        onClosed() {},
+        onReady,
+        onFail,
       });
     });
     close();

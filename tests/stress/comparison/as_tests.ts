@@ -12,7 +12,7 @@ import {
 import { test } from "../../support/test.ts";
 
 /** Each has three processes or so, which mostly sleep. */
-const AT_ONCE = 8;
+const CONCURRENCY = 8;
 
 export type NamedTest = [name: string, fn: () => Promise<void>];
 
@@ -53,7 +53,7 @@ export function runAll(name: string, tests: readonly NamedTest[]): void {
   const missing = redisMissing();
   if (missing === undefined) {
     test.sideBySide(tests, async () => (await register)?.stop(), {
-      atOnce: AT_ONCE,
+      atOnce: CONCURRENCY,
     });
   } else test.unavailable(name, missing);
 }

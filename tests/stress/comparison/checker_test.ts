@@ -35,7 +35,9 @@ test("a write that was checked in time fails a lock only where it can be refused
   const scenario = { title: "", run: () => Promise.resolve() };
   const result = {
     ...check(writes("a1 b3 a2 b4")),
-    ...{ faultAt: 0, holder: { enteredAt: 1 }, waiter: { enteredAt: 3 } },
+    faultAt: 0,
+    holder: { enteredAt: 1 },
+    waiter: { enteredAt: 3 },
   };
   assertEquals(failureOf(scenario, result), undefined);
   assertEquals(

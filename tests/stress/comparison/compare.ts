@@ -10,7 +10,7 @@ export type Results = ReadonlyMap<
 >;
 
 /** Scenarios mostly sleep; more at once would slow each other down. */
-const AT_ONCE = 6;
+const CONCURRENCY = 6;
 
 /** Runs each of `scenarios` with each of `libraries`, and reports them one by one. */
 export async function compare(
@@ -28,7 +28,7 @@ export async function compare(
   const runs = scenarios.flatMap((scenario) =>
     libraries.map((library) => ({ scenario, library }))
   );
-  await Promise.all(Array.from({ length: AT_ONCE }, async () => {
+  await Promise.all(Array.from({ length: CONCURRENCY }, async () => {
     for (let run; (run = runs.shift());) {
       const { scenario, library } = run;
       const result = await runScenario(scenario, library, register.url);

@@ -100,9 +100,9 @@ async function makeCluster(
   );
   await until("the replica has all data", () => hasAllData(replica));
   await until("clients are told of both", async () => {
-    const told = String(await primary.command("CLUSTER", "SLOTS"));
+    const slots = String(await primary.command("CLUSTER", "SLOTS"));
     const state = String(await replica.command("CLUSTER", "INFO"));
-    return told.includes(`${replica.port}`) && /cluster_state:ok/.test(state);
+    return slots.includes(`${replica.port}`) && /cluster_state:ok/.test(state);
   });
 }
 

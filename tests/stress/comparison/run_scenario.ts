@@ -62,7 +62,10 @@ export async function runScenario(
       servers.push(redisServer(redis));
     }
     const settings: ClientSettings = {
-      ...{ library, key, leaseMs, registerUrl },
+      library,
+      key,
+      leaseMs,
+      registerUrl,
       protocol: topology ?? (isPostgres ? "postgres" : "redis"),
       ports: (group ? [group.entry] : servers).map(({ port }) => port),
     };
@@ -73,8 +76,15 @@ export async function runScenario(
     let faultAt = register.now();
     let error: string | undefined;
     await scenario.run({
-      ...{ holder, waiter, third, clients, key, leaseMs },
-      ...{ server: servers[0], servers, redis: redisServers[0] },
+      holder,
+      waiter,
+      third,
+      clients,
+      key,
+      leaseMs,
+      server: servers[0],
+      servers,
+      redis: redisServers[0],
       failOver: () => group!.failOver(),
       markFault: () => void (faultAt = register.now()),
       sleep,

@@ -19,7 +19,7 @@ import { after, before, isFull, test } from "../../support/test.ts";
 const COUNT = Number(process.env.PERMITS_SCHEDULES ?? 150);
 const FIRST_SEED = Number(process.env.PERMITS_SEED ?? 1);
 /** They wait more than they compute. */
-const AT_ONCE = 24;
+const CONCURRENCY = 24;
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -35,7 +35,7 @@ async function runAll(
   await world.load(scripts);
   let next = FIRST_SEED;
   let failure: Error | undefined;
-  await Promise.all(Array.from({ length: AT_ONCE }, async () => {
+  await Promise.all(Array.from({ length: CONCURRENCY }, async () => {
     while (next < FIRST_SEED + count && failure === undefined) {
       const seed = next++;
       const schedule = new PermitsSchedule(world, seed, isMixed);

@@ -40,7 +40,7 @@ interface Request {
   readonly replaces?: string | undefined;
 }
 
-interface Answer {
+interface Reply {
   readonly granted: boolean;
   readonly ticket?: number;
   readonly retryAfterMs?: number;
@@ -147,9 +147,9 @@ class Caller {
   /** The same, but it may arrive twice, or the first answer get lost. */
   async #send<T>(name: string, argument: object): Promise<T | undefined> {
     const twice = chance(0.1) ? this.#call(name, argument) : undefined;
-    const answer = await this.#call<T>(name, argument);
+    const reply = await this.#call<T>(name, argument);
     await twice;
-    return answer;
+    return reply;
   }
 
   async #job(): Promise<void> {
@@ -187,8 +187,8 @@ class Caller {
   async #attempt(request: Request): Promise<string | undefined> {
     const { owner } = request;
     const seq = ++this.#world.seq;
-    const answer = await this.#send<Answer>("acquire", { ...request, seq });
-    if (answer?.granted) return owner;
+    const reply = await this.#send<Reply>("acquire", { ...request, seq });
+    if (reply?.granted) return owner;
     this.#world.gone.add(owner);
     return undefined;
   }
@@ -198,8 +198,8 @@ class Caller {
     newOwner: () => string,
   ): Promise<string | undefined> {
     const world = this.#world;
-    const patienceMs = chance(0.2) ? random() * 60 : 30_000;
-    const until = performance.now() + patienceMs;
+    const waitMs = chance(0.2) ? random() * 60 : 30_000;
+    const until = performance.now() + waitMs;
     let request = first;
     for (;;) {
       const { owner } = request;
@@ -207,15 +207,15 @@ class Caller {
         this.#notified.set(owner, wake)
       );
       request = { ...request, seq: ++world.seq };
-      const answers = await this.#send<Record<string, Answer>>("enqueue", [
+      const replies = await this.#send<Record<string, Reply>>("enqueue", [
         request,
       ]);
-      if (this.#isDead || answers === undefined) return undefined;
-      const { granted, ticket, retryAfterMs = 100 } = answers[1];
+      if (this.#isDead || replies === undefined) return undefined;
+      const { granted, ticket, retryAfterMs = 100 } = replies[1];
       if (granted) break;
       const leftMs = until - performance.now();
       if (leftMs <= 0) {
-        if (patienceMs > 1_000) world.faults.push(`${owner} waits for ever`);
+        if (waitMs > 1_000) world.faults.push(`${owner} waits for ever`);
         return await this.#withdraw(request);
       }
       request = { ...request, ticket, replaces: undefined };
@@ -241,10 +241,10 @@ class Caller {
     await this.#send("withdraw", { key, owner, seq: ++this.#world.seq });
     if (!chance(0.5)) return;
     // By another connection it arrives only now.
-    const answers = await this.#send<Record<string, Answer>>("enqueue", [
+    const replies = await this.#send<Record<string, Reply>>("enqueue", [
       request,
     ]);
-    if (answers?.[1].granted || answers?.[1].ticket) {
+    if (replies?.[1].granted || replies?.[1].ticket) {
       this.#world.faults.push(`${owner} was enqueued after its withdrawal`);
     }
   }

@@ -82,10 +82,10 @@ async function soak(name: string, seconds: number): Promise<void> {
   try {
     for (const one of running) await one.next("ready");
     for (;;) {
-      const restMs = 500 + random() * (isSoak ? 10_000 : 500);
+      const pauseMs = 500 + random() * (isSoak ? 10_000 : 500);
       const leftMs = endsAt - performance.now();
-      if (leftMs < restMs && killed > 0) break;
-      await new Promise((done) => setTimeout(done, restMs));
+      if (leftMs < pauseMs && killed > 0) break;
+      await new Promise((done) => setTimeout(done, pauseMs));
       const at = Math.floor(random() * PROCESSES);
       running[at].kill("SIGKILL");
       await running[at].exited;
@@ -108,8 +108,13 @@ async function soak(name: string, seconds: number): Promise<void> {
       40_000,
     );
     if (isSoak) {
-      const told = { served, longestMs: Math.round(longestMs), killed, seed };
-      console.log(`${name}: ${JSON.stringify(told)}`);
+      const summary = {
+        served,
+        longestMs: Math.round(longestMs),
+        killed,
+        seed,
+      };
+      console.log(`${name}: ${JSON.stringify(summary)}`);
     }
   } finally {
     for (const one of running) await one[Symbol.asyncDispose]();
@@ -121,8 +126,10 @@ async function isEmpty(servers: readonly RedisServer[]): Promise<boolean> {
   for (const { command } of servers) {
     for (const key of await command("KEYS", "*") as string[]) {
       // The note of a holder that was killed expires after an hour.
-      const goesSoon = isSoak && !key.endsWith(":since");
-      if (goesSoon || Number(await command("PTTL", key)) === -1) return false;
+      const expiresSoon = isSoak && !key.endsWith(":since");
+      if (expiresSoon || Number(await command("PTTL", key)) === -1) {
+        return false;
+      }
     }
   }
   return true;

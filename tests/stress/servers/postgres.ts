@@ -18,7 +18,7 @@ export const REPLICATING = {
 type Row = Record<string, unknown>;
 
 /** Sends statements as an administrator; gives the rows of the last one. */
-export async function ask(
+export async function adminQuery(
   { host, port }: { readonly host: string; readonly port: number },
   ...statements: string[]
 ): Promise<Row[]> {
@@ -36,13 +36,13 @@ export async function ask(
 
 /** Has every commit wait for the standby from now on. */
 export async function awaitStandby(server: PostgresServer): Promise<void> {
-  await ask(
+  await adminQuery(
     server,
     "ALTER SYSTEM SET synchronous_standby_names = '*'",
     "SELECT pg_reload_conf()",
   );
   await until("the standby has all data", async () => {
-    const [row] = await ask(
+    const [row] = await adminQuery(
       server,
       `SELECT FROM pg_stat_replication
         WHERE sync_state = 'sync' AND flush_lsn >= pg_current_wal_lsn()`,
@@ -54,7 +54,7 @@ export async function awaitStandby(server: PostgresServer): Promise<void> {
 /** Starts a server in which the schema is installed, as by a migration. */
 export async function startDatabase(): Promise<PostgresServer> {
   const server = await startPostgres({ settings: REPLICATING });
-  await ask(server, SETUP, "GRANT USAGE ON SCHEMA dreamer_lock TO lock");
+  await adminQuery(server, SETUP, "GRANT USAGE ON SCHEMA dreamer_lock TO lock");
   return server;
 }
 
@@ -62,16 +62,20 @@ export async function startDatabase(): Promise<PostgresServer> {
 export function postgresServer(server: PostgresServer): Server {
   const { port, freeze, thaw, kill, restart } = server;
   return {
-    ...{ port, freeze, thaw, kill, restart },
+    port,
+    freeze,
+    thaw,
+    kill,
+    restart,
     async refuseWrites(on) {
-      await ask(
+      await adminQuery(
         server,
         `ALTER SYSTEM SET default_transaction_read_only = ${on}`,
         "SELECT pg_reload_conf()",
       );
     },
     async deleteLocks() {
-      await ask(server, "DROP SCHEMA dreamer_lock CASCADE");
+      await adminQuery(server, "DROP SCHEMA dreamer_lock CASCADE");
     },
     startReplica: (isBehind = false) => startReplica(server, isBehind),
     [Symbol.asyncDispose]: () => server.stop(),
@@ -89,10 +93,12 @@ async function startReplica(
   if (!isBehind) await awaitStandby(primary);
   const { port, freeze, thaw } = standby;
   const promote = async () => {
-    await ask(standby, "SELECT pg_promote()");
+    await adminQuery(standby, "SELECT pg_promote()");
   };
   return {
-    ...{ port, freeze, thaw },
+    port,
+    freeze,
+    thaw,
     // The lock was granted only when the standby had it.
     caughtUp: () => Promise.resolve(),
     promote,

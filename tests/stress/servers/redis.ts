@@ -13,7 +13,11 @@ export const DURABLE: readonly string[] = [
 export function redisServer(server: RedisServer): Server {
   const { port, freeze, thaw, kill, restart } = server;
   return {
-    ...{ port, freeze, thaw, kill, restart },
+    port,
+    freeze,
+    thaw,
+    kill,
+    restart,
     async refuseWrites(on) {
       // As a primary does that has lost its replicas.
       await server.command(
@@ -39,7 +43,9 @@ async function startReplica(
   if (!isBehind) await follow(replica, primary);
   const { port, freeze, thaw } = replica;
   return {
-    ...{ port, freeze, thaw },
+    port,
+    freeze,
+    thaw,
     caughtUp: () =>
       until("the replica has the lock", async () => {
         const sizes = [primary, replica].map((it) => it.command("DBSIZE"));

@@ -97,7 +97,7 @@ export class Caller {
     };
     const wanted = {
       keys,
-      room: sharing.permits ?? (sharing.shared ? Infinity : 1),
+      capacity: sharing.permits ?? (sharing.shared ? Infinity : 1),
       ttlMs: options.ttl * 1000,
       waitMs: options.waitMs,
       isRenewed,
@@ -173,7 +173,7 @@ export class Caller {
       {
         ...wanted,
         keys: [key],
-        room: 1,
+        capacity: 1,
         waitMs,
         holdsMeanwhile,
         isRenewed: false,
@@ -190,7 +190,7 @@ export class Caller {
     const options = { ttl, waitMs, signal, keep: 3_600 };
     this.#trace(`once ${key}`, options);
     return this.#scoped(
-      { ...wanted, keys: [key], room: 1, holdsMeanwhile: true, steps: 4 },
+      { ...wanted, keys: [key], capacity: 1, holdsMeanwhile: true, steps: 4 },
       async (work) => {
         const result = await library.once(client.target, key, async (lock) => {
           await work(lock);
@@ -251,7 +251,7 @@ export class Caller {
       const isFreed = await hold.lock.release();
       this.#trace(`has released ${hold.owners}`, isFreed);
       checker.endCall(call);
-      const tookMs = this.#stage.timeline.now - call.begunAt;
+      const tookMs = this.#stage.timeline.now - call.startedAt;
       if (!isFreed) checker.noteNotFreed(hold, remainingMs, tookMs);
     } catch (error) {
       this.#trace("fails to release:", error);
@@ -273,8 +273,8 @@ export class Caller {
     // If it is not resumed, it stays until its lease ends.
     checker.excuse(hold.owners);
     const next = this.#random.pick(processes);
-    const heir = new Caller(this.#stage, next, this.#random.fork());
-    this.#stage.waitFor(next, heir.#resume(json, wanted));
+    const successor = new Caller(this.#stage, next, this.#random.fork());
+    this.#stage.waitFor(next, successor.#resume(json, wanted));
     return true;
   }
 

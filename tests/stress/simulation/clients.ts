@@ -21,8 +21,8 @@ export interface Client {
   close(): void;
 }
 
-/** What it takes to open one. */
-export interface Means {
+/** What is needed to open a client. */
+export interface Dependencies {
   readonly modules: Modules;
   readonly random: Random;
   connect(port: number): Duplex;
@@ -44,32 +44,34 @@ type NodeRedisModule = Record<
 >;
 
 /** Opens a client of any kind that can reach `site`. */
-export function openClient(site: Site, means: Means): Client {
-  const { random, modules } = means;
+export function openClient(site: Site, dependencies: Dependencies): Client {
+  const { random, modules } = dependencies;
   const node = { host: HOST, port: site.shards[0].primary.port };
   const entry = { host: HOST, port: ENTRY };
   switch (site.setup) {
     case "managed":
-      return openSingle(ENTRY, means);
+      return openSingle(ENTRY, dependencies);
     case "sentinel":
       return random.chance(0.6)
-        ? ioredis(means, "Redis", {
+        ? ioredis(dependencies, "Redis", {
           sentinels: [entry],
           name: GROUP,
           failoverDetector: true,
         })
-        : nodeRedis(means, "createSentinel", {
+        : nodeRedis(dependencies, "createSentinel", {
           sentinelRootNodes: [entry],
           name: GROUP,
           reserveClient: true,
         });
     case "cluster":
       return random.chance(0.6)
-        ? ioredis(means, "Cluster", [node])
-        : nodeRedis(means, "createCluster", { rootNodes: [{ socket: node }] });
+        ? ioredis(dependencies, "Cluster", [node])
+        : nodeRedis(dependencies, "createCluster", {
+          rootNodes: [{ socket: node }],
+        });
     case "quorum": {
       const all = site.shards.map(({ primary }) =>
-        openSingle(primary.port, means)
+        openSingle(primary.port, dependencies)
       );
       return {
         name: all.map(({ name }) => name).join(" + "),
@@ -83,23 +85,25 @@ export function openClient(site: Site, means: Means): Client {
   }
 }
 
-function openSingle(port: number, means: Means): Client {
+function openSingle(port: number, dependencies: Dependencies): Client {
   const socket = { host: HOST, port };
   const reconnectOnError = ({ message }: Error) =>
     /\b(READONLY|LOADING|MASTERDOWN) /.test(message) && 2;
-  return means.random.pick([
-    () => ioredis(means, "Redis", socket),
-    () => ioredis(means, "Redis", { ...socket, reconnectOnError }),
-    () => ioredis(means, "Redis", { ...socket, commandTimeout: 1_000 }),
-    () => ioredis(means, "Redis", { ...socket, enableOfflineQueue: false }),
-    () => nodeRedis(means, "createClient", { socket }),
-    () => nodeRedis(means, "createClientPool", { socket }, { maximum: 32 }),
-    () => byRequests(port, means),
+  return dependencies.random.pick([
+    () => ioredis(dependencies, "Redis", socket),
+    () => ioredis(dependencies, "Redis", { ...socket, reconnectOnError }),
+    () => ioredis(dependencies, "Redis", { ...socket, commandTimeout: 1_000 }),
+    () =>
+      ioredis(dependencies, "Redis", { ...socket, enableOfflineQueue: false }),
+    () => nodeRedis(dependencies, "createClient", { socket }),
+    () =>
+      nodeRedis(dependencies, "createClientPool", { socket }, { maximum: 32 }),
+    () => byRequests(port, dependencies),
   ])();
 }
 
 function ioredis(
-  { modules, random }: Means,
+  { modules, random }: Dependencies,
   kind: keyof IoredisModule,
   options: object,
 ): Client {
@@ -119,7 +123,7 @@ function ioredis(
 }
 
 function nodeRedis(
-  { modules }: Means,
+  { modules }: Dependencies,
   kind: keyof NodeRedisModule,
   ...options: object[]
 ): Client {
@@ -139,7 +143,7 @@ function nodeRedis(
 }
 
 /** A function with a connection for each command under way, as over HTTP. */
-function byRequests(port: number, { connect }: Means): Client {
+function byRequests(port: number, { connect }: Dependencies): Client {
   const open = new Set<Duplex>();
   const idle: Duplex[] = [];
   const target: CommandFunction = (words) =>

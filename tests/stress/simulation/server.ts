@@ -7,7 +7,9 @@ import type { Connection, Listener } from "./network.ts";
 import type { Timeline } from "./timeline.ts";
 
 /** A reply, which may have maps. */
-export type Answer = Reply | Answer[] | { readonly [name: string]: Answer };
+export type ServerReply = Reply | ServerReply[] | {
+  readonly [name: string]: ServerReply;
+};
 
 /** What a server knows of one connection. */
 export interface Peer {
@@ -15,7 +17,7 @@ export interface Peer {
   protocol: number;
   /** Its channels, and its patterns. */
   readonly channels: Set<string>;
-  /** The commands that it has not answered, and what follows them. */
+  /** The commands that it has not replied to, and what follows them. */
   readonly commands: string[][];
   rest: Buffer;
 }
@@ -35,11 +37,11 @@ export abstract class Server implements Listener {
     this.timeline = timeline;
   }
 
-  /** The answer to a command; `undefined` if `answer()` is called later. */
+  /** The reply to a command; `undefined` if `unblock()` is called later. */
   protected abstract execute(
     words: readonly string[],
     peer: Peer,
-  ): Answer | undefined | Promise<Answer | undefined>;
+  ): ServerReply | undefined | Promise<ServerReply | undefined>;
 
   /** The channels that have a subscriber. */
   get channels(): string[] {
@@ -82,9 +84,9 @@ export abstract class Server implements Listener {
     }
   }
 
-  /** Answers a command that has blocked its connection. */
-  protected async answer(peer: Peer, answer: Answer): Promise<void> {
-    this.#reply(peer, answer);
+  /** Replies to a command that has blocked its connection. */
+  protected async unblock(peer: Peer, reply: ServerReply): Promise<void> {
+    this.#reply(peer, reply);
     await this.#work(peer);
   }
 
@@ -96,20 +98,20 @@ export abstract class Server implements Listener {
         this.#subscribe(peer, name.toLowerCase(), args);
         continue;
       }
-      const answer = greet(peer, name, args) ??
+      const reply = greet(peer, name, args) ??
         await this.execute([name, ...args], peer);
-      if (answer === undefined) return;
-      this.#reply(peer, answer);
+      if (reply === undefined) return;
+      this.#reply(peer, reply);
     }
   }
 
-  #reply(peer: Peer, answer: Answer): void {
+  #reply(peer: Peer, reply: ServerReply): void {
     const words = peer.commands.shift()!;
     this.timeline.trace(() =>
       `${peer.connection.name} ${this.name} ${describe(words)} -> ` +
-      (answer instanceof Error ? answer.message : JSON.stringify(answer))
+      (reply instanceof Error ? reply.message : JSON.stringify(reply))
     );
-    peer.connection.reply(encode(answer, peer.protocol));
+    peer.connection.reply(encode(reply, peer.protocol));
   }
 
   #subscribe(peer: Peer, verb: string, named: readonly string[]): void {
@@ -127,32 +129,32 @@ export abstract class Server implements Listener {
   }
 }
 
-/** The answer to a command of the handshake. */
+/** The reply to a command of the handshake. */
 function greet(
   peer: Peer,
   name: string,
   [first]: readonly string[],
-): Answer | undefined {
+): ServerReply | undefined {
   if (name === "HELLO") return { proto: peer.protocol = Number(first) };
   if (name === "CLIENT") return first === "ID" ? 1 : "OK";
   if (name === "PING") return "PONG";
   return name === "QUIT" || name === "READONLY" ? "OK" : undefined;
 }
 
-function push({ connection, protocol }: Peer, message: Answer[]): void {
+function push({ connection, protocol }: Peer, message: ServerReply[]): void {
   const text = encode(message, protocol);
   connection.reply(protocol === 3 ? `>${text.slice(1)}` : text);
 }
 
-function encode(answer: Answer, protocol: number): string {
-  if (answer === null) return protocol === 3 ? "_\r\n" : "$-1\r\n";
-  if (answer instanceof Error) return `-${answer.message}\r\n`;
-  if (typeof answer === "number") return `:${answer}\r\n`;
-  if (typeof answer === "string") {
-    return `$${Buffer.byteLength(answer)}\r\n${answer}\r\n`;
+function encode(reply: ServerReply, protocol: number): string {
+  if (reply === null) return protocol === 3 ? "_\r\n" : "$-1\r\n";
+  if (reply instanceof Error) return `-${reply.message}\r\n`;
+  if (typeof reply === "number") return `:${reply}\r\n`;
+  if (typeof reply === "string") {
+    return `$${Buffer.byteLength(reply)}\r\n${reply}\r\n`;
   }
-  const items = Array.isArray(answer) ? answer : Object.entries(answer).flat();
-  const head = Array.isArray(answer) || protocol === 2
+  const items = Array.isArray(reply) ? reply : Object.entries(reply).flat();
+  const head = Array.isArray(reply) || protocol === 2
     ? `*${items.length}`
     : `%${items.length / 2}`;
   return `${head}\r\n${items.map((item) => encode(item, protocol)).join("")}`;

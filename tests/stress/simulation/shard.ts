@@ -1,5 +1,5 @@
 /** A primary and its replica, and the ways in which they change places. */
-import { type Answer, hashOf, type Peer, Server } from "./server.ts";
+import { hashOf, type Peer, Server, type ServerReply } from "./server.ts";
 import { type Leases, PLAIN, type Store } from "./store.ts";
 import { EPOCH, type Timeline } from "./timeline.ts";
 
@@ -14,7 +14,7 @@ export interface Surroundings {
   readonly timeline: Timeline;
   readonly store: Store;
   /** In a Cluster: its answer in the place of that of `node`, as a redirection. */
-  intercept?(node: Node, words: readonly string[]): Answer | undefined;
+  intercept?(node: Node, words: readonly string[]): ServerReply | undefined;
   /** Delivers a message that was published in `shard`. */
   publish(shard: Shard, channel: string, text: string): void;
   /** A command has come from `peer`. */
@@ -56,7 +56,7 @@ export class Node extends Server {
   protected execute(
     words: readonly string[],
     peer: Peer,
-  ): Answer | undefined | Promise<Answer> {
+  ): ServerReply | undefined | Promise<ServerReply> {
     const [name, first, ...rest] = words;
     const isLoading = this.timeline.now < this.loadingUntil;
     const role = this.isPrimary ? "master" : "slave";
@@ -76,15 +76,15 @@ export class Node extends Server {
     return lua ? this.#run(lua, rest) : new Error("NOSCRIPT No such script.");
   }
 
-  #wait(peer: Peer, ms: number): Answer | undefined {
+  #wait(peer: Peer, ms: number): ServerReply | undefined {
     if (!this.isPrimary) {
       return new Error("ERR WAIT cannot be used with replica instances.");
     }
     if (this.#shard.isReplicated) return 1;
-    this.timeline.after(ms, () => this.answer(peer, 0));
+    this.timeline.after(ms, () => this.unblock(peer, 0));
   }
 
-  async #run(lua: string, words: readonly string[]): Promise<Answer> {
+  async #run(lua: string, words: readonly string[]): Promise<ServerReply> {
     const { store, publish, onChange } = this.#around;
     const { reply, messages, locks } = await store.run(
       this.data.database,

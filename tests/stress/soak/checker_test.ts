@@ -4,7 +4,7 @@ import { rmSync } from "node:fs";
 import { assertEquals } from "@std/assert";
 
 import { type SoakEntry, violations } from "./checker.ts";
-import { judge, readHistory, saveHistory } from "./history.ts";
+import { checkHistory, readHistory, saveHistory } from "./history.ts";
 import { test } from "../../support/test.ts";
 
 type Written = SoakEntry & { isRefused: boolean };
@@ -47,25 +47,28 @@ test("fencing tokens have to increase", () => {
 
 test("a result is not computed again while it is kept", () => {
   const write = (hold: string, at: number, keptUntil?: number): Written => ({
-    ...{ hold, at, limit: 1, isRefused: false },
+    hold,
+    at,
+    limit: 1,
+    isRefused: false,
     ...keptUntil !== undefined && { keptUntil },
   });
-  const told = write("a", 20, 220);
-  assertEquals(violations([write("a", 0), told, write("b", 230)]), []);
+  const stored = write("a", 20, 220);
+  assertEquals(violations([write("a", 0), stored, write("b", 230)]), []);
   // One that began before anybody had the result.
-  assertEquals(violations([write("a", 0), write("b", 10), told]), []);
+  assertEquals(violations([write("a", 0), write("b", 10), stored]), []);
   const again = "a result computed again 120.0 ms before its end";
-  assertEquals(violations([write("a", 0), told, write("b", 100)]), [again]);
+  assertEquals(violations([write("a", 0), stored, write("b", 100)]), [again]);
 });
 
 test("the history of a failed round is judged the same from its file", () => {
   const write = { hold: "a", at: 1, limit: 1, token: 5, isRefused: false };
   const writes = { "soak:fenced:0": [write, { ...write, hold: "b", at: 2 }] };
   const history = { seed: -1, seconds: 1, faults: [], writes };
-  const file = saveHistory(history, judge(history));
+  const file = saveHistory(history, checkHistory(history));
   try {
     const found = ["soak:fenced:0: fencing token 5 after 5"];
-    assertEquals(judge(readHistory(file)), found);
+    assertEquals(checkHistory(readHistory(file)), found);
   } finally {
     rmSync(file);
   }

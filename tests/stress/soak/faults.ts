@@ -4,7 +4,7 @@ import type { Fault } from "./site.ts";
 import type { Worker } from "./worker.ts";
 
 /** A fault that happened; times are in ms on the register's clock. */
-export interface Happened {
+export interface FaultRecord {
   readonly fault: string;
   readonly from: number;
   readonly to: number;
@@ -76,16 +76,16 @@ export async function causeFaults(
   random: Random,
   endsAt: number,
   now: () => number,
-): Promise<Happened[]> {
-  const happened: Happened[] = [];
+): Promise<FaultRecord[]> {
+  const records: FaultRecord[] = [];
   for (;;) {
     await sleep(500 * random());
-    if (performance.now() > endsAt) return happened;
+    if (performance.now() > endsAt) return records;
     const fault = pick(faults, random);
     const from = now();
     await fault(random);
     // A bundler may have added a number.
     const name = fault.name.replace(/\d+$/, "");
-    happened.push({ fault: name, from, to: now() });
+    records.push({ fault: name, from, to: now() });
   }
 }

@@ -5,19 +5,19 @@ import { join } from "node:path";
 
 import type { Write } from "../comparison/register.ts";
 import { type SoakEntry, violations } from "./checker.ts";
-import type { Happened } from "./faults.ts";
+import type { FaultRecord } from "./faults.ts";
 
 /** All that holders wrote, and all faults. Times are in ms on the register's clock. */
 export interface History {
   readonly seed: number;
   readonly seconds: number;
-  readonly faults: readonly Happened[];
+  readonly faults: readonly FaultRecord[];
   /** By key, in the order of arrival. */
   readonly writes: Readonly<Record<string, readonly (SoakEntry & Write)[]>>;
 }
 
 /** Describes each violation. */
-export function judge({ writes }: History): string[] {
+export function checkHistory({ writes }: History): string[] {
   return Object.entries(writes).flatMap(([key, entries]) =>
     violations(entries).map((text) => `${key}: ${text}`)
   );

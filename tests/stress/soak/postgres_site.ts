@@ -5,7 +5,7 @@ import { startPostgres } from "../../support/postgres_server.ts";
 import { startProxy } from "../../support/proxy.ts";
 import { until } from "../../support/until.ts";
 import {
-  ask,
+  adminQuery,
   awaitStandby,
   REPLICATING,
   startDatabase,
@@ -42,7 +42,7 @@ export async function startPostgresSite(): Promise<Site> {
         standby.thaw();
       },
       async function hangBackend(random) {
-        const [backend] = await ask(
+        const [backend] = await adminQuery(
           primary,
           `SELECT pid ${OTHERS} ORDER BY random() LIMIT 1`,
         );
@@ -55,13 +55,13 @@ export async function startPostgresSite(): Promise<Site> {
         return primary.restart();
       },
       function endBackends() {
-        return ask(
+        return adminQuery(
           primary,
           `SELECT pg_terminate_backend(pid) ${OTHERS} AND random() < 0.3`,
         );
       },
       function endSubscriptions() {
-        return ask(
+        return adminQuery(
           primary,
           `SELECT pg_terminate_backend(pid) ${OTHERS} AND query LIKE '%LISTEN%'`,
         );
@@ -69,7 +69,7 @@ export async function startPostgresSite(): Promise<Site> {
       async function failOver() {
         const former = primary;
         await former.kill();
-        await ask(standby, "SELECT pg_promote()");
+        await adminQuery(standby, "SELECT pg_promote()");
         primary = standby;
         endpoint.moveTo(primary.port);
         endpoint.cut();
@@ -81,7 +81,7 @@ export async function startPostgresSite(): Promise<Site> {
     async nothingLeft() {
       let left: string[] = [];
       await until("nothing is left", async () => {
-        const rows = await ask(
+        const rows = await adminQuery(
           primary,
           `SELECT dreamer_lock.sweep('{"idleMs": 0}')`,
           `SELECT key FROM dreamer_lock.locks WHERE waiting > 0 OR holders <> '{}'

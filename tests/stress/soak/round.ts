@@ -3,7 +3,7 @@ import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { openRegister, type Register } from "../comparison/register.ts";
 import type { SoakEntry } from "./checker.ts";
 import { causeFaults, networkFaults, processFaults } from "./faults.ts";
-import { type History, judge } from "./history.ts";
+import { checkHistory, type History } from "./history.ts";
 import type { Random } from "./kinds.ts";
 import type { Site } from "./site.ts";
 import { startWorker, type Worker } from "./worker.ts";
@@ -70,7 +70,7 @@ export async function runRound(
     const writes = await readAll(server, register);
     const clockSetMs = await register.clockSetMs();
     const history = { seed, seconds, faults: faults.flat(), writes };
-    problems.push(...judge(history));
+    problems.push(...checkHistory(history));
     return { history, problems, clockSetMs };
   } finally {
     register.close();

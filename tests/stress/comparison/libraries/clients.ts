@@ -26,7 +26,9 @@ function clientFor({ protocol, hostname: host, port }: URL): Redis | Cluster {
     case "sentinel:":
       // Without it, a client stays at the old primary for some seconds.
       return new Redis({
-        ...{ sentinels: [node], name: GROUP, failoverDetector: true },
+        sentinels: [node],
+        name: GROUP,
+        failoverDetector: true,
       });
     case "cluster:":
       return new Cluster([node]);

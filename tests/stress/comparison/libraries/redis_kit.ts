@@ -58,7 +58,8 @@ function clientFor(redis: ClientPackage, url: URL): NodeRedis {
   switch (protocol) {
     case "sentinel:":
       return redis.createSentinel({
-        ...{ name: GROUP, sentinelRootNodes: [{ host, port: Number(port) }] },
+        name: GROUP,
+        sentinelRootNodes: [{ host, port: Number(port) }],
       });
     case "cluster:":
       return redis.createCluster({

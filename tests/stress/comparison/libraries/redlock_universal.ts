@@ -27,11 +27,15 @@ export const redlockUniversal: Library = {
       // It tries again after 100 ms, over several servers after 200.
       const lock = adapters.length === 1
         ? createLock({
-          ...{ adapter: adapters[0], key, ttl },
+          adapter: adapters[0],
+          key,
+          ttl,
           retryAttempts: Math.ceil(waitMs / 100),
         })
         : createRedlock({
-          ...{ adapters, key, ttl },
+          adapters,
+          key,
+          ttl,
           retryAttempts: Math.ceil(waitMs / 200),
         });
       return lock.using((signal) => work({ isHeld: () => !signal.aborted }));

@@ -19,11 +19,11 @@ export function whileHeld(
     const waiting = waiter.acquire();
     // Its second request follows the answer to the first. Clients that asked their links
     // for another address can't be seen.
-    const timesAsked = ({ links }: Client) =>
+    const countRequests = ({ links }: Client) =>
       links.flatMap(({ requests }) => requests)
         .filter((request) => request.some((word) => word.includes(key))).length;
-    if (timesAsked(holder) > 0) {
-      await until("it waits", () => timesAsked(waiter) > links.length);
+    if (countRequests(holder) > 0) {
+      await until("it waits", () => countRequests(waiter) > links.length);
     }
     await sleep(Math.max(300, leaseMs / 10));
     markFault();
