@@ -1,10 +1,10 @@
 /**
- * Builds the command line tool as one file for Node, with its clients, or as a
- * program that needs no runtime:
+ * Builds lock-cli as one file for Node that includes its clients, or as a binary that needs no
+ * runtime:
  *
  *     node tools/build_cli.mjs             # cli/dist/lock-cli.mjs, and licences
  *     node tools/build_cli.mjs FILE        # only that file
- *     node tools/build_cli.mjs --binary    # cli/dist/lock-cli, by Bun
+ *     node tools/build_cli.mjs --binary    # cli/dist/lock-cli, compiled with Bun
  */
 import { chmodSync, existsSync, readFileSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -23,9 +23,9 @@ if (binary) {
   const program = file ?? join(ROOT, "cli", "dist", "lock-cli");
   const { code, output } = await capture(await installBun(), [
     ...["build", "--compile", "--minify-syntax", join(ROOT, "cli", "mod.ts")],
-    // So it starts in half the time.
+    // Bytecode halves the startup time.
     ...["--bytecode", "--format", "esm"],
-    // Or the folder in which it is started would choose the server, and code to run.
+    // Otherwise, files in the working directory could choose the server and run code.
     ...["--no-compile-autoload-dotenv", "--no-compile-autoload-bunfig"],
     ...["--outfile", program],
   ]);
@@ -42,7 +42,8 @@ const { metafile } = await build({
   platform: "node",
   target: "node20",
   format: "esm",
-  // Node reads all of it at each start. An error shows the line that threw it.
+  // Node parses the whole file at each start, so it is minified. Lines stay short, because an
+  // uncaught error prints the line that threw it.
   minifySyntax: true,
   minifyWhitespace: true,
   lineLimit: 100,
@@ -51,7 +52,7 @@ const { metafile } = await build({
   logLevel: "warning",
   outfile,
   banner: {
-    // The clients are CommonJS, and ask for Node's modules by require().
+    // The clients are CommonJS, and load Node's modules with require().
     js: `#!/usr/bin/env node
 import { createRequire } from "node:module";
 const require = createRequire(import.meta.url);`,
@@ -60,7 +61,7 @@ const require = createRequire(import.meta.url);`,
 chmodSync(outfile, 0o755);
 
 if (file === undefined) {
-  // Each package that is in there, under its own licence.
+  // Collect the licence of each bundled package.
   const packages = new Set(
     Object.keys(metafile.inputs).flatMap((path) =>
       /^.*node_modules\/(?:@[^/]+\/)?[^/]+/.exec(path)?.[0] ?? []

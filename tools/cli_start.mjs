@@ -1,6 +1,6 @@
 /**
- * How long it takes the command line tool from its start to a command that runs
- * under the lock, beside the bare start of each runtime:
+ * Measures the time from starting lock-cli until its command runs under the lock, and compares it
+ * with the startup time of each runtime:
  *
  *     REDIS_URL=redis://localhost node tools/cli_start.mjs [ROUNDS]
  */
@@ -14,10 +14,10 @@ import { capture, installBun, installDeno, ROOT } from "./install.mjs";
 
 const rounds = Number(process.argv[2] ?? 20);
 const folder = mkdtempSync(join(tmpdir(), "lock-start-"));
-const nothing = join(folder, "nothing.mjs");
+const emptyScript = join(folder, "empty.mjs");
 const file = join(folder, "lock-cli.mjs");
 const binary = join(folder, "lock-cli");
-writeFileSync(nothing, `process.stdout.write("x");`);
+writeFileSync(emptyScript, `process.stdout.write("x");`);
 for (const args of [[file], ["--binary", binary]]) {
   const tool = join(ROOT, "tools", "build_cli.mjs");
   const { code, output } = await capture(process.execPath, [tool, ...args]);
@@ -27,25 +27,25 @@ const [deno, bun] = await Promise.all([installDeno(), installBun()]);
 const source = join(ROOT, "cli", "mod.ts");
 const command = ["run", "lock:start-time", "--", "echo", "x"];
 const subjects = {
-  "deno, nothing": [deno, "run", "-A", nothing],
+  "deno, empty script": [deno, "run", "-A", emptyScript],
   "deno run cli/mod.ts": [deno, "run", "-A", source, ...command],
-  "node, nothing": [process.execPath, nothing],
+  "node, empty script": [process.execPath, emptyScript],
   "node lock-cli.mjs": [process.execPath, file, ...command],
-  "bun, nothing": [bun, nothing],
+  "bun, empty script": [bun, emptyScript],
   "bun cli/mod.ts": [bun, source, ...command],
   "binary": [binary, ...command],
 };
 
-/** Milliseconds until it has said its first word. */
+/** Returns the milliseconds until the program's first output. */
 function timeOf([program, ...args]) {
   return new Promise((resolve, reject) => {
-    const begunAt = performance.now();
+    const startedAt = performance.now();
     const child = spawn(program, args, { cwd: ROOT });
     let ms;
-    child.stdout.once("data", () => ms = performance.now() - begunAt);
-    let complaint = "";
-    child.stderr.on("data", (text) => complaint += text);
-    child.on("close", () => ms ? resolve(ms) : reject(new Error(complaint)));
+    child.stdout.once("data", () => ms = performance.now() - startedAt);
+    let stderr = "";
+    child.stderr.on("data", (text) => stderr += text);
+    child.on("close", () => ms ? resolve(ms) : reject(new Error(stderr)));
   });
 }
 
@@ -54,15 +54,15 @@ try {
   for (let round = -1; round < rounds; round++) {
     for (const [name, argv] of Object.entries(subjects)) {
       const ms = await timeOf(argv);
-      // The first fills the caches.
+      // The first round only warms up the caches.
       if (round >= 0) (times[name] ??= []).push(ms);
     }
   }
   for (const [name, all] of Object.entries(times)) {
     all.sort((a, b) => a - b);
-    const [least, median] = [all[0], all[all.length >> 1]]
+    const [minimum, median] = [all[0], all[all.length >> 1]]
       .map((ms) => `${ms.toFixed(0)} ms`.padStart(7));
-    console.log(`${name.padEnd(20)} median ${median}, least ${least}`);
+    console.log(`${name.padEnd(20)} median ${median}, minimum ${minimum}`);
   }
 } finally {
   rmSync(folder, { recursive: true, force: true });

@@ -35,7 +35,7 @@ export async function compile(files, home = "tests") {
     bundle: true,
     splitting: true,
     packages: "external",
-    // By name as well: tsconfig.json says where they are, which comes first.
+    // They are also listed by name, because the paths in tsconfig.json override `packages`.
     external: Object.keys(devDependencies),
     platform: "node",
     target: "node20",
@@ -53,7 +53,7 @@ export async function compile(files, home = "tests") {
   );
 }
 
-/** Has `import.meta.url` tell of the source, wherever the compiled file is. */
+/** Makes `import.meta.url` refer to the source file instead of the compiled file. */
 const sourceUrls = {
   name: "source URLs",
   setup({ onLoad }) {
@@ -61,7 +61,7 @@ const sourceUrls = {
       const source = await readFile(path, "utf8");
       const url = JSON.stringify(pathToFileURL(path).href);
       return {
-        // On the first line, so that none of the others moves.
+        // The declaration shares the first line, so that line numbers don't change.
         contents: source.includes("import.meta.url")
           ? `const moduleUrl = ${url};${source}`
           : source,

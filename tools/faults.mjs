@@ -1,14 +1,13 @@
 /**
- * Puts our lock and those of other libraries through the same faults, from
- * nothing but Node and npm. What it needs, it brings; every server and process
- * is its own.
+ * Puts this library and others through the same faults. It needs only Node and npm, because it
+ * installs everything else and starts its own servers and processes.
  *
  *     node tools/faults.mjs
  *     node tools/faults.mjs --library ours,redlock --scenario suspended
  *     node tools/faults.mjs --write        # puts the table into the docs
- *     node tools/faults.mjs --seconds 3600 # random faults, ours only
+ *     node tools/faults.mjs --seconds 3600 # random faults, only for this library
  *     node tools/faults.mjs --seconds 3600 --on postgres
- *     node tools/faults.mjs --judge FILE   # the history of a failed round
+ *     node tools/faults.mjs --judge FILE   # checks a failed round's history again
  */
 import { spawn } from "node:child_process";
 import process from "node:process";
@@ -32,19 +31,19 @@ const PAGES = ["docs/benchmarks.md", "README.md"];
 await installBenchPackages();
 await installRedis();
 await installPostgres();
-const places = await compile([MAIN, ...PROCESSES], "tools/bench");
+const compiled = await compile([MAIN, ...PROCESSES], "tools/bench");
 const args = process.argv.slice(2);
 const code = await run(
   process.execPath,
-  ["--enable-source-maps", places[MAIN], ...args],
-  { COMPILED: JSON.stringify(places) },
+  ["--enable-source-maps", compiled[MAIN], ...args],
+  { COMPILED: JSON.stringify(compiled) },
 );
 if (args.includes("--write")) {
   await run(await installDeno(), ["fmt", "--quiet", ...PAGES]);
 }
 process.exitCode = code;
 
-/** Runs it in the root, talking to the same terminal; gives its exit code. */
+/** Runs a program in the root folder on this terminal, and returns its exit code. */
 function run(program, args, env = {}) {
   return new Promise((resolve) => {
     const child = spawn(program, args, {

@@ -1,7 +1,6 @@
 /**
- * Brings what a machine with no more than Node and npm lacks. Each function
- * gives the path of the thing, if it has one, and touches nothing when it is
- * there already.
+ * Installs the tools and servers that the tests need, on a machine that has only Node and npm. Each
+ * function does nothing if its tool is already installed, and most of them return the tool's path.
  */
 import { spawn } from "node:child_process";
 import { existsSync, statSync } from "node:fs";
@@ -14,127 +13,127 @@ import { postgresFolder } from "./postgres_folder.mjs";
 export const ROOT = fileURLToPath(new URL("../", import.meta.url));
 
 const RUNTIMES = join(ROOT, "tools", "runtimes");
-const windows = process.platform === "win32";
+const isWindows = process.platform === "win32";
 
-/** What the tests, the examples and the tools import: gives their node_modules. */
+/** Installs the packages of the tests, examples and tools, and returns their node_modules. */
 export async function installPackages() {
   const folder = join(ROOT, "tests");
-  await install(folder, "the npm packages");
+  await install(folder, "the packages of the tests");
   return join(folder, "node_modules");
 }
 
-/** What builds the npm packages: gives the compiler's script. */
+/** Installs the tools that build the npm packages, and returns the path of tsc. */
 export async function installCompiler() {
   const script = join(ROOT, "node_modules", "typescript", "bin", "tsc");
-  // Without scripts: one of them is the build, which asks for this.
+  // Scripts are off, because one of them runs the build, which calls this function.
   if (!existsSync(script)) {
-    await install(ROOT, "the compiler", ["--ignore-scripts"]);
+    await install(ROOT, "the build tools", ["--ignore-scripts"]);
   }
   return script;
 }
 
-/** The runtime of Cloudflare Workers. */
+/** Installs the runtime of Cloudflare Workers. */
 export async function installWorkerd() {
   await install(join(ROOT, "tools", "workerd"), "Cloudflare's runtime");
 }
 
-/** What only the demo needs. */
+/** Installs the few packages that the demo needs. */
 export async function installDemoPackages() {
-  await install(
-    join(ROOT, "tools", "demo", "packages"),
-    "a client and a compiler",
-  );
+  await install(join(ROOT, "tools", "demo", "packages"), "the demo's packages");
 }
 
-/** What only the benchmark needs: the peers, and a bundler. */
+/** Installs the libraries that the benchmark compares, and a bundler. */
 export async function installBenchPackages() {
   const folder = join(ROOT, "tools", "bench");
   await install(folder, "the benchmark's packages");
   return join(folder, "node_modules");
 }
 
-/** Deno, 2.9 or newer: before, its node:test lacks what the suites use. */
+/** Installs Deno 2.9 or later. In older versions, node:test lacks features that the tests use. */
 export async function installDeno() {
   const found = await onPath("deno", [2, 9]);
   if (found) return found;
   await install(RUNTIMES, "Deno and Bun");
   const deno = join(RUNTIMES, "node_modules", "deno");
-  const program = join(deno, windows ? "deno.exe" : "deno");
-  // As bun's below; without it npm leaves a script that starts the program.
+  const program = join(deno, isWindows ? "deno.exe" : "deno");
+  // As with Bun below, npm may have skipped the install script, which leaves only a launcher.
   if (!existsSync(program)) {
     await run(process.execPath, [join(deno, "install.cjs")]);
   }
-  return await working(program);
+  return await checkRuns(program);
 }
 
 /**
- * Fills Deno's own cache of the npm packages. One import of any of them fetches
- * them all, which every process that finds the cache empty would do again.
+ * Fills Deno's cache of npm packages. Importing one package fetches all of them, and every process
+ * that finds the cache empty would repeat that download.
  */
 export async function installDenoPackages() {
   await run(await installDeno(), ["cache", "--frozen", "examples/cache.ts"]);
 }
 
-/** Bun, 1.4 or newer: before, clients do not reconnect well under it. */
+/** Installs Bun 1.4 or later. Under older versions, clients don't reconnect reliably. */
 export async function installBun() {
   const found = await onPath("bun", [1, 4]);
   if (found) return found;
   await install(RUNTIMES, "Deno and Bun");
   const bun = join(RUNTIMES, "node_modules", "bun");
-  const program = join(bun, "bin", "bun.exe"); // so named on every system
+  // The file has this name on every system.
+  const program = join(bun, "bin", "bun.exe");
   // The package holds a stub until its postinstall has run, which npm skips
   // where scripts are switched off.
   if (!await version(program)) {
     await run(process.execPath, [join(bun, "install.js")]);
   }
-  return await working(program);
+  return await checkRuns(program);
 }
 
-/** A Redis-compatible server. */
+/** Installs a Redis-compatible server. */
 export async function installRedis() {
-  const found = server();
+  const found = findRedis();
   if (found) return found;
-  // The tools alone: they hold the server, and start no service.
+  // redis-tools contains the server's binary, and doesn't start a service.
   if (which("apt-get")) await installByApt("redis-tools");
   else if (process.platform === "darwin" && which("brew")) {
-    say("redis, by brew");
+    announce("redis", "brew");
     await run("brew", ["install", "redis"]);
   }
-  const brought = server();
-  if (brought) return brought;
+  const installed = findRedis();
+  if (installed) return installed;
   throw new Error(
-    "No Redis server: put redis-server or valkey-server on PATH, e.g. by " +
-      "`apt-get install redis-tools` (Debian, Ubuntu; needs root, or sudo " +
-      "without a password) or `brew install redis` (macOS)",
+    "No Redis server was found. Add redis-server or valkey-server to PATH, " +
+      "or run `apt-get install redis-tools` as root (Debian, Ubuntu) or " +
+      "`brew install redis` (macOS)",
   );
 }
 
-/** Chromium, for the tests of the page. */
+/** Installs Chromium, for the tests of the status page. */
 export async function installBrowser() {
-  const found = browser();
+  const found = findBrowser();
   if (found) return found;
   if (which("apt-get")) await installByApt("chromium");
   else if (process.platform === "darwin" && which("brew")) {
-    say("chromium, by brew");
+    announce("chromium", "brew");
     await run("brew", ["install", "--cask", "chromium"]);
   }
-  const brought = browser();
-  if (brought) return brought;
-  throw new Error("No browser: put chromium or google-chrome on PATH");
+  const installed = findBrowser();
+  if (installed) return installed;
+  throw new Error(
+    "No browser was found. Add chromium or google-chrome to PATH",
+  );
 }
 
-function browser() {
+function findBrowser() {
   return ["chromium", "chromium-browser", "google-chrome"]
     .map(which).find(Boolean);
 }
 
-/** The programs of a PostgreSQL server: gives their folder. */
+/** Installs a PostgreSQL server, and returns the folder of its programs. */
 export async function installPostgres() {
   const found = postgresFolder();
   if (found) return found;
   if (which("apt-get")) {
     await installByApt("postgresql-common");
-    // Or the package would make a database, and start a service for it.
+    // By default, the package creates a database and starts a service for it.
     const settings = "/etc/postgresql-common/createcluster.conf";
     const change = async (...args) =>
       await asRoot("pg_conftool", [settings, ...args]);
@@ -142,15 +141,15 @@ export async function installPostgres() {
     await installByApt("postgresql");
     await change("remove", "create_main_cluster");
   } else if (process.platform === "darwin" && which("brew")) {
-    say("postgresql, by brew");
+    announce("postgresql", "brew");
     await run("brew", ["install", "postgresql@17"]);
   }
-  const brought = postgresFolder();
-  if (brought) return brought;
+  const installed = postgresFolder();
+  if (installed) return installed;
   throw new Error(
-    "No PostgreSQL server: put initdb and postgres on PATH, e.g. by " +
-      "`apt-get install postgresql` (Debian, Ubuntu; needs root, or sudo " +
-      "without a password) or `brew install postgresql@17` (macOS)",
+    "No PostgreSQL server was found. Add initdb and postgres to PATH, " +
+      "or run `apt-get install postgresql` as root (Debian, Ubuntu) or " +
+      "`brew install postgresql@17` (macOS)",
   );
 }
 
@@ -162,7 +161,7 @@ export async function installPgBouncer() {
     // The package starts a service, which the tests don't use.
     await asRoot("systemctl", ["disable", "--now", "pgbouncer"]);
   } else if (process.platform === "darwin" && which("brew")) {
-    say("pgbouncer, by brew");
+    announce("pgbouncer", "brew");
     await run("brew", ["install", "pgbouncer"]);
   }
   if (findPgBouncer()) return;
@@ -174,53 +173,53 @@ export function findPgBouncer() {
   return which("pgbouncer") ?? ["/usr/sbin/pgbouncer"].find(existsSync);
 }
 
-/** One at a time: a second apt-get fails while the first one runs. */
+/** Packages are installed one at a time, because apt-get fails while another one is running. */
 let installing = Promise.resolve();
 const installByApt = (name) => installing = installing.then(() => apt(name));
 
-/** Installs a package, if this user may. */
+/** Installs a package, if this user can act as root. */
 async function apt(name) {
   if (!await asRoot("true", [])) return;
   const args = ["install", "-y", "--no-install-recommends", name];
-  say(`${name}, by apt-get`);
+  announce(name, "apt-get");
   if (await asRoot("apt-get", args)) return;
   await asRoot("apt-get", ["update"]);
   await asRoot("apt-get", args, run);
 }
 
-/** Runs a command with the rights of root, by sudo where that asks for no password. */
-async function asRoot(command, args, how = succeeds) {
+/** Runs a command as root. Other users go through sudo, which must not need a password. */
+async function asRoot(command, args, execute = succeeds) {
   return process.getuid?.() === 0
-    ? await how(command, args)
-    : await how("sudo", ["-n", command, ...args]);
+    ? await execute(command, args)
+    : await execute("sudo", ["-n", command, ...args]);
 }
 
-/** Debian's redis-check-rdb is the server, when it is run under that name. */
-function server() {
+/** Debian's redis-check-rdb acts as the server when it is started as `redis-server`. */
+function findRedis() {
   return ["redis-server", "valkey-server", "redis-check-rdb"]
     .map(which).find(Boolean);
 }
 
 const installs = new Map();
 
-/** `npm ci` in `folder`, unless that was done since its lock file changed. */
-function install(folder, what, more = []) {
-  // Deno and Bun come out of one folder, and may be asked for at once.
+/** Runs `npm ci` in `folder`, unless it has already run since the lock file last changed. */
+function install(folder, what, extraArgs = []) {
+  // Deno and Bun share a folder, and may be requested concurrently.
   if (!installs.has(folder)) {
-    const wanted = join(folder, "package-lock.json");
-    const there = join(folder, "node_modules", ".package-lock.json");
-    const done = existsSync(there) &&
-      statSync(there).mtimeMs >= statSync(wanted).mtimeMs;
-    if (!done) say(`${what}, by npm ci`);
+    const lockFile = join(folder, "package-lock.json");
+    const marker = join(folder, "node_modules", ".package-lock.json");
+    const isCurrent = existsSync(marker) &&
+      statSync(marker).mtimeMs >= statSync(lockFile).mtimeMs;
+    if (!isCurrent) announce(what, "npm ci");
     installs.set(
       folder,
-      done ? Promise.resolve() : run(
-        windows ? "npm.cmd" : "npm",
+      isCurrent ? Promise.resolve() : run(
+        isWindows ? "npm.cmd" : "npm",
         [
-          // Here all of it is wanted, whatever NODE_ENV or an .npmrc leaves out.
+          // Install everything, even if NODE_ENV or an .npmrc would omit some of it.
           ...["ci", "--prefix", folder, "--include=dev", "--include=optional"],
-          // `npm publish --dry-run` would pass that on to this one.
-          ...["--no-dry-run", "--no-audit", "--no-fund", ...more],
+          // Under `npm publish --dry-run`, this command would inherit the dry run.
+          ...["--no-dry-run", "--no-audit", "--no-fund", ...extraArgs],
         ],
       ),
     );
@@ -228,9 +227,9 @@ function install(folder, what, more = []) {
   return installs.get(folder);
 }
 
-/** Where PATH has the program. */
+/** Returns the path of a program on PATH. */
 function which(name) {
-  const names = windows ? [`${name}.exe`, `${name}.cmd`] : [name];
+  const names = isWindows ? [`${name}.exe`, `${name}.cmd`] : [name];
   for (const folder of (process.env.PATH ?? "").split(delimiter)) {
     for (const name of folder === "" ? [] : names) {
       if (existsSync(join(folder, name))) return join(folder, name);
@@ -238,7 +237,7 @@ function which(name) {
   }
 }
 
-/** The same, if it is at least that version. */
+/** Like which(), but ignores a program that is older than the given version. */
 async function onPath(name, [major, minor]) {
   const program = which(name);
   const found = program && await version(program);
@@ -252,9 +251,9 @@ async function version(program) {
   return code === 0 ? /(\d+)\.(\d+)\.\d+/.exec(output) : undefined;
 }
 
-async function working(program) {
+async function checkRuns(program) {
   if (await version(program)) return program;
-  throw new Error(`Installed, but does not run: ${program}`);
+  throw new Error(`${program} was installed, but does not run`);
 }
 
 async function succeeds(command, args) {
@@ -264,12 +263,13 @@ async function succeeds(command, args) {
 async function run(command, args) {
   const { code, output } = await capture(command, args);
   if (code === 0) return;
-  throw new Error(`${[command, ...args].join(" ")} gave ${code}:\n${output}`);
+  const line = [command, ...args].join(" ");
+  throw new Error(`${line} exited with code ${code}:\n${output}`);
 }
 
 /**
- * Runs a command to its end: its exit code, what it wrote to stdout, and all
- * that it said in the order in which it said it.
+ * Runs a command, and returns its exit code, its stdout, and as `output` both stdout and stderr in
+ * the order in which they arrived.
  */
 export function capture(
   command,
@@ -281,24 +281,25 @@ export function capture(
       cwd,
       env,
       stdio: ["ignore", "pipe", "pipe"],
-      shell: windows && command.endsWith(".cmd"),
-      // A group of its own, so that a limit ends its children with it.
-      detached: limitMs !== undefined && !windows,
+      shell: isWindows && command.endsWith(".cmd"),
+      // With its own process group, a command that times out is killed along with its children.
+      detached: limitMs !== undefined && !isWindows,
     });
     let output = "";
     let stdout = "";
     const limit = limitMs && setTimeout(() => {
-      output += `\nNot done after ${limitMs} ms: killed\n`;
+      output +=
+        `\nThe command was killed, because it ran for more than ${limitMs} ms\n`;
       kill(child);
     }, limitMs);
-    if (limitMs !== undefined) open.add(child);
+    if (limitMs !== undefined) detachedChildren.add(child);
     for (const stream of [child.stdout, child.stderr]) {
       stream.setEncoding("utf8").on("data", (text) => output += text);
     }
     child.stdout.on("data", (text) => stdout += text);
     const done = (code) => {
       clearTimeout(limit);
-      open.delete(child);
+      detachedChildren.delete(child);
       resolve({ code, stdout, output });
     };
     child.on("error", (error) => {
@@ -309,22 +310,22 @@ export function capture(
   });
 }
 
-// What leads a group of its own does not hear the terminal's Ctrl-C.
-const open = new Set();
-process.on("exit", () => open.forEach(kill));
+// A child with its own process group doesn't get the terminal's Ctrl-C, so we kill it on exit.
+const detachedChildren = new Set();
+process.on("exit", () => detachedChildren.forEach(kill));
 for (const name of ["SIGINT", "SIGTERM", "SIGHUP"]) {
   process.on(name, () => process.exit(1));
 }
 
 function kill(child) {
   try {
-    if (windows) child.kill();
+    if (isWindows) child.kill();
     else process.kill(-child.pid, "SIGKILL");
   } catch {
-    // It was faster.
+    // It has already exited.
   }
 }
 
-function say(what) {
-  process.stderr.write(`bringing ${what}\n`);
+function announce(what, installer) {
+  process.stderr.write(`Installing ${what} with ${installer}\n`);
 }

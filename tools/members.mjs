@@ -1,11 +1,8 @@
-/**
- * The members of the workspace besides the root, as deno.json lists them: each
- * is a package of its own, and goes through every step of the gate.
- */
+/** Lists the packages of the workspace in deno.json, and their entry points. */
 import { existsSync, readFileSync } from "node:fs";
 import { join, posix } from "node:path";
 
-/** Their folders, as paths from the root; without those that publish nothing. */
+/** Returns the folders of the published packages other than the root, relative to the root. */
 export function membersOf(root) {
   return (manifestOf(root, ".").workspace ?? [])
     .map((member) => posix.join(member))
@@ -16,14 +13,14 @@ export function membersOf(root) {
 }
 
 /**
- * What a member exports: the name of each door, with that of the member before
- * it unless that is the root, and its file as a path from the root.
+ * Returns the entry points of a package. `name` starts with the package's name, except in the root
+ * package. `path` is relative to the root.
  */
 export function doorsOf(root, member) {
   const { name, exports } = manifestOf(root, member);
-  const doors = typeof exports === "string" ? { ".": exports } : exports;
-  return Object.entries(doors).map(([door, path]) => ({
-    door: member === "." ? door : posix.join(name, door),
+  const entries = typeof exports === "string" ? { ".": exports } : exports;
+  return Object.entries(entries).map(([subpath, path]) => ({
+    name: member === "." ? subpath : posix.join(name, subpath),
     path: posix.join(member, path),
   }));
 }

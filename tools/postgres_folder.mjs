@@ -4,7 +4,7 @@ import { delimiter, join } from "node:path";
 import process from "node:process";
 
 /**
- * The folder with `initdb` and `postgres`. Neither Debian nor Homebrew puts it on PATH.
+ * Returns the folder with `initdb` and `postgres`. Neither Debian nor Homebrew puts it on PATH.
  *
  * @returns {string | undefined}
  */

@@ -16,6 +16,6 @@ const MAIN = "tests/stress/simulation/main.ts";
 
 await installPackages();
 await installRedis();
-const places = await compile([MAIN]);
+const compiled = await compile([MAIN]);
 process.setSourceMapsEnabled(true);
-await import(pathToFileURL(places[MAIN]).href);
+await import(pathToFileURL(compiled[MAIN]).href);

@@ -1,6 +1,5 @@
 /**
- * Draws docs/cli.svg: a session at a real terminal, with a server and holders
- * of its own, as it was the moment this ran.
+ * Draws docs/cli.svg from a real terminal session, for which it starts a server and some holders.
  *
  *     deno run -A tools/terminal_picture.ts
  */
@@ -15,14 +14,14 @@ import { startRedis } from "../tests/support/redis_server.ts";
 
 const COLUMNS = 107;
 const ROWS = 24;
-const LINE = 19;
-const LETTER = 8.43;
-const EDGE = 16;
+const LINE_HEIGHT = 19;
+const CHAR_WIDTH = 8.43;
+const PADDING = 16;
 
 const folder = mkdtempSync(join(tmpdir(), "lock-picture-"));
 const server = await startRedis();
 const env = { REDIS_URL: server.url };
-const rest = (ms: number) => new Promise((done) => setTimeout(done, ms));
+const sleep = (ms: number) => new Promise((done) => setTimeout(done, ms));
 let lines: string[];
 try {
   const rc = join(folder, "rc");
@@ -47,39 +46,39 @@ try {
     rows: ROWS,
   });
   await terminal.shows(/^\$$/);
-  await rest(3_000);
-  const say = async (command: string, shows: RegExp) => {
+  await sleep(3_000);
+  const enter = async (command: string, shows: RegExp) => {
     terminal.type(`${command}\n`);
     await terminal.shows(shows);
   };
-  await say("lock-cli ls", /report .*\n\$$/);
-  await say("lock-cli show deploy", / {2}1 .*\n\$$/);
-  await say(
+  await enter("lock-cli ls", /report .*\n\$$/);
+  await enter("lock-cli show deploy", / {2}1 .*\n\$$/);
+  await enter(
     "lock-cli run --no-wait deploy -- ./deploy.sh; echo $?",
     /^75\n\$$/m,
   );
-  await say("lock-cli run deploy -- ./deploy.sh", /position 2, waiting 2s$/);
+  await enter("lock-cli run deploy -- ./deploy.sh", /position 2, waiting 2s$/);
   lines = terminal.lines;
 } finally {
   await server.stop();
   rmSync(folder, { recursive: true, force: true });
 }
 
-const width = Math.round(COLUMNS * LETTER + 2 * EDGE);
-const height = lines.length * LINE + 2 * EDGE + 18;
+const width = Math.round(COLUMNS * CHAR_WIDTH + 2 * PADDING);
+const height = lines.length * LINE_HEIGHT + 2 * PADDING + 18;
 const escape = (text: string) =>
   text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
 const rows = lines.map((line, i) => {
-  const y = EDGE + 18 + (i + 1) * LINE - 5;
+  const y = PADDING + 18 + (i + 1) * LINE_HEIGHT - 5;
   const kind = line.startsWith("$") ? ` class="typed"` : "";
-  return `<text x="${EDGE}" y="${y}"${kind}>${escape(line)}</text>`;
+  return `<text x="${PADDING}" y="${y}"${kind}>${escape(line)}</text>`;
 });
 const dots = ["#ff5f57", "#febc2e", "#28c840"].map((fill, i) =>
-  `<circle cx="${EDGE + 6 + i * 20}" cy="${EDGE}" r="6" fill="${fill}"/>`
+  `<circle cx="${PADDING + 6 + i * 20}" cy="${PADDING}" r="6" fill="${fill}"/>`
 );
 const svg =
   `<svg xmlns="http://www.w3.org/2000/svg" width="${width}" height="${height}" viewBox="0 0 ${width} ${height}">
-<title>A terminal: who holds what, one lock with its queue, a refusal, and waiting</title>
+<title>A terminal that lists locks, shows a queue and waits for a lock</title>
 <style>
   text {
     font: 14px ui-monospace, SFMono-Regular, Menlo, Consolas, "DejaVu Sans Mono", monospace;

@@ -1,6 +1,6 @@
 /**
- * Has the tests use the newest version of each client, whatever the manifests say: for the
- * weekly run, whose working copy is thrown away.
+ * Upgrades the clients of the tests to their newest versions, regardless of the manifests. It is
+ * meant for the weekly CI run, whose working copy is thrown away.
  */
 import { spawnSync } from "node:child_process";
 import process from "node:process";

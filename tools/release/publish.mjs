@@ -1,12 +1,12 @@
 /**
- * Publishes all packages, to JSR and npm: the library first, as the others need it. What is
- * published already is passed over, so a release that failed half-way can be run again.
+ * Publishes all packages to JSR and npm, starting with the library because the others depend on it.
+ * It skips what is already published, so a release that failed half-way can be run again.
  *
- *     node tools/release/publish.mjs --dry-run   # says what would go out
+ *     node tools/release/publish.mjs --dry-run   # shows what would be published
  *     node tools/release/publish.mjs             # in CI, from the tag v0.2.0: see release.yml
  *
- * The address of the repository is not in the manifests, so that a fork says where it comes
- * from by itself. npm links to it, and checks the provenance by it.
+ * The repository's URL is added here instead of in the manifests, so that a fork gets its own URL
+ * automatically. npm links to that URL, and uses it to verify the provenance.
  */
 import { spawnSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
@@ -18,7 +18,7 @@ import { installDeno, ROOT } from "../install.mjs";
 import { membersOf } from "../members.mjs";
 import { versions } from "./version.mjs";
 
-const { "dry-run": isTrial } = parseArgs({
+const { "dry-run": isDryRun } = parseArgs({
   options: { "dry-run": { type: "boolean", default: false } },
 }).values;
 const {
@@ -30,28 +30,28 @@ const {
 const [{ version }] = versions();
 
 try {
-  // CI tries it before the suite, so that a wrong tag is noticed at once.
-  if (!isTrial || refType === "tag") check();
+  // CI does a dry run before the tests, so that a wrong tag is noticed immediately.
+  if (!isDryRun || refType === "tag") checkEnvironment();
   const deno = await installDeno();
   for (const folder of [".", ...membersOf(ROOT)]) {
     publishToJSR(deno, folder);
     publishToNpm(folder);
   }
 } catch (error) {
-  console.error(`Not released: ${error.message}`);
+  console.error(`The release failed: ${error.message}`);
   process.exitCode = 1;
 }
 
-function check() {
+function checkEnvironment() {
   if (!repository) {
     throw new Error(
-      "npm has to know the repository. CI names it; elsewhere, set " +
+      "npm needs the name of the repository. Outside CI, set " +
         "GITHUB_REPOSITORY=owner/name",
     );
   }
   if (tag !== `v${version}`) {
     throw new Error(
-      `GITHUB_REF_NAME must be the tag v${version}, the version of the ` +
+      `GITHUB_REF_NAME must be v${version} to match the version of the ` +
         `packages, got ${tag}`,
     );
   }
@@ -59,8 +59,8 @@ function check() {
 
 function publishToJSR(deno, folder) {
   const config = join(folder, "deno.json");
-  const how = isTrial ? ["--dry-run", "--allow-dirty"] : [];
-  run(deno, ["publish", "--config", config, ...how]);
+  const flags = isDryRun ? ["--dry-run", "--allow-dirty"] : [];
+  run(deno, ["publish", "--config", config, ...flags]);
 }
 
 function publishToNpm(folder) {
@@ -69,7 +69,7 @@ function publishToNpm(folder) {
   const manifest = JSON.parse(before);
   const name = `${manifest.name}@${version}`;
   if (isOnNpm(name)) {
-    console.log(`${name} is on npm already`);
+    console.log(`${name} is already on npm`);
     return;
   }
   if (repository) {
@@ -78,14 +78,14 @@ function publishToNpm(folder) {
     if (folder !== ".") manifest.repository.directory = folder;
     manifest.bugs = { url: `${url}/issues` };
   }
-  const how = [
-    ...isTrial ? ["--dry-run"] : [],
-    // Or `npm install` would choose a release candidate.
+  const flags = [
+    ...isDryRun ? ["--dry-run"] : [],
+    // Without this tag, `npm install` would choose a release candidate.
     ...version.includes("-") ? ["--tag", "next"] : [],
   ];
   writeFileSync(path, JSON.stringify(manifest, null, 2) + "\n");
   try {
-    run("npm", ["publish", ...how], join(ROOT, folder));
+    run("npm", ["publish", ...flags], join(ROOT, folder));
   } finally {
     writeFileSync(path, before);
   }
@@ -98,10 +98,9 @@ function isOnNpm(name) {
 function run(program, args, cwd = ROOT) {
   const { status } = spawnSync(program, args, { cwd, stdio: "inherit" });
   if (status === 0) return;
+  const line = [program, ...args].join(" ");
   throw new Error(
-    `${program} ${
-      args.join(" ")
-    } gave ${status} in ${cwd}. Run it again when ` +
-      "that is mended: what is published is passed over",
+    `${line} exited with code ${status} in ${cwd}. Fix the cause and run ` +
+      "the release again; it skips the packages that are already published",
   );
 }

@@ -1,5 +1,5 @@
 /**
- * The version, which all packages share: shows it, or sets it wherever it stands.
+ * Shows the version that all packages share, or sets it in every file that contains it.
  *
  *     node tools/release/version.mjs
  *     node tools/release/version.mjs 0.3.0
@@ -13,7 +13,7 @@ const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 
 const IN_MANIFEST = /^ {2}"version": "(.*)"/m;
 
-/** Each place, as a file and a pattern whose group is the version. */
+/** Each file that contains the version, with a pattern that captures it. */
 const PLACES = [
   ...["", "cli/", "nest/"].flatMap((folder) =>
     ["package.json", "deno.json"].map((file) => [folder + file, IN_MANIFEST])
@@ -21,11 +21,11 @@ const PLACES = [
   ["package-lock.json", IN_MANIFEST],
   ["package-lock.json", /^ {6}"version": "(.*)"/m],
   ["cli/src/main.ts", /^export const VERSION = "(.*)"/m],
-  // What it needs of the library.
+  // The version of the library that the NestJS package requires.
   ["nest/package.json", /"@dreamer\/utils": "\^(.*)"/],
 ];
 
-/** What stands in each place now. */
+/** Returns the current version in each of those files. */
 export function versions() {
   return PLACES.map(([file, pattern]) => ({
     file,
@@ -33,7 +33,7 @@ export function versions() {
   }));
 }
 
-/** Sets it, and dates the changes that wait for a release. */
+/** Sets the version everywhere, and gives the changelog's "Unreleased" section its heading. */
 function setVersion(version) {
   for (const [file, pattern] of PLACES) {
     const put = (all, before) => all.replace(before, version);
@@ -56,7 +56,9 @@ function write(file, text) {
 if (process.argv[1] === fileURLToPath(import.meta.url)) {
   const [, , version] = process.argv;
   if (version !== undefined && !/^\d+\.\d+\.\d+(-[\w.]+)?$/.test(version)) {
-    console.error(`A version is like 0.3.0 or 1.0.0-rc.1, got "${version}"`);
+    console.error(
+      `The version must look like 0.3.0 or 1.0.0-rc.1, got "${version}"`,
+    );
     process.exit(2);
   }
   if (version !== undefined) setVersion(version);

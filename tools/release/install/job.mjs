@@ -1,4 +1,4 @@
-/** What a program does with the library, by its name alone: see try_install.ts. */
+/** Uses the installed library through its package name. try_install.ts runs this. */
 import assert from "node:assert/strict";
 import process from "node:process";
 

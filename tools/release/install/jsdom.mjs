@@ -1,4 +1,4 @@
-/** Runs the job where these are missing, as in Jest's jsdom. */
+/** Runs the job without the globals that Jest's jsdom environment lacks. */
 import "ioredis";
 
 delete globalThis.TextEncoder;
@@ -10,4 +10,4 @@ const { inspectLock, withLock } = await import("@dreamer/utils/lock");
 const { memory } = await import("@dreamer/utils/lock/memory");
 const on = memory();
 const info = await withLock(on, "k", () => inspectLock(on, "k"));
-if (!info.held) throw new Error("not held");
+if (!info.held) throw new Error("inspectLock() did not see the lock");

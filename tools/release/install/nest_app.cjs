@@ -1,6 +1,6 @@
 /**
- * What a NestJS application tests in Jest. `./manual` has the example of
- * docs/nestjs.md: see ../try_install.ts.
+ * The Jest test of a NestJS application. try_install.ts generates `./manual` from the example in
+ * docs/nestjs.md.
  */
 const { Test } = require("@nestjs/testing");
 const {

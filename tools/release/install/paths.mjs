@@ -1,6 +1,6 @@
 /**
- * All sub-paths are there, there is one copy for import and require(), and the files for
- * `require` have no import(), which Jest refuses in CommonJS.
+ * Checks that every sub-path exists, that import and require() load the same copy, and that the
+ * CommonJS files contain no import(), which Jest rejects.
  */
 import assert from "node:assert/strict";
 import { existsSync, readFileSync } from "node:fs";

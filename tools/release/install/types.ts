@@ -1,4 +1,4 @@
-/** Compiled against the installed types, without those of Node. */
+/** This file is compiled against the installed types, without Node's types. */
 import {
   acquireLock,
   DistributedLock,
@@ -8,7 +8,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 
-/** Its types are what is looked at. */
+/** This function is only type-checked, and never runs. */
 export async function job(): Promise<boolean> {
   await using lock = await acquireLock(memory(), "job", { ttl: 5 });
   return lock instanceof DistributedLock && lock.isAcquired();
