@@ -173,6 +173,57 @@ export function permitsContract(
   });
 
   holds(
+    "a reader enters neither with a writer, nor when a waiter leaves",
+    async (it) => {
+      const { attempt, wait, served, inLine, here, there, key } = it;
+      const holder = await granted(attempt(here, WRITER));
+      // With fencing, the release can't take its fast path.
+      const writing = wait(there, { fencing: true });
+      await inLine(key, 1);
+      const reading = wait(here, READER);
+      await inLine(key, 2);
+      const abort = new AbortController();
+      const leaving = wait(there, { ...READER, signal: abort.signal })
+        .catch((error) => error);
+      await inLine(key, 3);
+      const assertWriterIsAlone = async (waiting: number) => {
+        const info = await inspectLock(here.on, key);
+        assertEquals([info.kind, info.waiting], ["exclusive", waiting]);
+      };
+
+      assertEquals(await holder.release(), true);
+      const writer = await served(writing);
+      await assertWriterIsAlone(2);
+      abort.abort("enough");
+      assertEquals(await leaving, "enough");
+      await eventually(
+        it,
+        "the waiter has left",
+        async () => (await inspectLock(here.on, key)).waiting! < 2,
+      );
+      await assertWriterIsAlone(1);
+      assertEquals(await writer.release(), true);
+      await releaseAll([await served(reading)]);
+    },
+  );
+
+  holds(
+    "a second holder does not change the lease of the first",
+    async (it) => {
+      const { attempt, here, there, key } = it;
+      const first = await granted(attempt(here, { ...ONE_OF_TWO, ttl: 600 }));
+      const second = await granted(attempt(there, ONE_OF_TWO));
+      assertEquals(await second.release(), true);
+      const { remainingMs = 0 } = await inspectLock(here.on, key);
+      assert(
+        first.remainingMs <= remainingMs,
+        `the server has ${remainingMs} ms`,
+      );
+      await releaseAll([first]);
+    },
+  );
+
+  holds(
     "waiters get released permits in order",
     async (it) => {
       const { attempt, wait, served, inLine, here, there, key } = it;

@@ -13,6 +13,13 @@ import type { RedisServer } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
+/** Where the suite runs. */
+interface World extends AsyncDisposable {
+  readonly client: LockTarget;
+  /** Counts what is left of a key, for a backend without a Redis server. */
+  keysLeft?(key: string): Promise<number>;
+}
+
 let serial = 0;
 
 /**
@@ -22,7 +29,7 @@ let serial = 0;
  */
 export function severalKeysContract(
   name: string,
-  open: () => Promise<{ client: LockTarget } & AsyncDisposable>,
+  open: () => Promise<World>,
   server?: () => RedisServer,
 ): void {
   function holds(
@@ -36,10 +43,16 @@ export function severalKeysContract(
       const prefix = `several:${++serial}:`;
       {
         await using it = await open();
-        await fn(it.client, [`${prefix}a`, `${prefix}b`, `${prefix}c`]);
+        const keys = [`${prefix}a`, `${prefix}b`, `${prefix}c`] as const;
+        await fn(it.client, keys);
+        // A cancelled wait is cleaned up in the background. The limit is less than a lease.
+        for (const key of keys) {
+          const isGone = async () => !await it.keysLeft?.(key);
+          await until(`nothing is left of ${key}`, isGone, 15_000);
+        }
       }
-      if (server === undefined) return;
       await timersEnd();
+      if (server === undefined) return;
       const left = await server().command("KEYS", `*${prefix}*`) as string[];
       assertEquals(
         left.filter((key) => !key.endsWith(":fence")),
@@ -86,6 +99,24 @@ export function severalKeysContract(
       const free = await acquireLock(on, [c, a], { waitMs: 20_000 });
       await free.release();
       await other.release();
+    },
+  );
+
+  holds(
+    "several keys are refused if a reader has one of them",
+    async (on, [a, b]) => {
+      await using _ = await acquireLock(on, b, { shared: true });
+      assertEquals(await acquireLock(on, [a, b], { throwOnFail: false }), null);
+    },
+  );
+
+  holds(
+    "the fencing token of each of several keys increases",
+    async (on, keys) => {
+      const readTokens = () =>
+        withLock(on, keys, (lock) => lock.fencingTokens, { fencing: true });
+      const [first, second] = [await readTokens(), await readTokens()];
+      for (const key of keys) assert(second.get(key)! > first.get(key)!, key);
     },
   );
 

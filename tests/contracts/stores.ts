@@ -21,6 +21,7 @@ import { keysLeft } from "../support/keys_left.ts";
 import {
   type OpenPostgres,
   pgKind,
+  pollingKind,
   type PostgresKind,
   runtimePostgresClients,
 } from "../support/postgres_clients.ts";
@@ -46,8 +47,12 @@ export interface Store {
   readonly name: string;
   readonly isPostgres: boolean;
   readonly way: Way;
+  /** The URL of the server of this file, once it has started. */
+  readonly url: string;
   /** Opens a client, by default to the server of this file. */
   connect(url?: string): Promise<Connection>;
+  /** Opens a client that can't subscribe, so that its waiters poll. */
+  connectPolling(): Promise<Connection>;
   /** Starts a separate server, for a test that breaks it. */
   startServer(): Promise<RedisServer | PostgresServer>;
   /** Runs `programs/holder.ts` in another process. */
@@ -94,6 +99,9 @@ export function useStores(
       name,
       isPostgres: false,
       way: isCalled ? "called" : "asking",
+      get url() {
+        return redisServer.url;
+      },
       async connect(url = redisServer.url) {
         const { client, close } = await open(url);
         return {
@@ -101,6 +109,11 @@ export function useStores(
           close,
           [Symbol.asyncDispose]: close,
         };
+      },
+      connectPolling() {
+        const on = redis((args: string[]) => redisServer.command(...args));
+        const close = () => Promise.resolve();
+        return Promise.resolve({ on, close, [Symbol.asyncDispose]: close });
       },
       startServer: startRedis,
       spawn: (...args) => spawnScript(HOLDER, [name, redisServer.url, ...args]),
@@ -133,10 +146,12 @@ export function useStores(
       name,
       isPostgres: true,
       way: isNotified ? "called" : "asking",
-      async connect(url = postgresServer.url) {
-        const { client, close } = await open(url);
-        return { on: postgres(client), close, [Symbol.asyncDispose]: close };
+      get url() {
+        return postgresServer.url;
       },
+      connect: (url = postgresServer.url) => open(url).then(toConnection),
+      connectPolling: () =>
+        pollingKind.open(postgresServer.url).then(toConnection),
       startServer: startPostgres,
       spawn: (...args) =>
         spawnScript(HOLDER, [name, postgresServer.url, ...args]),
@@ -147,6 +162,15 @@ export function useStores(
   }
 
   return [...redisKinds.map(redisStore), ...postgresKinds.map(postgresStore)];
+}
+
+function toConnection({ client, close }: OpenPostgres): Connection {
+  return { on: postgres(client), close, [Symbol.asyncDispose]: close };
+}
+
+/** Returns the URL of the PostgreSQL server that `stores` share. */
+export function postgresUrl(stores: readonly Store[]): string {
+  return stores.find(({ isPostgres }) => isPostgres)!.url;
 }
 
 /** Registers the cases on each store. */

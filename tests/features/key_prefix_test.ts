@@ -96,6 +96,13 @@ test("a lock excludes only callers with the same prefix", async () => {
   }
 });
 
+test("a backend with a label keeps its prefix", async () => {
+  await using plain = open("shop:");
+  await using labelled = open("shop:", { label: "web-3" });
+  await using _ = await acquireLock(plain, "k");
+  await assertRejects(() => acquireLock(labelled, "k"), LockNotAcquiredError);
+});
+
 test(
   "waiters queue for the key with their prefix, and leave that queue",
   async () => {

@@ -69,6 +69,12 @@ test("memory() forgets expired locks that nobody uses again", async () => {
   assert(most > 0 && most < 5_000, `${most} are kept`);
 });
 
+test("memory() keeps held locks when it forgets expired ones", async () => {
+  const on = memory();
+  for (let i = 0; i < 200; i++) await acquireLock(on, `k${i}`);
+  assertEquals(await acquireLock(on, "k0", { throwOnFail: false }), null);
+});
+
 test("memory() never lowers a fencing token, and a renewal never shortens a lease", async () => {
   const on = memory({ clock: new FakeClock(0) });
   const claim = { key: "k", owner: "o", ttlMs: 1_000 };

@@ -1,5 +1,5 @@
-/** `lockPage()`, mounted in each framework as `docs/page.md` describes. */
-import { assertEquals, assertStringIncludes } from "@std/assert";
+/** `lockPage()`, mounted in each framework as `docs/page.md` describes, and what it may release. */
+import { assert, assertEquals, assertStringIncludes } from "@std/assert";
 import express from "express";
 import { Hono } from "hono";
 import { once } from "node:events";
@@ -102,6 +102,18 @@ test("the status page works as a route of Next.js", () =>
     };
     return Promise.resolve([ask, () => {}]);
   }));
+
+test("the page releases neither a key outside its pattern, nor a lock without its id", async () => {
+  const on = memory();
+  const page = lockPage(on, { canRelease: () => true });
+  for (const [key, hasId] of [["secret:1", true], ["lock:1", false]] as const) {
+    const lock = await acquireLock(on, key);
+    const id = hasId ? (await inspectLock(on, key)).id : "";
+    const url = `http://127.0.0.1/?part=release&key=${key}&id=${id}`;
+    await page(new Request(url, { method: "POST", headers }));
+    assert(await lock.release(), `${key} was released`);
+  }
+});
 
 const { Bun } = globalThis as unknown as {
   Bun?: {

@@ -1,4 +1,4 @@
-/** Several keys as one lock, in memory and on Redis. */
+/** Several keys as one lock, in memory, on Redis and on PostgreSQL. */
 import {
   assert,
   assertEquals,
@@ -19,6 +19,7 @@ import { severalKeysContract } from "../contracts/several_keys.ts";
 import { runtimeClients } from "../support/clients.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
+import { postgresWorlds } from "./postgres_worlds.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -35,6 +36,13 @@ severalKeysContract("memory", () =>
 
 for (const { name, open } of runtimeClients) {
   severalKeysContract(name, () => open(server.url), () => server);
+}
+
+for (const { name, open } of postgresWorlds()) {
+  severalKeysContract(name, async () => {
+    const world = await open();
+    return { ...world, client: world.here.on };
+  });
 }
 
 test("an empty list and an invalid key are refused", async () => {

@@ -3,11 +3,19 @@
  */
 import { assert, assertEquals, assertFalse } from "@std/assert";
 
-import { acquireLock, type IoredisClient, redis } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  type DistributedLock,
+  inspectLock,
+  type IoredisClient,
+  type LockTarget,
+  redis,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
 import { runCases, useStores } from "../contracts/stores.ts";
 import { PATIENT } from "../contracts/wait_suite.ts";
 import { runtimeClients } from "../support/clients.ts";
-import { FakeClock } from "../support/fake_clock.ts";
+import { FakeClock, settle } from "../support/fake_clock.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -16,6 +24,15 @@ import * as cases from "../contracts/cases/status.ts";
 
 const stores = useStores();
 runCases(stores, cases);
+
+/** Fails if the handle claims a longer lease than the server keeps. */
+async function assertClaimsNoMore(
+  lock: DistributedLock,
+  on: LockTarget,
+): Promise<void> {
+  const { remainingMs = 0 } = await inspectLock(on, lock.key);
+  assert(lock.remainingMs <= remainingMs, `the server has ${remainingMs} ms`);
+}
 
 test.sideBySide(
   stores.map(({ name, connect, spawn }) => [
@@ -39,6 +56,20 @@ test.sideBySide(
   { atOnce: 6 },
 );
 
+for (const { name, connectPolling, waitWorld } of stores) {
+  test(`${name}: the server keeps the lock of a polling waiter for as long as its handle claims`, async () => {
+    await using world = await waitWorld();
+    await using polling = await connectPolling();
+    const key = `polled:${name}`;
+    const holder = await acquireLock(world.here.on, key, { ttl: 60 });
+    const waiting = acquireLock(polling.on, key, PATIENT);
+    await world.inLine(key, 1);
+    await holder.release();
+    await using lock = await waiting;
+    await assertClaimsNoMore(lock, world.here.on);
+  });
+}
+
 for (const { name, open } of runtimeClients) {
   test(`${name}: after a jump of the wall clock, a lock without an expiry is confirmed as held`, async () => {
     await using server = await startRedis();
@@ -57,3 +88,26 @@ for (const { name, open } of runtimeClients) {
     assertEquals(await lock.release(), true);
   });
 }
+
+test("a local waiter doesn't inherit a lock whose shortening is still in flight", async () => {
+  const on = memory({ clock: new FakeClock() });
+  const holder = await acquireLock(on, "k");
+  const waiting = [1, 2].map(() => acquireLock(on, "k", PATIENT));
+  await settle();
+  await holder.release();
+  const first = await waiting[0];
+  await first.extend(600);
+  // The shortening reaches the backend only at arrive().
+  const extend = on.extend.bind(on);
+  let arrive = async () => {};
+  on.extend = (claims) => {
+    on.extend = extend;
+    return new Promise((done) => arrive = () => extend(claims).then(done));
+  };
+  first.extend(60).catch(() => {});
+  await first.release();
+  await using second = await waiting[1];
+  await second.extend(600);
+  await arrive();
+  await assertClaimsNoMore(second, on);
+});

@@ -2,15 +2,19 @@
  * Mutual exclusion: a lock has at most one holder. `tests/features` covers permits and shared
  * locks.
  */
-import { assertEquals, assertFalse } from "@std/assert";
+import { assertEquals, assertFalse, assertRejects } from "@std/assert";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 
 import { acquireLock, inspectLock } from "@dreamer/utils/lock";
-import { runCases, useStores } from "../contracts/stores.ts";
+import { postgres } from "@dreamer/utils/lock/postgres";
+import { postgresUrl, runCases, useStores } from "../contracts/stores.ts";
+import { PATIENT } from "../contracts/wait_suite.ts";
 import { Closing } from "../support/closing.ts";
+import { pgKind } from "../support/postgres_clients.ts";
 import { test } from "../support/test.ts";
+import { whileUncommitted } from "../support/uncommitted.ts";
 import * as cases from "../contracts/cases/exclusion.ts";
 
 const stores = useStores();
@@ -41,3 +45,90 @@ for (const { name, spawn, waitWorld } of stores) {
     }
   });
 }
+
+const STAYS_SUBSCRIBED = {
+  allowTimers: "a subscription outlives its last waiter by a second",
+};
+const OR_NULL = { throwOnFail: false } as const;
+
+for (const { name, waitWorld, expire } of stores) {
+  test(
+    `${name}: a waiter that takes over the position of another leaves the holder alone`,
+    async () => {
+      await using world = await waitWorld();
+      const { on } = world.here;
+      const key = `replaced:${name}`;
+      const holder = await acquireLock(on, key, { ttl: 60 });
+      const abort = new AbortController();
+      const first = acquireLock(on, key, { ...PATIENT, signal: abort.signal });
+      await world.inLine(key, 1);
+      // Its ttl differs, so it has to replace the request that the two waiters share.
+      const second = acquireLock(on, key, {
+        ttl: 30,
+        waitMs: 1_000,
+        ...OR_NULL,
+      });
+      abort.abort(new Error("enough"));
+      await assertRejects(() => first, Error, "enough");
+      assertEquals(await second, null);
+      assertEquals(await holder.release(), true);
+    },
+    STAYS_SUBSCRIBED,
+  );
+
+  test(
+    `${name}: several keys are refused if one has expired and has a waiter`,
+    async () => {
+      await using world = await waitWorld();
+      const keys = [`expired:${name}`, `free:${name}`];
+      await acquireLock(world.here.on, keys[0], { ttl: 60 });
+      const waiting = acquireLock(world.there.on, keys[0], PATIENT);
+      await world.inLine(keys[0], 1);
+      await expire(keys[0]);
+      assertEquals(await acquireLock(world.here.on, keys, OR_NULL), null);
+      assertEquals(await (await waiting).release(), true);
+    },
+    STAYS_SUBSCRIBED,
+  );
+}
+
+/** An attempt of another process, as the SQL function `acquire` takes it. */
+const attemptOf = (key: string, owner: string, fencing = false) => ({
+  key,
+  owner,
+  ttlMs: 60_000,
+  fencing,
+  seq: 1,
+});
+
+for (const level of ["read committed", "repeatable read"]) {
+  test(`PostgreSQL: only one of two first attempts for a key is granted under ${level}`, async () => {
+    const url = postgresUrl(stores);
+    const setting = `-c default_transaction_isolation=${
+      level.replace(" ", "\\ ")
+    }`;
+    await using db = await pgKind.open(url);
+    await using app = await pgKind.open(
+      `${url}?options=${encodeURIComponent(setting)}`,
+    );
+    // An attempt with fencing inserts the key's row in another way.
+    for (const fencing of [false, true]) {
+      const key = `first:${level}:${fencing}`;
+      const second = await whileUncommitted(
+        db,
+        ["acquire", attemptOf(key, "first", fencing)],
+        () => acquireLock(postgres(app.client), key, { fencing, ...OR_NULL }),
+      );
+      assertEquals(second, null, key);
+    }
+  });
+}
+
+test("PostgreSQL: a renewal keeps a permit that is granted concurrently", async () => {
+  await using db = await pgKind.open(postgresUrl(stores));
+  const on = postgres(db.client);
+  await using first = await acquireLock(on, "two", { permits: 2 });
+  const second = attemptOf("two", `${"a".repeat(32)}@&2`);
+  await whileUncommitted(db, ["acquire", second], () => first.extend());
+  assertEquals(await acquireLock(on, "two", { permits: 2, ...OR_NULL }), null);
+});
