@@ -10,7 +10,12 @@
 import { assert, assertEquals } from "@std/assert";
 import process from "node:process";
 
-import { acquireLock, LockLostError, redis } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  LockBackendError,
+  LockLostError,
+  redis,
+} from "@dreamer/utils/lock";
 import { clients } from "../../support/clients.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { after, before, isFull, test, timersEnd } from "../../support/test.ts";
@@ -23,6 +28,15 @@ before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
 const rest = (ms: number) => new Promise((done) => setTimeout(done, ms));
+
+/**
+ * Whether the library gave up on a reply, or got it after the lease, as it can on a busy machine.
+ * An error of the server has a `reply`, and an error of the client is the `cause`.
+ */
+function isLate(error: unknown): boolean {
+  return error instanceof LockBackendError && error.code === "LOCK_BACKEND" &&
+    error.reply === undefined && error.cause === undefined;
+}
 
 /** What is broken meanwhile. */
 const FAULTS: Record<string, (() => Promise<unknown>)[]> = {
@@ -105,9 +119,8 @@ async function soak(
         else if (code === "LOCK_NOT_ACQUIRED") count.refused++;
         else if (error instanceof LockLostError) count.lost++;
         else if (code === "LOCK_BACKEND" && faults.length > 0) count.failed++;
-        else if (/no answer .* in|longer than the lease/.test(String(error))) {
-          count.failed++;
-        } else strange.push(name, error);
+        else if (isLate(error)) count.failed++;
+        else strange.push(name, error);
       } finally {
         clearTimeout(timer);
       }
