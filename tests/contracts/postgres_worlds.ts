@@ -15,10 +15,11 @@ import type { WaitWorld } from "./wait.ts";
 
 const pass = (ms: number) => new Promise<void>((done) => setTimeout(done, ms));
 
-/** What is left of locks, but for fencing tokens, which are remembered for a day. */
-const LEFT = `FROM dreamer_lock.locks l, dreamer_lock.ms() t WHERE (waiting > 0
-  OR dreamer_lock.live(holders, t) <> '{}' OR greatest(token_until, result_until) > t + 86400000
-  OR value_until > t)`;
+/** What is left of locks at `time`, but for fencing tokens, which are remembered for a day. */
+const leftAt = (time: string) =>
+  `FROM dreamer_lock.locks l, dreamer_lock.ms() t WHERE (waiting > 0
+  OR dreamer_lock.live(holders, ${time}) <> '{}' OR value_until > ${time}
+  OR greatest(token_until, result_until) > t + 86400000)`;
 
 async function countOf({ query }: OpenPostgres, sql: string): Promise<number> {
   const [{ n }] = await query(`SELECT count(*)::int AS n ${sql}`);
@@ -35,10 +36,12 @@ export function onPostgres(
     on,
     pass,
     async keysLeft() {
-      // What is given up is released in the background.
+      // What is given up is released in the background. The time stays fixed, so that a lease
+      // that expires meanwhile does not pass for a release.
+      const [{ now }] = await admin.query("SELECT dreamer_lock.ms() AS now");
       await until(
-        "it is released",
-        async () => await countOf(admin, LEFT) === 0,
+        "no key is left behind",
+        async () => await countOf(admin, leftAt(`${now}`)) === 0,
       );
       return 0;
     },
@@ -73,7 +76,7 @@ export function twoOnPostgres(
         const sql = `FROM dreamer_lock.queue WHERE id = '${key}'`;
         return await countOf(admin, sql) === size;
       }),
-    keysLeft: (key) => countOf(admin, `${LEFT} AND id = '${key}'`),
+    keysLeft: (key) => countOf(admin, `${leftAt("t")} AND id = '${key}'`),
     async [Symbol.asyncDispose]() {
       await Promise.all(all.map((on) => releaseAll(on)));
     },

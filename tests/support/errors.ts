@@ -5,6 +5,7 @@ import {
   assertInstanceOf,
   assertNotMatch,
 } from "@std/assert";
+import { inspect } from "node:util";
 
 import { LockBackendError } from "@dreamer/utils/lock";
 
@@ -28,12 +29,26 @@ export async function caught(fn: () => unknown): Promise<Error> {
   throw new Error(`No error, but ${result}`);
 }
 
-/** Fails if the error shows a URL, the password "s3cret", an owner or one of `secrets`. */
-export function assertNoSecrets(error: Error, ...secrets: string[]): void {
+/**
+ * Fails if the error or its cause shows a URL, the password "s3cret" or an owner, which is either
+ * generated or "an owner". The error itself must not show any of `details` either. Its cause may,
+ * because a client names the host that it can't reach.
+ */
+export function assertNoSecrets(error: Error, ...details: string[]): void {
   for (const text of [error.message, String(error), JSON.stringify(error)]) {
     assertNotMatch(text, /rediss?:|postgres:|s3cret|[0-9a-f]{32}/);
-    for (const secret of secrets) assertFalse(text.includes(secret), text);
+    for (const detail of details) assertFalse(text.includes(detail), text);
   }
+  const all = inspect(error, {
+    depth: 99,
+    showHidden: true,
+    maxStringLength: null,
+  });
+  assertNotMatch(
+    // Redis names a script that fails by its hash.
+    all.replace(/(?<=script: |f_)[0-9a-f]{40}\b/g, ""),
+    /(rediss?|postgres):\/\/|s3cret|an owner\b|[0-9a-f]{32}/,
+  );
 }
 
 /** Fails unless the error reports a server failure, with its cause and without secrets. */
@@ -41,7 +56,7 @@ export function assertBackendError(
   error: Error,
   key: string,
   reply: string | undefined,
-  ...secrets: string[]
+  ...details: string[]
 ): asserts error is LockBackendError {
   assertInstanceOf(error, LockBackendError, String(error));
   assertEquals([error.code, error.key, error.name, error.reply], [
@@ -51,5 +66,5 @@ export function assertBackendError(
     reply,
   ]);
   assertInstanceOf(error.cause, Error);
-  assertNoSecrets(error, ...secrets);
+  assertNoSecrets(error, ...details);
 }
