@@ -1,21 +1,25 @@
 /**
  * Accurate status: a handle stops reporting a lock as held before its lease ends on the server.
  */
-import { assert, assertEquals, assertFalse } from "@std/assert";
+import { assert, assertEquals, assertFalse, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
   type DistributedLock,
   inspectLock,
   type IoredisClient,
+  LockLostError,
   type LockTarget,
   redis,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { runCases, useStores } from "../contracts/stores.ts";
+import { postgres } from "@dreamer/utils/lock/postgres";
+import { postgresUrl, runCases, useStores } from "../contracts/stores.ts";
 import { PATIENT } from "../contracts/wait_suite.ts";
 import { runtimeClients } from "../support/clients.ts";
+import { claimOf } from "../support/direct.ts";
 import { FakeClock, settle } from "../support/fake_clock.ts";
+import { pgKind } from "../support/postgres_clients.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -56,7 +60,7 @@ test.sideBySide(
   { atOnce: 6 },
 );
 
-for (const { name, connectPolling, waitWorld } of stores) {
+for (const { name, connect, connectPolling, expire, waitWorld } of stores) {
   test(`${name}: the server keeps the lock of a polling waiter for as long as its handle claims`, async () => {
     await using world = await waitWorld();
     await using polling = await connectPolling();
@@ -68,7 +72,58 @@ for (const { name, connectPolling, waitWorld } of stores) {
     await using lock = await waiting;
     await assertClaimsNoMore(lock, world.here.on);
   });
+
+  test(`${name}: extend() does not revive a lease that has ended on the server`, async () => {
+    await using it = await connect();
+    const lock = await acquireLock(it.on, `ended:${name}`, { ttl: 60 });
+    await expire(lock.key);
+    await assertRejects(() => lock.extend(), LockLostError);
+    assertFalse((await inspectLock(it.on, lock.key)).held);
+  });
+
+  test(`${name}: a renewal does not shorten a longer lease`, async () => {
+    await using it = await connect();
+    await using lock = await acquireLock(it.on, `long:${name}`, { ttl: 600 });
+    const renewal = { key: lock.key, owner: lock.owner, ttlMs: 30_000 };
+    assertEquals(await it.on.extend([renewal], true), ["done"]);
+    await assertClaimsNoMore(lock, it.on);
+  });
 }
+
+test("PostgreSQL: a resent request for several keys gets the whole lease that it is told", async () => {
+  await using db = await pgKind.open(postgresUrl(stores));
+  const on = postgres(db.client);
+  const claims = [claimOf("resent:a"), claimOf("resent:b")];
+  await on.tryAcquireAll!(claims, false);
+  // As if most of the lease had passed since then.
+  await on.extend(claims.map((claim) => ({ ...claim, ttlMs: 20_000 })));
+  await on.tryAcquireAll!(claims, false);
+  for (const claim of claims) {
+    const { leftMs } = await on.inquire(claim);
+    assert(leftMs > 20_000, `the server has ${leftMs} ms`);
+  }
+});
+
+test(
+  "PostgreSQL: the server keeps the lock of a waiter that seemed paused for as long as its handle claims",
+  async () => {
+    await using db = await pgKind.open(postgresUrl(stores));
+    const on = postgres(db.client);
+    const holder = await acquireLock(on, "seems paused", { ttl: 60 });
+    const waiting = acquireLock(postgres(db.client), holder.key, PATIENT);
+    // A waiter that has not polled for some seconds is granted only a short lease at first.
+    const age = `UPDATE dreamer_lock.queue SET asked = asked - 4000
+    WHERE id = '${holder.key}' AND dreamer_lock.inbox(owner) ~ '^[0-9a-f]+$' RETURNING 1`;
+    await until(
+      "it is subscribed",
+      async () => (await db.query(age)).length > 0,
+    );
+    await holder.release();
+    await using lock = await waiting;
+    await assertClaimsNoMore(lock, on);
+  },
+  { allowTimers: "a subscription outlives its last waiter by a second" },
+);
 
 for (const { name, open } of runtimeClients) {
   test(`${name}: after a jump of the wall clock, a lock without an expiry is confirmed as held`, async () => {

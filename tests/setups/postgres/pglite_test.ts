@@ -1,0 +1,23 @@
+/** PGlite, whose clock is too coarse for a statement to tell whether it is in a transaction. */
+import { assertRejects } from "@std/assert";
+
+import { acquireLock } from "@dreamer/utils/lock";
+import { guard, postgres } from "@dreamer/utils/lock/postgres";
+import { pglite } from "../../support/postgres_clients.ts";
+import { test } from "../../support/test.ts";
+
+test(
+  "guard() refuses the database itself in place of a transaction",
+  async () => {
+    await using db = await pglite.open("");
+    await using lock = await acquireLock(postgres(db.client), "k", {
+      ttl: 600,
+    });
+    await assertRejects(
+      () => guard(db.client, lock),
+      TypeError,
+      "needs an open transaction",
+    );
+  },
+  { timeoutMs: 120_000 },
+);
