@@ -28,7 +28,6 @@ import {
 } from "./deno_redis.ts";
 import { runtime } from "./process.ts";
 import { isFull } from "./test.ts";
-import { startUpstash } from "./upstash_server.ts";
 
 /** How a client is opened. */
 export interface OpenOptions {
@@ -174,6 +173,7 @@ export const allClients: readonly ClientKind[] = [
     resends: "unseen",
     async open(url, { offline, connect = true } = {}) {
       const { Redis } = await import("@upstash/redis");
+      const { startUpstash } = await import("./upstash_server.ts");
       const server = await startUpstash(url);
       // Its only way to be closed. Left open, it would go on with clean-ups for a
       // whole lease: during later tests, at a port that one of them may have by then.
