@@ -27,7 +27,7 @@ import {
 } from "../support/postgres_clients.ts";
 import {
   type PostgresServer,
-  startPostgres,
+  startSmallPostgres,
 } from "../support/postgres_server.ts";
 import { type Script, spawnScript } from "../support/process.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
@@ -84,7 +84,7 @@ export function useStores(
   let admin: OpenPostgres;
   before(async () => {
     redisServer = opened.use(await startRedis());
-    postgresServer = opened.use(await startPostgres());
+    postgresServer = opened.use(await startSmallPostgres());
     admin = opened.use(await pgKind.open(postgresServer.url));
     // The first call creates the schema, which the worlds query.
     await (await acquireLock(postgres(admin.client), "first")).release();
@@ -152,7 +152,7 @@ export function useStores(
       connect: (url = postgresServer.url) => open(url).then(toConnection),
       connectPolling: () =>
         pollingKind.open(postgresServer.url).then(toConnection),
-      startServer: startPostgres,
+      startServer: startSmallPostgres,
       spawn: (...args) =>
         spawnScript(HOLDER, [name, postgresServer.url, ...args]),
       expire: (key) => expireOnPostgres(admin, key),

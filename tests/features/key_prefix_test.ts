@@ -37,7 +37,7 @@ import {
 } from "../support/postgres_clients.ts";
 import {
   type PostgresServer,
-  startPostgres,
+  startSmallPostgres,
 } from "../support/postgres_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -46,7 +46,7 @@ const [kind] = runtimePostgresClients;
 let server: PostgresServer;
 let db: OpenPostgres;
 before(async () => {
-  server = await startPostgres();
+  server = await startSmallPostgres();
   db = await kind.open(server.url);
 });
 after(async () => {

@@ -24,7 +24,7 @@ import { FakeClock, settle } from "../support/fake_clock.ts";
 import { runtimePostgresClients } from "../support/postgres_clients.ts";
 import {
   type PostgresServer,
-  startPostgres,
+  startSmallPostgres,
 } from "../support/postgres_server.ts";
 import { spawnScript } from "../support/process.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
@@ -33,7 +33,7 @@ import { after, before, test, timersEnd } from "../support/test.ts";
 let redis: RedisServer;
 let postgres: PostgresServer;
 before(async () => {
-  [redis, postgres] = await Promise.all([startRedis(), startPostgres()]);
+  [redis, postgres] = await Promise.all([startRedis(), startSmallPostgres()]);
 });
 after(async () => {
   await Promise.all([redis.stop(), postgres.stop()]);

@@ -9,7 +9,7 @@ import {
 } from "../support/postgres_clients.ts";
 import {
   type PostgresServer,
-  startPostgres,
+  startSmallPostgres,
 } from "../support/postgres_server.ts";
 import { after, before } from "../support/test.ts";
 
@@ -29,7 +29,7 @@ export function postgresWorlds(): PostgresWorld[] {
   let admin: OpenPostgres;
   const pairs: [OpenPostgres, OpenPostgres][] = [];
   before(async () => {
-    server = await startPostgres();
+    server = await startSmallPostgres();
     admin = await pgKind.open(server.url);
     for (const { open } of runtimePostgresClients) {
       pairs.push([await open(server.url), await open(server.url)]);

@@ -25,7 +25,7 @@ import { runCases, useStores } from "../contracts/stores.ts";
 import { runtimeClients } from "../support/clients.ts";
 import { caught } from "../support/errors.ts";
 import { intercepted, pgKind } from "../support/postgres_clients.ts";
-import { startPostgres } from "../support/postgres_server.ts";
+import { startSmallPostgres } from "../support/postgres_server.ts";
 import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { test } from "../support/test.ts";
@@ -163,7 +163,7 @@ test(
 test(
   "pg: a request that arrives after its withdrawal is not queued",
   async () => {
-    await using server = await startPostgres();
+    await using server = await startSmallPostgres();
     await using admin = await pgKind.open(server.url);
     const on = postgres(admin.client);
     const key = "pool:overtaken";

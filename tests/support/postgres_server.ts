@@ -54,6 +54,11 @@ export interface PostgresOptions {
   settings?: Record<string, string | number>;
   /** Makes it a standby of that server, whose data it begins with. */
   standbyOf?: PostgresServer;
+  /**
+   * Leaves out the database `postgres` and the templates for `CREATE DATABASE`. They are most of
+   * the data, and copying it is most of the cost of a start.
+   */
+  hasOneDatabase?: boolean;
 }
 
 /** Without what makes a server survive the loss of power, which costs time. */
@@ -89,7 +94,7 @@ process.on("exit", () => {
 
 /** Starts a server; it answers when this resolves. */
 export async function startPostgres(
-  { settings = {}, standbyOf }: PostgresOptions = {},
+  { settings = {}, standbyOf, hasOneDatabase }: PostgresOptions = {},
 ): Promise<PostgresServer> {
   const programs = postgresFolder();
   if (programs === undefined) {
@@ -101,7 +106,10 @@ export async function startPostgres(
   const user = serverUser();
   if (user) chownSync(folder, user.uid, user.gid);
   if (standbyOf !== undefined) await copy(programs, standbyOf, data);
-  else await runBeside("cp", ["-a", templateFor(programs), data]);
+  else {
+    const template = hasOneDatabase ? smallTemplate : fullTemplate;
+    await runBeside("cp", ["-a", template(programs), data]);
+  }
   let port = 0;
   let child: ChildProcess;
 
@@ -160,6 +168,16 @@ export async function startPostgres(
     [Symbol.asyncDispose]: () => server.stop(),
   };
   return server;
+}
+
+/** Starts a server that has only the database `lock`. */
+export function startSmallPostgres(): Promise<PostgresServer> {
+  return startPostgres({ hasOneDatabase: true });
+}
+
+/** Creates the data that servers start with. Otherwise, concurrent tests would each do that. */
+export function prepareTemplates(): void {
+  smallTemplate(postgresFolder()!);
 }
 
 /** The version of the servers that are started here, such as `15.18`. */
@@ -227,33 +245,72 @@ async function copy(
 }
 
 /** A data folder as `initdb` makes it, with a user and a database `lock`. */
-function templateFor(programs: string): string {
+function fullTemplate(programs: string): string {
+  return cachedFolder(programs, "", (data) => {
+    const [initdb, ...options] = asUser(join(programs, "initdb"), [
+      ...["-D", data, "-U", "postgres", "--auth=trust", "--encoding=UTF8"],
+      ...["--locale=C", "--no-sync", "--wal-segsize=1"],
+    ]);
+    run(initdb, ...options);
+    runAlone(programs, data, "postgres", [
+      "CREATE ROLE lock LOGIN",
+      "CREATE DATABASE lock OWNER lock",
+    ]);
+  });
+}
+
+/** The same without the other databases. */
+function smallTemplate(programs: string): string {
+  return cachedFolder(programs, "-small", (data) => {
+    run("cp", "-a", fullTemplate(programs), data);
+    runAlone(programs, data, "lock", [
+      "UPDATE pg_database SET datistemplate = false",
+      ...["template0", "template1", "postgres"]
+        .map((name) => `DROP DATABASE ${name}`),
+    ]);
+  });
+}
+
+/** Returns a folder that `create` fills once for each machine, user and version. */
+function cachedFolder(
+  programs: string,
+  suffix: string,
+  create: (data: string) => void,
+): string {
   const version = run(join(programs, "postgres"), "--version")
     .replace(/\W+/g, "-");
-  const folder = join(tmpdir(), `lock-template-${version}${userId()}`);
+  const folder = join(tmpdir(), `lock-template-${version}${userId()}${suffix}`);
   if (existsSync(folder)) return folder;
-  // Several processes may make it at once: the first that is done wins.
+  // Several processes may create it concurrently. The first one to finish wins.
   const mine = mkdtempSync(join(tmpdir(), "lock-template-"));
   const user = serverUser();
   if (user) chownSync(mine, user.uid, user.gid);
   const data = join(mine, "data");
-  const [initdb, ...options] = asUser(join(programs, "initdb"), [
-    ...["-D", data, "-U", "postgres", "--auth=trust", "--encoding=UTF8"],
-    ...["--locale=C", "--no-sync", "--wal-segsize=1"],
-  ]);
-  run(initdb, ...options);
-  const [postgres, ...args] = asUser(join(programs, "postgres"), [
-    ...["--single", "-D", data, "-c", "fsync=off", "postgres"],
-  ]);
-  const sql = "CREATE ROLE lock LOGIN\nCREATE DATABASE lock OWNER lock\n";
-  spawnSync(postgres, args, { input: sql });
   try {
+    create(data);
     renameSync(data, folder);
   } catch (error) {
     if (!existsSync(folder)) throw error;
+  } finally {
+    remove(mine);
   }
-  remove(mine);
   return folder;
+}
+
+/** Runs statements on a data folder that no server is using. */
+function runAlone(
+  programs: string,
+  data: string,
+  database: string,
+  statements: string[],
+): void {
+  const [postgres, ...args] = asUser(join(programs, "postgres"), [
+    ...["--single", "-D", data, "-c", "fsync=off", "-c", "exit_on_error=on"],
+    database,
+  ]);
+  const input = `${statements.join("\n")}\n`;
+  const { status, stderr } = spawnSync(postgres, args, { input });
+  if (status !== 0) throw new Error(`postgres gave ${status}: ${stderr}`);
 }
 
 /** Whom the server runs as if this is root, as it refuses that. */

@@ -33,6 +33,7 @@ const EXTRAS = {
   workerd: bring.installWorkerd,
   pgbouncer: bring.installPgBouncer,
   cliBinary: buildCliBinary,
+  templates: () => prepare("bun", "tools/test/templates.ts"),
 };
 
 const testFiles = filesIn(".").filter((file) => file.endsWith("_test.ts"));
@@ -135,8 +136,12 @@ async function runJob({ name, run }) {
 /** Builds lock-cli once for all its tests, because the binary starts faster than the sources. */
 async function buildCliBinary() {
   const binary = join(await bring.installPackages(), ".cache", "lock-cli");
-  const args = ["tools/build_cli.mjs", "--binary", binary];
-  const { failed, output } = await runCommand("node", { args });
-  if (failed) throw new Error(output);
+  await prepare("node", "tools/build_cli.mjs", "--binary", binary);
   process.env.CLI_BINARY = binary;
+}
+
+/** Runs a script that the tests depend on, and throws if it fails. */
+async function prepare(runtime, ...args) {
+  const { failed, output } = await runCommand(runtime, { args });
+  if (failed) throw new Error(output);
 }

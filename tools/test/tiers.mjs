@@ -12,8 +12,8 @@ export const RUNTIMES = ["deno", "bun", "node"];
  * folder that contains it. The full tier runs a folder under every runtime, unless it `isPinned`.
  */
 export const FOLDERS = {
-  "tests/promises": { tier: "quick", runtimes: RUNTIMES },
-  "tests/features": { tier: "quick", runtimes: RUNTIMES },
+  "tests/promises": { tier: "quick", runtimes: RUNTIMES, needs: ["templates"] },
+  "tests/features": { tier: "quick", runtimes: RUNTIMES, needs: ["templates"] },
   "tests/unit": { tier: "quick", runtimes: ["bun"] },
   "tests/project": { tier: "quick", runtimes: ["bun"] },
   "tests/types": { tier: "quick", runtimes: ["bun"] },

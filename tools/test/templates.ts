@@ -1,0 +1,4 @@
+/** Creates the data that the tests' PostgreSQL servers start with, unless it exists. */
+import { prepareTemplates } from "../../tests/support/postgres_server.ts";
+
+prepareTemplates();
