@@ -5,7 +5,7 @@
  */
 import { spawn } from "node:child_process";
 import { createRequire } from "node:module";
-import { relative } from "node:path";
+import { join, relative } from "node:path";
 import process from "node:process";
 import { createInterface } from "node:readline";
 import { fileURLToPath, pathToFileURL } from "node:url";
@@ -50,6 +50,12 @@ export interface Script extends AsyncDisposable {
 }
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
+
+/** Returns the URL by which this runtime imports the file at `path`, from the root. */
+export function urlOf(path: string): string {
+  return pathToFileURL(COMPILED[path] ?? join(ROOT, path)).href;
+}
+
 /** What makes Node take TypeScript, from whatever folder it is started in. */
 export function typescriptArgs(): string[] {
   const tsx = createRequire(import.meta.url).resolve("tsx");

@@ -11,7 +11,7 @@ import { parseArgs } from "node:util";
 
 import * as bring from "../install.mjs";
 import { filesIn, isIn } from "./files.mjs";
-import { runCommand, runTests } from "./runtimes.mjs";
+import { runBatches, runCommand, runTests } from "./runtimes.mjs";
 import { CHECKS, FOLDERS, RUNTIMES } from "./tiers.mjs";
 
 const { values: flags, positionals: names } = parseArgs({
@@ -24,8 +24,11 @@ const { values: flags, positionals: names } = parseArgs({
 const isFull = flags.tier === "full";
 if (isFull) process.env.TEST_FULL = "1";
 
-/** Many tests of the full tier compute a lot, and would starve each other. */
-const CONCURRENT_JOBS = isFull ? 1 : 3;
+/**
+ * Many tests of the full tier compute a lot, and would starve each other. In the quick tier, a
+ * fourth job uses the CPU while the three runs of `tests/promises` wait for time limits.
+ */
+const CONCURRENT_JOBS = { quick: 4, slow: 3, full: 1 }[flags.tier];
 
 /** What only some folders need. */
 const EXTRAS = {
@@ -38,7 +41,8 @@ const EXTRAS = {
 
 const testFiles = filesIn(".").filter((file) => file.endsWith("_test.ts"));
 checkArguments();
-const jobs = [...testJobs(), ...checkJobs()];
+// With an empty cache, the quick type check takes long on one core, so it must not come last.
+const jobs = [...checkJobs("quick"), ...testJobs(), ...checkJobs("slow")];
 
 await Promise.all([
   bring.installPackages(),
@@ -78,8 +82,10 @@ function isSelected(checkOrFile, tier) {
   return isFull || tier === flags.tier;
 }
 
-function checkJobs() {
-  return CHECKS.filter(({ name, tier }) => isSelected(name, tier))
+function checkJobs(tier) {
+  return CHECKS.filter((check) =>
+    check.tier === tier && isSelected(check.name, tier)
+  )
     .map((check) => ({
       name: check.name,
       run: () => runCommand(check.runtime, check),
@@ -93,10 +99,11 @@ function testJobs() {
       folderOf(file) === folder && isSelected(file, settings.tier)
     );
     if (files.length === 0) return [];
+    const run = settings.isBatched && !isFull ? runBatches : runTests;
     return runtimesOf(settings).map((runtime) => ({
       name: `${folder} (${runtime})`,
       needs: settings.needs,
-      run: () => runTests(runtime, files),
+      run: () => run(runtime, files),
     }));
   });
 }

@@ -7,6 +7,9 @@ import { filesIn } from "./files.mjs";
 
 /** How many files a command runs concurrently. Most tests wait more than they compute. */
 const CONCURRENT_FILES = 3;
+/** How many processes share the files of a batched folder. */
+const BATCHES = 2;
+const BATCH = "tests/support/batch.ts";
 /** Ends a command that hangs. Each test also has its own limit: see tests/support/test.ts. */
 const LIMIT_MS = 1_200_000;
 
@@ -25,7 +28,7 @@ const SPAWNED = [
   "tools/demo/worker.ts",
 ];
 
-/** For each runtime, the command that runs `files`. */
+/** For each runtime, the command that runs `files`, which may load `imported` at run time. */
 const COMMANDS = {
   deno: (files) => ({
     args: [
@@ -48,8 +51,8 @@ const COMMANDS = {
       ...files.map((file) => `./${file}`),
     ],
   }),
-  async node(files) {
-    const compiled = await compile([...files, ...SPAWNED]);
+  async node(files, imported = []) {
+    const compiled = await compile([...files, ...imported, ...SPAWNED]);
     return {
       args: [
         "--enable-source-maps",
@@ -83,7 +86,30 @@ const SUMMARIES = {
 
 /** Runs test files under a runtime. */
 export async function runTests(runtime, files) {
-  const exit = await runCommand(runtime, await COMMANDS[runtime](files));
+  return await runAndCount(runtime, await COMMANDS[runtime](files));
+}
+
+/** Runs test files in a few processes, each of which loads the library only once. */
+export async function runBatches(runtime, files) {
+  const { args, env } = await COMMANDS[runtime]([BATCH], files);
+  const count = Math.min(BATCHES, files.length);
+  const results = await Promise.all(
+    Array.from({ length: count }, (_, batch) => {
+      const TEST_FILES = JSON.stringify(
+        files.filter((_, i) => i % count === batch),
+      );
+      return runAndCount(runtime, { args, env: { ...env, TEST_FILES } });
+    }),
+  );
+  return results.reduce((sum, { passed, failed, output }) => ({
+    passed: sum.passed + passed,
+    failed: sum.failed + failed,
+    output: sum.output + output,
+  }));
+}
+
+async function runAndCount(runtime, command) {
+  const exit = await runCommand(runtime, command);
   const [passed, failed] = SUMMARIES[runtime].map((pattern) =>
     Number([...exit.output.matchAll(pattern)].at(-1)?.[1] ?? 0)
   );

@@ -7,13 +7,21 @@ import { doorsOf, membersOf } from "../members.mjs";
 
 export const RUNTIMES = ["deno", "bun", "node"];
 
+const ON_SERVERS = {
+  tier: "quick",
+  runtimes: RUNTIMES,
+  needs: ["templates"],
+  isBatched: true,
+};
+
 /**
  * The folders of tests, roughly from the slowest to the fastest. A test belongs to the deepest
  * folder that contains it. The full tier runs a folder under every runtime, unless it `isPinned`.
+ * If a folder `isBatched`, several of its files share a process, except in the full tier.
  */
 export const FOLDERS = {
-  "tests/promises": { tier: "quick", runtimes: RUNTIMES, needs: ["templates"] },
-  "tests/features": { tier: "quick", runtimes: RUNTIMES, needs: ["templates"] },
+  "tests/promises": ON_SERVERS,
+  "tests/features": ON_SERVERS,
   "tests/unit": { tier: "quick", runtimes: ["bun"] },
   "tests/project": { tier: "quick", runtimes: ["bun"] },
   "tests/types": { tier: "quick", runtimes: ["bun"] },

@@ -1,0 +1,46 @@
+/** Records the rejections and exceptions that nobody catches, so that a test can fail for them. */
+import process from "node:process";
+import { setImmediate } from "node:timers";
+
+// On globalThis, because Bun can load this module again for each file of one process.
+const SLOT = Symbol.for("dreamer.tests.uncaught");
+const world = globalThis as unknown as { [SLOT]?: unknown[] };
+
+/** The errors that no test has reported yet. */
+export const uncaught: unknown[] = world[SLOT] ??= listen();
+
+/** A runtime reports a rejection only once the microtasks have run out. */
+export async function rejectionsReported(): Promise<void> {
+  await new Promise<void>((resolve) => setImmediate(resolve));
+  await new Promise<void>((resolve) => setImmediate(resolve));
+}
+
+/** Rejects if `uncaught` has errors from the index `start` on, and removes them. */
+export async function assertAllCaught(start = 0): Promise<void> {
+  await rejectionsReported();
+  const errors = uncaught.splice(start);
+  if (errors.length > 0) {
+    throw new Error(describe(errors), { cause: errors[0] });
+  }
+}
+
+function listen(): unknown[] {
+  const errors: unknown[] = [];
+  const record = (reason: unknown) => void errors.push(reason);
+  process.on("unhandledRejection", record);
+  process.on("uncaughtException", record);
+  process.on("exit", () => {
+    // What came after the last hook has no test left to fail.
+    if (errors.length === 0) return;
+    process.stderr.write(`${describe(errors)}\n`);
+    process.exitCode ||= 1;
+  });
+  return errors;
+}
+
+function describe(errors: unknown[]): string {
+  const texts = errors.map((it) =>
+    it instanceof Error && it.stack || String(it)
+  );
+  return `Nobody caught: ${texts.join("\n")}`;
+}
