@@ -4,14 +4,13 @@ import pg from "pg";
 
 import {
   acquireLock,
-  type DistributedLock,
   inspectLock,
   LockBackendError,
-  LockLostError,
   LockNotAcquiredError,
   withLock,
 } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
+import { expireOnPostgres } from "../../contracts/stores.ts";
 import { claimOf } from "../../support/direct.ts";
 import { pgKind } from "../../support/postgres_clients.ts";
 import { startProxy } from "../../support/proxy.ts";
@@ -20,15 +19,6 @@ import { until } from "../../support/until.ts";
 import { useDatabases } from "./databases.ts";
 
 const { newDatabase, server, urlOf } = useDatabases();
-
-/** Shortens the lease to 50 ms. On a busy machine, it can end before the reply arrives. */
-async function letExpire(lock: DistributedLock): Promise<void> {
-  try {
-    await lock.extend(0.05);
-  } catch (error) {
-    if (!(error instanceof LockLostError)) throw error;
-  }
-}
 
 test("several keys that are released at once keep nobody waiting", async () => {
   await using db = await pgKind.open(urlOf("lock", await newDatabase("keys")));
@@ -74,7 +64,7 @@ test("a waiter that died keeps nobody from several keys", async () => {
   await dying.close();
   await assertRejects(() => waiter, LockBackendError);
   // It expires, as that of a holder that died, too.
-  await letExpire(holder);
+  await expireOnPostgres(db, holder.key);
   await until("both are free", async () => {
     const both = await acquireLock(on, ["j", "k"], { throwOnFail: false });
     return await both?.release() ?? false;
@@ -92,7 +82,7 @@ test("a waiter that is stopped keeps others from several keys only once", async 
   await session.query(`SELECT pg_advisory_lock_shared(x'${inbox}'::bigint)`);
   const stopped = { ...claimOf("k", 0, inbox), ttlMs: 50, fencing: false };
   await on.queue!.enqueue([stopped]);
-  await letExpire(holder);
+  await expireOnPostgres(db, holder.key);
   await until("both are free", async () => {
     const both = await acquireLock(on, ["j", "k"], { throwOnFail: false });
     return await both?.release() ?? false;
