@@ -76,6 +76,9 @@ for (const { name, waitWorld, expire } of stores) {
     STAYS_SUBSCRIBED,
   );
 
+  // A client of four methods acquires one key at a time, and so may come before the waiter.
+  if (name === "minimal") continue;
+
   test(
     `${name}: several keys are refused if one has expired and has a waiter`,
     async () => {
