@@ -32,7 +32,10 @@ export interface World extends AsyncDisposable {
   fail(isDown: boolean): void | Promise<void>;
 }
 
-type Told<Type extends LockEvent["type"]> = Extract<LockEvent, { type: Type }>;
+type EventOf<Type extends LockEvent["type"]> = Extract<
+  LockEvent,
+  { type: Type }
+>;
 
 /** An observer that remembers, and looks at each event as it comes. */
 class Observer {
@@ -45,14 +48,14 @@ class Observer {
 
   /** How often it happened. */
   count(type: LockEvent["type"]): number {
-    return this.types.filter((told) => told === type).length;
+    return this.types.filter((each) => each === type).length;
   }
 
   /** The one event of this type. */
-  only<Type extends LockEvent["type"]>(type: Type): Told<Type> {
+  only<Type extends LockEvent["type"]>(type: Type): EventOf<Type> {
     const all = this.events.filter((event) => event.type === type);
     assertEquals(all.length, 1, `told once: ${type} of ${this.types}`);
-    return all[0] as Told<Type>;
+    return all[0] as EventOf<Type>;
   }
 }
 
@@ -67,35 +70,35 @@ export function eventContract(
   open: (onEvent: (event: LockEvent) => void) => Promise<World>,
   { hasFakeClock = false } = {},
 ): void {
-  type Story = (
-    it: World & { key: string; label: string; told: Observer },
+  type Case = (
+    it: World & { key: string; label: string; observer: Observer },
   ) => Promise<void>;
   let serial = 0;
 
   /** One test, with a key and a label of its own. */
-  function tells(sentence: string, fn: Story): void {
-    test(`${name}: ${sentence}`, () => live(fn));
+  function testCase(title: string, fn: Case): void {
+    test(`${name}: ${title}`, () => run(fn));
   }
 
   /** The same for one that lets leases end, or be renewed. */
-  function tellsOverTime(sentence: string, fn: Story): void {
-    if (hasFakeClock) tells(sentence, fn);
+  function testOnFakeClock(title: string, fn: Case): void {
+    if (hasFakeClock) testCase(title, fn);
   }
 
-  async function live(fn: Story): Promise<void> {
-    const told = new Observer();
-    await using world = await open((event) => void told.events.push(event));
+  async function run(fn: Case): Promise<void> {
+    const observer = new Observer();
+    await using world = await open((event) => void observer.events.push(event));
     const { on, pass, fail } = world;
-    const owners = ownersOf(on);
+    const owners = recordOwners(on);
     const key = `events:${name}:${++serial}`;
     const label = `web-${serial}`;
     const dispose = () => Promise.resolve();
-    const own = { key, label, told, [Symbol.asyncDispose]: dispose };
-    const begunAt = clockOf(on);
+    const own = { key, label, observer, [Symbol.asyncDispose]: dispose };
+    const startedAt = clockOf(on);
     await fn({ on, pass, fail, ...own });
-    const tookMs = clockOf(on) - begunAt;
+    const tookMs = clockOf(on) - startedAt;
 
-    for (const event of told.events) {
+    for (const event of observer.events) {
       assertEquals(event.key, key);
       assertEquals(event.label, label);
       for (const [what, ms] of Object.entries(event)) {
@@ -113,29 +116,26 @@ export function eventContract(
     }
   }
 
-  tells("`acquired` and `released` are each emitted once", async ({
-    on,
-    key,
-    label,
-    told,
-    pass,
-  }) => {
-    const lock = await acquireLock(on, key, { ttl: 60, label });
-    assertEquals(told.types, ["acquired"]);
-    assertEquals(told.only("acquired").fencingToken, undefined);
-    await pass(30);
-    assertEquals(await lock.release(), true);
-    assertEquals(await lock.release(), false);
-    assertEquals(told.types, ["acquired", "released"]);
-    const { heldMs } = told.only("released");
-    assert(heldMs >= 29, `held for ${heldMs} ms`);
-  });
+  testCase(
+    "`acquired` and `released` are each emitted once",
+    async ({ on, key, label, observer, pass }) => {
+      const lock = await acquireLock(on, key, { ttl: 60, label });
+      assertEquals(observer.types, ["acquired"]);
+      assertEquals(observer.only("acquired").fencingToken, undefined);
+      await pass(30);
+      assertEquals(await lock.release(), true);
+      assertEquals(await lock.release(), false);
+      assertEquals(observer.types, ["acquired", "released"]);
+      const { heldMs } = observer.only("released");
+      assert(heldMs >= 29, `held for ${heldMs} ms`);
+    },
+  );
 
-  tells(
+  testCase(
     "`acquired` has the fencing token",
-    async ({ on, key, label, told }) => {
+    async ({ on, key, label, observer }) => {
       const lock = await acquireLock(on, key, { label, fencing: true });
-      assertEquals(told.only("acquired").fencingToken, lock.fencingToken);
+      assertEquals(observer.only("acquired").fencingToken, lock.fencingToken);
       assert(lock.fencingToken! > 0);
       await lock.release();
     },
@@ -143,16 +143,16 @@ export function eventContract(
 
   for (const throwOnFail of [true, false]) {
     const as = throwOnFail ? "an error" : "null";
-    tells(
+    testCase(
       `a refusal that gives ${as} is emitted`,
-      async ({ on, key, label, told }) => {
+      async ({ on, key, label, observer }) => {
         const lock = await acquireLock(on, key, { ttl: 30, label });
         const options = { throwOnFail, label };
         await acquireLock(on, key, options).catch(() => {});
-        assertEquals(told.types, ["acquired", "refused"]);
+        assertEquals(observer.types, ["acquired", "refused"]);
         await withLock(on, key, () => {}, options).catch(() => {});
-        assertEquals(told.types, ["acquired", "refused", "refused"]);
-        for (const { type, ...rest } of told.events) {
+        assertEquals(observer.types, ["acquired", "refused", "refused"]);
+        for (const { type, ...rest } of observer.events) {
           if (type !== "refused" || !("retryAfterMs" in rest)) continue;
           const { retryAfterMs = 1 } = rest;
           assert(retryAfterMs > 0 && retryAfterMs <= 30_000);
@@ -162,259 +162,217 @@ export function eventContract(
     );
   }
 
-  tells(
+  testCase(
     "withLock() emits `acquired` before fn and `released` after it",
-    async ({
-      on,
-      key,
-      label,
-      told,
-    }) => {
+    async ({ on, key, label, observer }) => {
       await withLock(on, key, () => {
-        assertEquals(told.types, ["acquired"]);
+        assertEquals(observer.types, ["acquired"]);
       }, { label });
-      assertEquals(told.types, ["acquired", "released"]);
+      assertEquals(observer.types, ["acquired", "released"]);
       const bad = new Error("fn failed");
       await withLock(on, key, () => Promise.reject(bad), { label })
         .catch((error) => assertStrictEquals(error, bad));
-      assertEquals(told.types.slice(2), ["acquired", "released"]);
+      assertEquals(observer.types.slice(2), ["acquired", "released"]);
       // Released by fn: not once more by us.
       await withLock(on, key, (lock) => lock.release(), { label });
-      assertEquals(told.types.slice(4), ["acquired", "released"]);
+      assertEquals(observer.types.slice(4), ["acquired", "released"]);
     },
   );
 
-  tells("`await using` emits `released` at the end of the block", async ({
-    on,
-    key,
-    label,
-    told,
-  }) => {
-    {
-      await using _ = await acquireLock(on, key, { label });
-      assertEquals(told.types, ["acquired"]);
-    }
-    assertEquals(told.types, ["acquired", "released"]);
-  });
-
-  tells("`released` comes before the next holder's `acquired`", async ({
-    on,
-    key,
-    label,
-    told,
-  }) => {
-    const options = { label, throwOnFail: false };
-    for (let turn = 0; turn < 20; turn++) {
-      const lock = await acquireLock(on, key, { label });
-      const [, next] = await Promise.all([
-        lock.release(),
-        acquireLock(on, key, options),
-      ]);
-      await next?.release();
-      const types = told.types.filter((type) => type !== "refused");
-      assertEquals(
-        types,
-        types.map((_, i) => i % 2 === 0 ? "acquired" : "released"),
-      );
-    }
-  });
-
-  tells("extend() emits `extended`", async ({ on, key, label, told }) => {
-    const lock = await acquireLock(on, key, { ttl: 30, label });
-    await lock.extend(40);
-    assertEquals(told.only("extended").ttlMs, 40_000);
-    await lock.extend();
-    assertEquals(told.types, ["acquired", "extended", "extended"]);
-    await lock.release();
-  });
-
-  tellsOverTime("each renewal emits `extended`", async ({
-    on,
-    key,
-    label,
-    told,
-    pass,
-  }) => {
-    // Due is each after a third: with the fourth the first lease is over.
-    const isRenewed = () => told.count("extended") >= 4;
-    const options = { ttl: 1, label };
-    await withLock(on, key, () => until(pass, isRenewed), options);
-    const { types } = told;
-    assertEquals([types.shift(), types.pop()], ["acquired", "released"]);
-    assertEquals(told.count("extended"), types.length);
-  });
-
-  for (const looks of [false, true]) {
-    const how = looks ? "if the handle is polled" : "if the handle is idle";
-    tellsOverTime(`an expiry is emitted on time, ${how}`, async ({
-      on,
-      key,
-      label,
-      told,
-      pass,
-    }) => {
-      const lock = await acquireLock(on, key, { ttl: 0.4, label });
-      const signal = looks ? lock.signal : undefined;
-      const look = () => [lock.remainingMs, lock.isAcquired(), signal?.aborted];
-      // It is due after 394 ms, before our last: a busy machine is late with
-      // both, and has them in order all the same.
-      for (let past = 0; past < 425; past += 25) {
-        await pass(25);
-        if (looks) look();
+  testCase(
+    "`await using` emits `released` at the end of the block",
+    async ({ on, key, label, observer }) => {
+      {
+        await using _ = await acquireLock(on, key, { label });
+        assertEquals(observer.types, ["acquired"]);
       }
-      assertEquals(told.types, ["acquired", "lost"]);
-      const { reason, error, heldMs } = told.only("lost");
-      assertEquals(reason, "expired");
-      assert(heldMs >= 393, `lost after ${heldMs} ms`);
-      look();
-      assertStrictEquals(lock.signal.reason, error);
-      await assertRejects(() => lock.extend(), LockLostError);
-      assertEquals(await lock.release(), false);
-      assertEquals(told.types, ["acquired", "lost"], "told twice");
-    });
+      assertEquals(observer.types, ["acquired", "released"]);
+    },
+  );
+
+  testCase(
+    "`released` comes before the next holder's `acquired`",
+    async ({ on, key, label, observer }) => {
+      const options = { label, throwOnFail: false };
+      for (let turn = 0; turn < 20; turn++) {
+        const lock = await acquireLock(on, key, { label });
+        const [, next] = await Promise.all([
+          lock.release(),
+          acquireLock(on, key, options),
+        ]);
+        await next?.release();
+        const types = observer.types.filter((type) => type !== "refused");
+        assertEquals(
+          types,
+          types.map((_, i) => i % 2 === 0 ? "acquired" : "released"),
+        );
+      }
+    },
+  );
+
+  testCase(
+    "extend() emits `extended`",
+    async ({ on, key, label, observer }) => {
+      const lock = await acquireLock(on, key, { ttl: 30, label });
+      await lock.extend(40);
+      assertEquals(observer.only("extended").ttlMs, 40_000);
+      await lock.extend();
+      assertEquals(observer.types, ["acquired", "extended", "extended"]);
+      await lock.release();
+    },
+  );
+
+  testOnFakeClock(
+    "each renewal emits `extended`",
+    async ({ on, key, label, observer, pass }) => {
+      // Due is each after a third: with the fourth the first lease is over.
+      const isRenewed = () => observer.count("extended") >= 4;
+      const options = { ttl: 1, label };
+      await withLock(on, key, () => until(pass, isRenewed), options);
+      const { types } = observer;
+      assertEquals([types.shift(), types.pop()], ["acquired", "released"]);
+      assertEquals(observer.count("extended"), types.length);
+    },
+  );
+
+  for (const isPolled of [false, true]) {
+    const how = isPolled ? "if the handle is polled" : "if the handle is idle";
+    testOnFakeClock(
+      `an expiry is emitted on time, ${how}`,
+      async ({ on, key, label, observer, pass }) => {
+        const lock = await acquireLock(on, key, { ttl: 0.4, label });
+        const signal = isPolled ? lock.signal : undefined;
+        const readStatus =
+          () => [lock.remainingMs, lock.isAcquired(), signal?.aborted];
+        // It is due after 394 ms, before our last: a busy machine is late with
+        // both, and has them in order all the same.
+        for (let past = 0; past < 425; past += 25) {
+          await pass(25);
+          if (isPolled) readStatus();
+        }
+        assertEquals(observer.types, ["acquired", "lost"]);
+        const { reason, error, heldMs } = observer.only("lost");
+        assertEquals(reason, "expired");
+        assert(heldMs >= 393, `lost after ${heldMs} ms`);
+        readStatus();
+        assertStrictEquals(lock.signal.reason, error);
+        await assertRejects(() => lock.extend(), LockLostError);
+        assertEquals(await lock.release(), false);
+        assertEquals(observer.types, ["acquired", "lost"], "told twice");
+      },
+    );
   }
 
   for (const [how, reason] of [["take", "taken"], ["delete", "deleted"]]) {
-    const others = async (on: Backend, { key, owner }: DistributedLock) => {
+    const interfere = async (on: Backend, { key, owner }: DistributedLock) => {
       assertEquals(await on.release({ key, owner }), "done");
       if (how === "delete") return;
       const claim = { key, owner: "somebody-else", ttlMs: 20_000 };
       assert((await on.tryAcquire(claim)).granted);
     };
 
-    tells(`extend() emits the loss of a ${reason} lock`, async ({
-      on,
-      key,
-      label,
-      told,
-    }) => {
-      const lock = await acquireLock(on, key, { ttl: 60, label });
-      await others(on, lock);
-      const error = await assertRejects(() => lock.extend(), LockLostError);
-      assertStrictEquals(told.only("lost").error, error);
-      assertEquals(told.only("lost").reason, reason);
-      assertEquals(await lock.release(), false);
-      assertEquals(told.types, ["acquired", "lost"]);
-    });
+    testCase(
+      `extend() emits the loss of a ${reason} lock`,
+      async ({ on, key, label, observer }) => {
+        const lock = await acquireLock(on, key, { ttl: 60, label });
+        await interfere(on, lock);
+        const error = await assertRejects(() => lock.extend(), LockLostError);
+        assertStrictEquals(observer.only("lost").error, error);
+        assertEquals(observer.only("lost").reason, reason);
+        assertEquals(await lock.release(), false);
+        assertEquals(observer.types, ["acquired", "lost"]);
+      },
+    );
 
-    tellsOverTime(`a renewal emits the loss of a ${reason} lock`, async ({
-      on,
-      key,
-      label,
-      told,
-      pass,
-    }) => {
-      const options = { ttl: 0.9, label, autoExtend: true };
-      const lock = await acquireLock(on, key, options);
-      await others(on, lock);
-      await until(pass, () => told.count("lost") > 0);
-      assertEquals(told.types, ["acquired", "lost"]);
-      assertEquals(told.only("lost").reason, reason);
-      // Until the next renewal would have been due.
-      await pass(350);
-      assertEquals(await lock.release(), false);
-      assertEquals(told.types, ["acquired", "lost"]);
-    });
+    testOnFakeClock(
+      `a renewal emits the loss of a ${reason} lock`,
+      async ({ on, key, label, observer, pass }) => {
+        const options = { ttl: 0.9, label, autoExtend: true };
+        const lock = await acquireLock(on, key, options);
+        await interfere(on, lock);
+        await until(pass, () => observer.count("lost") > 0);
+        assertEquals(observer.types, ["acquired", "lost"]);
+        assertEquals(observer.only("lost").reason, reason);
+        // Until the next renewal would have been due.
+        await pass(350);
+        assertEquals(await lock.release(), false);
+        assertEquals(observer.types, ["acquired", "lost"]);
+      },
+    );
   }
 
-  tellsOverTime("maxHoldMs emits `lost`, despite renewals", async ({
-    on,
-    key,
-    label,
-    told,
-    pass,
-  }) => {
-    // More than two leases: it can't last so long without two renewals.
-    const options = { ttl: 1, label, autoExtend: true, maxHoldMs: 2_050 };
-    const lock = await acquireLock(on, key, options);
-    await pass(2_100);
-    const { reason, heldMs } = told.only("lost");
-    assertEquals(reason, "max-hold", `lost after ${heldMs} ms`);
-    assert(heldMs >= 2_050, `lost after ${heldMs} ms`);
-    assert(told.count("extended") >= 2);
-    assertEquals(told.types.at(-1), "lost");
-    // The server lets go of it later: it was renewed for longer.
-    await on.release(lock);
-    assertEquals(await lock.release(), false);
-    assertEquals(told.types.at(-1), "lost");
-  });
+  testOnFakeClock(
+    "maxHoldMs emits `lost`, despite renewals",
+    async ({ on, key, label, observer, pass }) => {
+      // More than two leases: it can't last so long without two renewals.
+      const options = { ttl: 1, label, autoExtend: true, maxHoldMs: 2_050 };
+      const lock = await acquireLock(on, key, options);
+      await pass(2_100);
+      const { reason, heldMs } = observer.only("lost");
+      assertEquals(reason, "max-hold", `lost after ${heldMs} ms`);
+      assert(heldMs >= 2_050, `lost after ${heldMs} ms`);
+      assert(observer.count("extended") >= 2);
+      assertEquals(observer.types.at(-1), "lost");
+      // The server lets go of it later: it was renewed for longer.
+      await on.release(lock);
+      assertEquals(await lock.release(), false);
+      assertEquals(observer.types.at(-1), "lost");
+    },
+  );
 
-  tellsOverTime("failed renewals emit `extend-failed`, then `lost`", async ({
-    on,
-    key,
-    label,
-    told,
-    pass,
-    fail,
-  }) => {
-    const lock = await acquireLock(on, key, {
-      ttl: 0.9,
-      label,
-      autoExtend: true,
-    });
-    await fail(true);
-    await pass(950);
-    const { reason, error, heldMs } = told.only("lost");
-    assertEquals(reason, "unreachable");
-    assertInstanceOf(error.cause, LockBackendError);
-    assert(heldMs >= 885, `lost after ${heldMs} ms`);
-    const { types } = told;
-    assertEquals([types.shift(), types.pop()], ["acquired", "lost"]);
-    assert(types.length >= 3, `tried ${types.length} times`);
-    assertEquals(told.count("extend-failed"), types.length);
-    await fail(false);
-    await lock.release();
-  });
+  testOnFakeClock(
+    "failed renewals emit `extend-failed`, then `lost`",
+    async ({ on, key, label, observer, pass, fail }) => {
+      const lock = await acquireLock(on, key, {
+        ttl: 0.9,
+        label,
+        autoExtend: true,
+      });
+      await fail(true);
+      await pass(950);
+      const { reason, error, heldMs } = observer.only("lost");
+      assertEquals(reason, "unreachable");
+      assertInstanceOf(error.cause, LockBackendError);
+      assert(heldMs >= 885, `lost after ${heldMs} ms`);
+      const { types } = observer;
+      assertEquals([types.shift(), types.pop()], ["acquired", "lost"]);
+      assert(types.length >= 3, `tried ${types.length} times`);
+      assertEquals(observer.count("extend-failed"), types.length);
+      await fail(false);
+      await lock.release();
+    },
+  );
 
-  tells(
+  testCase(
     "a failed extend() emits `extend-failed`, and the lock stays held",
-    async ({
-      on,
-      key,
-      label,
-      told,
-      fail,
-    }) => {
+    async ({ on, key, label, observer, fail }) => {
       const lock = await acquireLock(on, key, { ttl: 60, label });
       await fail(true);
       const error = await assertRejects(() => lock.extend(), LockBackendError);
-      assertStrictEquals(told.only("extend-failed").error, error);
+      assertStrictEquals(observer.only("extend-failed").error, error);
       assert(lock.isAcquired());
       await fail(false);
       assertEquals(await lock.release(), true);
-      assertEquals(told.types, ["acquired", "extend-failed", "released"]);
+      assertEquals(observer.types, ["acquired", "extend-failed", "released"]);
     },
   );
 
-  tells(
+  testCase(
     "a failed release() emits `release-failed`, and its retry `released`",
-    async ({
-      on,
-      key,
-      label,
-      told,
-      fail,
-    }) => {
+    async ({ on, key, label, observer, fail }) => {
       const lock = await acquireLock(on, key, { ttl: 60, label });
       await fail(true);
       const error = await assertRejects(() => lock.release(), LockBackendError);
-      assertStrictEquals(told.only("release-failed").error, error);
+      assertStrictEquals(observer.only("release-failed").error, error);
       await fail(false);
       assertEquals(await lock.release(), true);
-      assertEquals(told.types, ["acquired", "release-failed", "released"]);
+      assertEquals(observer.types, ["acquired", "release-failed", "released"]);
     },
   );
 
-  tells(
+  testCase(
     "withLock() emits `release-failed` once, and returns fn's result",
-    async ({
-      on,
-      key,
-      label,
-      told,
-      pass,
-      fail,
-    }) => {
+    async ({ on, key, label, observer, pass, fail }) => {
       // Longer than the test may take, so that only a release can free the key.
       const options = { ttl: 120, label };
       const value = await withLock(on, key, async () => {
@@ -422,19 +380,19 @@ export function eventContract(
         return "done";
       }, options);
       assertEquals(value, "done");
-      assertInstanceOf(told.only("release-failed").error, LockBackendError);
+      assertInstanceOf(observer.only("release-failed").error, LockBackendError);
       await fail(false);
       // It is tried again in the background, which is no affair of the observer.
       const free = { key, owner: "somebody-else", ttlMs: 60_000 };
       while (!(await on.tryAcquire(free)).granted) await pass(10);
       await on.release(free);
-      assertEquals(told.types, ["acquired", "release-failed"]);
+      assertEquals(observer.types, ["acquired", "release-failed"]);
     },
   );
 
-  tellsOverTime(
+  testOnFakeClock(
     "no event follows a release",
-    async ({ on, key, label, told, pass }) => {
+    async ({ on, key, label, observer, pass }) => {
       const locks: DistributedLock[] = [];
       for (const autoExtend of [true, false]) {
         const lock = await acquireLock(on, key, {
@@ -446,37 +404,31 @@ export function eventContract(
         await lock.release();
         locks.push(lock);
       }
-      const { length } = told.events;
+      const { length } = observer.events;
       await pass(500);
       for (const lock of locks) {
         assertEquals([lock.remainingMs, lock.signal.aborted], [0, false]);
         await assertRejects(() => lock.extend());
         assertEquals(await lock.release(), false);
       }
-      assertEquals(told.events.length, length);
+      assertEquals(observer.events.length, length);
     },
   );
 
-  tellsOverTime(
+  testOnFakeClock(
     "after a handover, only the resumed handle emits events",
-    async ({
-      on,
-      key,
-      label,
-      told,
-      pass,
-    }) => {
+    async ({ on, key, label, observer, pass }) => {
       const options = { ttl: 1, label, autoExtend: true };
       const lock = await acquireLock(on, key, options);
       const resumed = await DistributedLock.resume(on, JSON.stringify(lock));
-      assertEquals(told.types, ["acquired"]);
+      assertEquals(observer.types, ["acquired"]);
       // For more than the lease that was handed over.
-      await until(pass, () => told.count("extended") >= 4);
-      const renewals = told.count("extended");
+      await until(pass, () => observer.count("extended") >= 4);
+      const renewals = observer.count("extended");
       assertEquals(await lock.release(), false);
       assertEquals(await resumed.release(), true);
-      assertEquals(told.types.at(-1), "released");
-      assertEquals(told.events.length, renewals + 2);
+      assertEquals(observer.types.at(-1), "released");
+      assertEquals(observer.events.length, renewals + 2);
     },
   );
 }
@@ -484,10 +436,10 @@ export function eventContract(
 /** Lets time go by until it is so; gives up where it takes far too long. */
 async function until(
   pass: (ms: number) => Promise<void>,
-  isSo: () => boolean,
+  condition: () => boolean,
 ): Promise<void> {
-  for (let pastMs = 0; !isSo(); pastMs += 10) {
-    assert(pastMs < 10_000, `Not in ${pastMs} ms: ${isSo}`);
+  for (let pastMs = 0; !condition(); pastMs += 10) {
+    assert(pastMs < 10_000, `Not in ${pastMs} ms: ${condition}`);
     await pass(10);
   }
 }
@@ -498,7 +450,7 @@ function clockOf(backend: Backend): number {
 }
 
 /** Every owner that anything is asked of `backend` for, from now on. */
-function ownersOf(backend: Backend): Set<string> {
+function recordOwners(backend: Backend): Set<string> {
   const owners = new Set<string>();
   const { tryAcquire, tryAcquireFenced } = backend;
   backend.tryAcquire = (claim) => {
@@ -514,15 +466,15 @@ function ownersOf(backend: Backend): Set<string> {
 
 /** All that a logger would write down of an event, errors and causes included. */
 function textOf(event: LockEvent): string {
-  const written = (_: string, value: unknown) =>
+  const replacer = (_: string, value: unknown) =>
     value instanceof Error
-      ? { ...value, text: value.stack, cause: said(value.cause) }
+      ? { ...value, text: value.stack, cause: causeText(value.cause) }
       : value;
-  return JSON.stringify(event, written);
+  return JSON.stringify(event, replacer);
 }
 
 /** Of what a client threw, its text: the rest is between it and its user. */
-function said(cause: unknown): unknown {
+function causeText(cause: unknown): unknown {
   if (!(cause instanceof Error)) return cause;
-  return { text: `${cause.stack}`, cause: said(cause.cause) };
+  return { text: `${cause.stack}`, cause: causeText(cause.cause) };
 }

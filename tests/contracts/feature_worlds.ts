@@ -29,7 +29,7 @@ export async function cutFromRedis(
   const proxy = await startProxy(server.port);
   const { client, close } = await open(proxy.url, { offline: "fail" });
   const on = redis(client as Exclude<typeof client, Backend>, { onEvent });
-  const replies = () =>
+  const isReachable = () =>
     on.inquire({ key: "k", owner: "o" }).then(() => true, () => false);
   return {
     on,
@@ -39,7 +39,7 @@ export async function cutFromRedis(
       if (isDown) proxy.cut();
       // The client has to notice, either way.
       const what = isDown ? "cut" : "connected again";
-      await until(what, async () => await replies() !== isDown);
+      await until(what, async () => await isReachable() !== isDown);
     },
     async [Symbol.asyncDispose]() {
       await close();

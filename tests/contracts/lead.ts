@@ -19,8 +19,8 @@ export function leadContract(
       const key = `lead:${name}`;
       const terms: string[] = [];
       let leaders = 0;
-      const stand = (on: LockTarget, label: string) => {
-        const end = new AbortController();
+      const startCandidate = (on: LockTarget, label: string) => {
+        const abort = new AbortController();
         const ended = lead(on, key, async ({ signal }) => {
           terms.push(label);
           assertEquals(++leaders, 1, "two leaders");
@@ -29,12 +29,12 @@ export function leadContract(
           await world.pass(20);
           leaders--;
           signal.throwIfAborted();
-        }, { ttl: 60, label, signal: end.signal });
-        return { ended, stop: () => end.abort(new Error("SIGTERM")) };
+        }, { ttl: 60, label, signal: abort.signal });
+        return { ended, stop: () => abort.abort(new Error("SIGTERM")) };
       };
-      const a = stand(world.here.on, "a");
+      const a = startCandidate(world.here.on, "a");
       await until("a leads", () => terms.length === 1);
-      const b = stand(world.there.on, "b");
+      const b = startCandidate(world.there.on, "b");
       await until(
         "b waits",
         async () => (await inspectLock(world.here.on, key)).waiting === 1,

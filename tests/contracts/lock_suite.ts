@@ -24,17 +24,17 @@ export interface World {
 }
 
 type Case = (it: World & { key: string; others: Others }) => Promise<void>;
-type Register = (sentence: string, fn: Case) => void;
+type Register = (title: string, fn: Case) => void;
 
 /** Registers cases. Each gets its own key, and must leave nothing behind. */
 export interface LockSuite {
   name: string;
-  holds: Register;
+  test: Register;
   /** For a case that needs optional members of a backend, such as inspection. */
-  holdsIfAble: Register;
+  testOptional: Register;
   /** For a case that needs the fake clock, because leases expire or are renewed. */
-  holdsOverTime: Register;
-  holdsOverTimeIfAble: Register;
+  testOnFakeClock: Register;
+  testOptionalOnFakeClock: Register;
 }
 
 /** Creates a suite that calls `open` once for each test. See `lockContract()` for the options. */
@@ -43,8 +43,8 @@ export function lockSuite(
   open: () => Promise<World & AsyncDisposable>,
   { hasFakeClock = false, isMinimal = false } = {},
 ): LockSuite {
-  const registerIf = (applies: boolean): Register => (sentence, fn) => {
-    if (applies) test(`${name}: ${sentence}`, () => run(fn));
+  const registerIf = (applies: boolean): Register => (title, fn) => {
+    if (applies) test(`${name}: ${title}`, () => run(fn));
   };
 
   async function run(fn: Case): Promise<void> {
@@ -53,16 +53,16 @@ export function lockSuite(
     const others = new Others(world, key);
     const { on, pass, keysLeft } = world;
     await fn({ on, pass, keysLeft, key, others });
-    await others.leave();
+    await others.release();
     assertEquals(await keysLeft(), 0, "keys left behind");
   }
 
   return {
     name,
-    holds: registerIf(true),
-    holdsIfAble: registerIf(!isMinimal),
-    holdsOverTime: registerIf(hasFakeClock),
-    holdsOverTimeIfAble: registerIf(hasFakeClock && !isMinimal),
+    test: registerIf(true),
+    testOptional: registerIf(!isMinimal),
+    testOnFakeClock: registerIf(hasFakeClock),
+    testOptionalOnFakeClock: registerIf(hasFakeClock && !isMinimal),
   };
 }
 
@@ -100,12 +100,12 @@ class Others {
   }
 
   /** Whether it is somebody else's now. */
-  async hasIt(): Promise<boolean> {
+  async hasLock(): Promise<boolean> {
     return await this.#theirs.extend().then(() => true, () => false);
   }
 
   /** Gives back what was taken over. */
-  async leave(): Promise<void> {
+  async release(): Promise<void> {
     await this.#theirs.release();
   }
 }

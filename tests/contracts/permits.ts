@@ -28,13 +28,13 @@ const TTL = 60;
 const SHORT_MS = 500;
 /** Less than a lease: a waiter that is served only by an expiry was forgotten. */
 const PATIENT = { ttl: TTL, waitMs: 40_000 } as const;
-const LISTENS_ON = "a waiter stays subscribed for a second";
+const STAYS_SUBSCRIBED = "a waiter stays subscribed for a second";
 
 const READER = { shared: true } as const;
 const WRITER = {} as const;
 const ONE_OF_TWO = { permits: 2 } as const;
 
-type Told = WaitWorld & {
+type Context = WaitWorld & {
   key: string;
   /** Waits for a lock on the key. */
   wait(side: Side, options: LockOptions): Promise<DistributedLock>;
@@ -51,8 +51,8 @@ export function permitsContract(
   let serial = 0;
 
   /** One test, with a key of its own, that must leave nothing behind. */
-  function holds(sentence: string, fn: (it: Told) => Promise<void>): void {
-    test(`${name}: ${sentence}`, async () => {
+  function testCase(title: string, fn: (it: Context) => Promise<void>): void {
+    test(`${name}: ${title}`, async () => {
       await using world = await open();
       const key = `permits:${name}:${++serial}`;
       const wait = (side: Side, options: LockOptions) =>
@@ -69,7 +69,7 @@ export function permitsContract(
         "no key is left",
         async () => await world.keysLeft(key) === 0,
       );
-    }, { allowTimers: LISTENS_ON });
+    }, { allowTimers: STAYS_SUBSCRIBED });
   }
 
   /** A lock that has to be granted. */
@@ -86,7 +86,7 @@ export function permitsContract(
     for (const lock of locks) assertEquals(await lock.release(), true);
   }
 
-  holds(
+  testCase(
     "`permits` callers hold the lock concurrently, and the next is refused",
     async (it) => {
       const { attempt, here, there, key } = it;
@@ -106,7 +106,7 @@ export function permitsContract(
     },
   );
 
-  holds("each request is limited by its own `permits`", async (it) => {
+  testCase("each request is limited by its own `permits`", async (it) => {
     const { attempt, here, there } = it;
     const first = await granted(attempt(here, { permits: 3 }));
     const second = await granted(attempt(there, { permits: 3 }));
@@ -115,7 +115,7 @@ export function permitsContract(
     await releaseAll([first, second, third]);
   });
 
-  holds("readers hold the lock together, a writer alone", async (it) => {
+  testCase("readers hold the lock together, a writer alone", async (it) => {
     const { attempt, here, there } = it;
     const readers = await Promise.all(
       [here, there, here].map((side) => granted(attempt(side, READER))),
@@ -131,7 +131,7 @@ export function permitsContract(
     await releaseAll([writer]);
   });
 
-  holds(
+  testCase(
     "readers who come after a waiting writer are served after it",
     async (it) => {
       const { attempt, wait, served, inLine, here, there, key } = it;
@@ -158,21 +158,24 @@ export function permitsContract(
     },
   );
 
-  holds("a writer that gives up lets in the readers behind it", async (it) => {
-    const { attempt, wait, served, inLine, here, there, key } = it;
-    const reader = await granted(attempt(here, READER));
-    const end = new AbortController();
-    const writer = wait(there, { signal: end.signal, waitMs: Infinity });
-    const ended = writer.catch((error) => error);
-    await inLine(key, 1);
-    const later = wait(here, READER);
-    await inLine(key, 2);
-    end.abort("enough");
-    assertEquals(await ended, "enough");
-    await releaseAll([await served(later), reader]);
-  });
+  testCase(
+    "a writer that gives up lets in the readers behind it",
+    async (it) => {
+      const { attempt, wait, served, inLine, here, there, key } = it;
+      const reader = await granted(attempt(here, READER));
+      const abort = new AbortController();
+      const writer = wait(there, { signal: abort.signal, waitMs: Infinity });
+      const ended = writer.catch((error) => error);
+      await inLine(key, 1);
+      const later = wait(here, READER);
+      await inLine(key, 2);
+      abort.abort("enough");
+      assertEquals(await ended, "enough");
+      await releaseAll([await served(later), reader]);
+    },
+  );
 
-  holds(
+  testCase(
     "a reader enters neither with a writer, nor when a waiter leaves",
     async (it) => {
       const { attempt, wait, served, inLine, here, there, key } = it;
@@ -207,7 +210,7 @@ export function permitsContract(
     },
   );
 
-  holds(
+  testCase(
     "a second holder does not change the lease of the first",
     async (it) => {
       const { attempt, here, there, key } = it;
@@ -223,7 +226,7 @@ export function permitsContract(
     },
   );
 
-  holds(
+  testCase(
     "waiters get released permits in order",
     async (it) => {
       const { attempt, wait, served, inLine, here, there, key } = it;
@@ -244,7 +247,7 @@ export function permitsContract(
     },
   );
 
-  holds("an expired permit goes to the next waiter", async (it) => {
+  testCase("an expired permit goes to the next waiter", async (it) => {
     const { attempt, wait, served, here, there } = it;
     const short = await granted(attempt(here, ONE_OF_TWO));
     const other = await granted(attempt(there, ONE_OF_TWO));
@@ -261,7 +264,7 @@ export function permitsContract(
     await releaseAll([lock, other]);
   });
 
-  holds("release() of an expired permit returns false", async (it) => {
+  testCase("release() of an expired permit returns false", async (it) => {
     const { attempt, here, there, pass } = it;
     const other = await granted(attempt(there, ONE_OF_TWO));
     const short = await granted(attempt(here, ONE_OF_TWO));
@@ -271,7 +274,7 @@ export function permitsContract(
     assertEquals(await other.release(), true);
   });
 
-  holds(
+  testCase(
     "each holder has a lease, a label and a token of its own",
     async (it) => {
       const { attempt, here, there, key } = it;
@@ -302,7 +305,7 @@ export function permitsContract(
     },
   );
 
-  holds(
+  testCase(
     "a released permit can be acquired again with the same options",
     async (it) => {
       const { attempt, here, there } = it;
@@ -315,7 +318,7 @@ export function permitsContract(
     },
   );
 
-  holds("a permit can be resumed in another process", async (it) => {
+  testCase("a permit can be resumed in another process", async (it) => {
     const { attempt, here, there } = it;
     const first = await granted(attempt(here, { ...ONE_OF_TWO, label: "a" }));
     const second = await granted(attempt(there, ONE_OF_TWO));
@@ -331,7 +334,7 @@ export function permitsContract(
     await releaseAll([second, resumed]);
   });
 
-  holds("a handle with a custom owner acquires a permit", async (it) => {
+  testCase("a handle with a custom owner acquires a permit", async (it) => {
     const { attempt, here, there, key } = it;
     const [first, second, third] = [here, there, here].map(({ on }) =>
       new DistributedLock(on, key, crypto.randomUUID(), TTL, ONE_OF_TWO)
@@ -343,7 +346,7 @@ export function permitsContract(
     await releaseAll([first, second]);
   });
 
-  holds("forceRelease() releases all holders", async (it) => {
+  testCase("forceRelease() releases all holders", async (it) => {
     const { attempt, wait, served, inLine, here, there, key } = it;
     const writer = await granted(attempt(here, WRITER));
     const waiting = [here, there].map((side) => wait(side, READER));
@@ -364,7 +367,7 @@ export function permitsContract(
     }
   });
 
-  holds(
+  testCase(
     "a writer with `&` in its label is not mistaken for a reader",
     async (it) => {
       const { attempt, here, there, key } = it;
@@ -384,21 +387,27 @@ export function permitsContract(
     },
   );
 
-  holds("withLock() never runs more than `permits` functions", async (it) => {
-    const { served, here, there, key } = it;
-    let running = 0;
-    let most = 0;
-    const run = (side: Side) =>
-      withLock(side.on, key, async (lock) => {
-        most = Math.max(most, ++running);
-        for (let turns = 0; turns < 20; turns++) await Promise.resolve();
-        lock.assertHeld();
-        running--;
-      }, { ...PATIENT, permits: 3 });
-    const all = Array.from({ length: 20 }, (_, i) => run(i % 2 ? here : there));
-    await served(Promise.all(all));
-    assert(most <= 3, `${most} at once`);
-  });
+  testCase(
+    "withLock() never runs more than `permits` functions",
+    async (it) => {
+      const { served, here, there, key } = it;
+      let running = 0;
+      let most = 0;
+      const run = (side: Side) =>
+        withLock(side.on, key, async (lock) => {
+          most = Math.max(most, ++running);
+          for (let turns = 0; turns < 20; turns++) await Promise.resolve();
+          lock.assertHeld();
+          running--;
+        }, { ...PATIENT, permits: 3 });
+      const all = Array.from(
+        { length: 20 },
+        (_, i) => run(i % 2 ? here : there),
+      );
+      await served(Promise.all(all));
+      assert(most <= 3, `${most} at once`);
+    },
+  );
 }
 
 const isAborted = ({ aborted }: AbortSignal) => aborted;
@@ -415,10 +424,10 @@ function shorten(lock: DistributedLock): Promise<boolean> {
 async function eventually(
   world: WaitWorld,
   what: string,
-  isTrue: () => unknown,
+  condition: () => unknown,
 ): Promise<void> {
-  if (!world.hasFakeClock) return await until(what, isTrue);
-  for (let ms = 0; !await isTrue(); ms += 2) {
+  if (!world.hasFakeClock) return await until(what, condition);
+  for (let ms = 0; !await condition(); ms += 2) {
     assert(ms < 2_000, `Not in ${ms} ms: ${what}`);
     await world.pass(2);
   }

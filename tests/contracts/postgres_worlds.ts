@@ -89,13 +89,13 @@ export async function cutFromPostgres(
   port: number,
   onEvent: (event: LockEvent) => void,
 ): Promise<EventWorld> {
-  const between = await freePort();
-  let proxy = await startProxy(port, between);
+  const proxyPort = await freePort();
+  let proxy = await startProxy(port, proxyPort);
   const { client, close } = await open(
-    `postgres://lock@127.0.0.1:${between}/lock`,
+    `postgres://lock@127.0.0.1:${proxyPort}/lock`,
   );
   const on = postgres(client, { onEvent });
-  const answers = () =>
+  const isReachable = () =>
     on.inquire({ key: "k", owner: "o" }).then(() => true, () => false);
   return {
     on,
@@ -103,9 +103,9 @@ export async function cutFromPostgres(
     async fail(isDown: boolean) {
       // Without a listener, as postgres.js waits for ever for one that hangs up.
       if (isDown) await proxy.stop();
-      else proxy = await startProxy(port, between);
+      else proxy = await startProxy(port, proxyPort);
       const what = isDown ? "cut" : "connected again";
-      await until(what, async () => await answers() !== isDown);
+      await until(what, async () => await isReachable() !== isDown);
     },
     async [Symbol.asyncDispose]() {
       await close();

@@ -32,14 +32,14 @@ export function severalKeysContract(
   open: () => Promise<World>,
   server?: () => RedisServer,
 ): void {
-  function holds(
-    sentence: string,
+  function testCase(
+    title: string,
     fn: (
       on: LockTarget,
       keys: readonly [string, string, string],
     ) => Promise<void>,
   ): void {
-    test(`${name}: ${sentence}`, async () => {
+    test(`${name}: ${title}`, async () => {
       const prefix = `several:${++serial}:`;
       {
         await using it = await open();
@@ -62,7 +62,7 @@ export function severalKeysContract(
     });
   }
 
-  holds(
+  testCase(
     "several keys are sorted, deduplicated, acquired and released together",
     async (on, keys) => {
       const [a, b, c] = keys;
@@ -81,7 +81,7 @@ export function severalKeysContract(
     },
   );
 
-  holds(
+  testCase(
     "no key is acquired if one of several is taken",
     async (on, [a, b, c]) => {
       const other = await acquireLock(on, b);
@@ -102,7 +102,7 @@ export function severalKeysContract(
     },
   );
 
-  holds(
+  testCase(
     "several keys are refused if a reader has one of them",
     async (on, [a, b]) => {
       await using _ = await acquireLock(on, b, { shared: true });
@@ -110,7 +110,7 @@ export function severalKeysContract(
     },
   );
 
-  holds(
+  testCase(
     "the fencing token of each of several keys increases",
     async (on, keys) => {
       const readTokens = () =>
@@ -120,7 +120,7 @@ export function severalKeysContract(
     },
   );
 
-  holds(
+  testCase(
     "losing one of several keys loses the whole lock",
     async (on, [a, b]) => {
       const lock = await acquireLock(on, [a, b], { ttl: 30 });
@@ -137,7 +137,7 @@ export function severalKeysContract(
     },
   );
 
-  holds(
+  testCase(
     "a waiter gets several keys when all are free",
     async (on, [a, b, c]) => {
       const first = await acquireLock(on, [a, b]);
@@ -151,7 +151,7 @@ export function severalKeysContract(
     },
   );
 
-  holds(
+  testCase(
     "a cancelled wait releases the keys that it has acquired",
     async (on, [a, b]) => {
       const other = await acquireLock(on, b);
@@ -179,7 +179,7 @@ export function severalKeysContract(
     },
   );
 
-  holds("several keys accept a polyfilled signal", async (on, keys) => {
+  testCase("several keys accept a polyfilled signal", async (on, keys) => {
     const polyfill = Object.assign(new EventTarget(), { aborted: false });
     const signal = polyfill as unknown as AbortSignal;
     const lock = await acquireLock(on, keys, { signal, waitMs: 40_000 });

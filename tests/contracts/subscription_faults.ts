@@ -41,10 +41,10 @@ export function subscriptionFaults(kinds: ClientKind[]): void {
         const subscribed = proxy.requests.length;
         await until("it listens anew", () =>
           proxy.requests.slice(subscribed)
-            .some(([word]) => /^subscribe$/i.test(word)));
+            .some(([command]) => /^subscribe$/i.test(command)));
         assert(await lock.release());
-        const then = await served(after);
-        assert(await then.release());
+        const nextLock = await served(after);
+        assert(await nextLock.release());
         await untilGone(server, key);
       },
     );
@@ -116,7 +116,7 @@ export function subscriptionFaults(kinds: ClientKind[]): void {
           if (how === "refused") proxy.refuse(true);
           else proxy.hold(true);
           const next = startWaiting(there, key);
-          await new Promise((go) => setTimeout(go, 200));
+          await new Promise((done) => setTimeout(done, 200));
           await holder.release();
           const lock = await served(next);
           assert(await lock.release());
@@ -134,18 +134,18 @@ export function subscriptionFaults(kinds: ClientKind[]): void {
         const next = startWaiting(on, "k");
         await untilQueued(server, "k", 1);
         // The flag "t" marks a connection with client tracking.
-        const tracks = async (not?: string) => {
+        const findTrackingId = async (exceptId?: string) => {
           const all = String(
             await server.command("CLIENT", "LIST", "TYPE", "pubsub"),
           );
           const [id, flags] = /id=(\d+)[^]* flags=(\S*)/.exec(all)?.slice(1) ??
             [];
-          return flags?.includes("t") && id !== not ? id : undefined;
+          return flags?.includes("t") && id !== exceptId ? id : undefined;
         };
         let id: string | undefined;
-        await until("it tracks", async () => id = await tracks());
+        await until("it tracks", async () => id = await findTrackingId());
         await server.command("CLIENT", "KILL", "TYPE", "pubsub");
-        await until("it tracks again", async () => await tracks(id));
+        await until("it tracks again", async () => await findTrackingId(id));
         await holder.release();
         assert(await (await served(next)).release());
         await untilGone(server, "k");

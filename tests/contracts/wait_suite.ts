@@ -62,12 +62,12 @@ export interface WaitSuite {
   way: Way;
   hasQueue: boolean;
   /** Registers a case. It gets its own key, and must leave nothing behind. */
-  waits(sentence: string, fn: (it: Context) => Promise<void>): void;
-  /** Lets time pass until `look` returns true. */
+  test(title: string, fn: (it: Context) => Promise<void>): void;
+  /** Lets time pass until `condition` returns true. */
   soon(
     world: Pick<WaitWorld, "pass">,
     what: string,
-    look: () => Promise<boolean>,
+    condition: () => Promise<boolean>,
   ): Promise<void>;
 }
 
@@ -84,8 +84,8 @@ export function waitSuite(
   open: () => Promise<WaitWorld & AsyncDisposable>,
   { isTimed = true } = {},
 ): WaitSuite {
-  function waits(sentence: string, fn: (it: Context) => Promise<void>): void {
-    test(`${name}: ${sentence}`, async () => {
+  function register(title: string, fn: (it: Context) => Promise<void>): void {
+    test(`${name}: ${title}`, async () => {
       await using world = await open();
       const key = `wait:${name}:${++serial}`;
       const wait = (side: Side, options: LockOptions = {}) =>
@@ -113,16 +113,16 @@ export function waitSuite(
   async function soon(
     { pass }: Pick<WaitWorld, "pass">,
     what: string,
-    look: () => Promise<boolean>,
+    condition: () => Promise<boolean>,
   ): Promise<void> {
-    if (!isTimed) return await until(what, look);
-    for (let spentMs = 0; !await look(); spentMs += 2) {
+    if (!isTimed) return await until(what, condition);
+    for (let spentMs = 0; !await condition(); spentMs += 2) {
       if (spentMs > SOON_MS) throw new Error(`Not in ${SOON_MS} ms: ${what}`);
       await pass(2);
     }
   }
 
-  return { way, hasQueue: way !== "no line", waits, soon };
+  return { way, hasQueue: way !== "no line", test: register, soon };
 }
 
 /** Checks on the backend, rather than on a handle, that the key has no holder. */

@@ -27,7 +27,7 @@ export async function twoClients(
     here: { on: here.client },
     there: { on: there.client },
     observed: { on, events },
-    pass: (ms) => new Promise((go) => setTimeout(go, ms)),
+    pass: (ms) => new Promise((done) => setTimeout(done, ms)),
     stall,
     served: (waiting) => waiting,
     inLine: (key, count) =>
@@ -36,10 +36,10 @@ export async function twoClients(
         async () => await command(key, "ZCARD", `{${key}}:line`) === count,
       ),
     async keysLeft(key) {
-      const [line, fence, seen] = ["line", "fence", "seen"]
+      const [queue, fence, seen] = ["line", "fence", "seen"]
         .map((what) => `{${key}}:${what}`);
       const fenceMs = Number(await command(key, "PTTL", fence));
-      const left = Number(await command(key, "EXISTS", key, line, seen));
+      const left = Number(await command(key, "EXISTS", key, queue, seen));
       return fenceMs === -1 ? left + 1 : left;
     },
     async [Symbol.asyncDispose]() {
@@ -48,7 +48,7 @@ export async function twoClients(
   };
 }
 
-const pass = (ms: number) => new Promise<void>((go) => setTimeout(go, ms));
+const pass = (ms: number) => new Promise<void>((done) => setTimeout(done, ms));
 const noKeys = () => Promise.resolve(0);
 
 /** Both sides share one backend, so only their labels tell them apart. */

@@ -104,11 +104,11 @@ test("the status page refreshes a dozen locks with few commands", async () => {
   const keys = Array.from({ length: 12 }, (_, i) => `lock:few:${i}`);
   const locks = await acquireLock(client, keys, { ttl: 30 });
   const page = lockPage(counted);
-  const ask = () => page(new Request("http://localhost/?part=data"));
-  assertEquals((await (await ask()).json()).total, 12);
+  const refresh = () => page(new Request("http://localhost/?part=data"));
+  assertEquals((await (await refresh()).json()).total, 12);
   // Once more, as every two seconds.
   const before = sent();
-  await ask();
+  await refresh();
   assert(sent() - before <= 3, `${sent() - before} commands`);
   await locks.release();
 });

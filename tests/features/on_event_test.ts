@@ -57,11 +57,11 @@ for (const kind of runtimePostgresClients) {
 function breakable(options: MemoryOptions) {
   const on = memory(options);
   let isDown = false;
-  const guarded = <Args extends unknown[], Answer>(
-    ask: (...args: Args) => Promise<Answer>,
+  const guarded = <Args extends unknown[], Reply>(
+    send: (...args: Args) => Promise<Reply>,
   ) =>
-  (...args: Args): Promise<Answer> => {
-    if (!isDown) return ask.apply(on, args);
+  (...args: Args): Promise<Reply> => {
+    if (!isDown) return send.apply(on, args);
     const cause = new Error("connection is closed");
     return Promise.reject(new LockBackendError("?", "no answer", cause));
   };
@@ -97,27 +97,27 @@ function open() {
 }
 
 /** From now on `name` answers only once it is let. */
-function held(on: Backend, name: "extend" | "inquire" | "tryAcquire") {
-  const ask = on[name] as (what: unknown) => Promise<unknown>;
-  let answer = () => {};
-  const gate = new Promise<void>((done) => answer = done);
+function delayReplies(on: Backend, name: "extend" | "inquire" | "tryAcquire") {
+  const send = on[name] as (what: unknown) => Promise<unknown>;
+  let openGate = () => {};
+  const gate = new Promise<void>((done) => openGate = done);
   // What is asked is done at once; it is the reply that takes its time.
   Object.assign(on, {
     [name]: async (what: unknown) => {
-      const answered = await ask.call(on, what);
+      const reply = await send.call(on, what);
       await gate;
-      return answered;
+      return reply;
     },
   });
-  return () => answer();
+  return () => openGate();
 }
 
 test("a lock that is released while in doubt has no more renewals or events", async () => {
   const { clock, on, types } = open();
   const options = { ttl: 30, autoExtend: true };
   const lock = await acquireLock(on, "k", options);
-  const inquired = held(on, "inquire");
-  const extended = held(on, "extend");
+  const inquired = delayReplies(on, "inquire");
+  const extended = delayReplies(on, "extend");
   // A renewal is on its way when somebody sets the wall clock …
   await clock.advance(10_000);
   clock.stepWall(3_600_000);
@@ -135,8 +135,8 @@ test("a lock that is released while in doubt has no more renewals or events", as
 test("a lock that is lost while in doubt has no more renewals or events", async () => {
   const { clock, on, types } = open();
   const lock = await acquireLock(on, "k", { ttl: 30, autoExtend: true });
-  held(on, "inquire");
-  const extended = held(on, "extend");
+  delayReplies(on, "inquire");
+  const extended = delayReplies(on, "extend");
   await clock.advance(10_000);
   clock.stepWall(3_600_000);
   assertEquals(lock.isAcquired(), false);
@@ -194,7 +194,7 @@ test("acquire() emits the same events as acquireLock()", async () => {
 
 test("a grant that arrives after maxHoldMs emits `acquired`, then `lost`", async () => {
   const { clock, on, events, types } = open();
-  const granted = held(on, "tryAcquire");
+  const granted = delayReplies(on, "tryAcquire");
   const acquiring = acquireLock(on, "k", { ttl: 30, maxHoldMs: 50 });
   await clock.advance(100);
   granted();

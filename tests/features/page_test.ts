@@ -13,20 +13,20 @@ import { servePage, toNode } from "../support/page_server.ts";
 import { test } from "../support/test.ts";
 
 const PATH = "/admin/locks";
-type Ask = (query: string, method?: string) => Promise<Response>;
+type Send = (query: string, method?: string) => Promise<Response>;
 
-/** Opens the page by `ask`, reads its data, and releases a lock. */
-async function isServed(
-  mount: (page: ReturnType<typeof lockPage>) => Promise<[Ask, () => void]>,
+/** Opens the page with `send`, reads its data, and releases a lock. */
+async function assertServed(
+  mount: (page: ReturnType<typeof lockPage>) => Promise<[Send, () => void]>,
 ): Promise<void> {
   const on = memory();
   const lock = await acquireLock(on, "lock:a");
-  const [ask, close] = await mount(lockPage(on, { canRelease: () => true }));
+  const [send, close] = await mount(lockPage(on, { canRelease: () => true }));
   try {
-    assertStringIncludes(await (await ask("")).text(), "<title>Locks</title>");
-    const { rows } = await (await ask("?part=data")).json();
+    assertStringIncludes(await (await send("")).text(), "<title>Locks</title>");
+    const { rows } = await (await send("?part=data")).json();
     const query = `?part=release&key=lock:a&id=${rows[0].id}`;
-    assertEquals((await ask(query, "POST")).status, 200);
+    assertEquals((await send(query, "POST")).status, 200);
     assertEquals((await inspectLock(on, "lock:a")).held, false);
     assertEquals(await lock.release(), false);
   } finally {
@@ -36,7 +36,7 @@ async function isServed(
 
 const headers = { "x-lock-page": "1" };
 
-async function listen(listener: RequestListener): Promise<[Ask, () => void]> {
+async function listen(listener: RequestListener): Promise<[Send, () => void]> {
   const server = createServer(listener);
   await new Promise<void>((done) => server.listen(0, "127.0.0.1", done));
   const { port } = server.address() as AddressInfo;
@@ -51,16 +51,16 @@ async function listen(listener: RequestListener): Promise<[Ask, () => void]> {
 }
 
 test("the status page works in Hono", () =>
-  isServed((page) => {
+  assertServed((page) => {
     const app = new Hono();
     app.all(PATH, (c) => page(c.req.raw));
-    const ask: Ask = async (query, method = "GET") =>
+    const send: Send = async (query, method = "GET") =>
       await app.request(PATH + query, { method, headers });
-    return Promise.resolve([ask, () => {}]);
+    return Promise.resolve([send, () => {}]);
   }));
 
 test("the status page works in Express", () =>
-  isServed((page) => {
+  assertServed((page) => {
     const app = express();
     app.use(PATH, toNode(page));
     return listen(app);
@@ -71,36 +71,36 @@ test("the page in Express without toNode() says what is missing", async () => {
   app.use(PATH, lockPage(memory()) as unknown as RequestListener);
   // It would print the error.
   app.set("env", "test");
-  const [ask, close] = await listen(app);
-  const answer = await ask("").finally(close);
-  assertEquals(answer.status, 500);
-  assertStringIncludes(await answer.text(), "toNode()");
+  const [send, close] = await listen(app);
+  const response = await send("").finally(close);
+  assertEquals(response.status, 500);
+  assertStringIncludes(await response.text(), "toNode()");
 });
 
 test("the status page works in node:http", () =>
-  isServed((page) => listen(toNode(page))));
+  assertServed((page) => listen(toNode(page))));
 
 test("toNode() responds with 400 to an invalid path", async () => {
   const served = await servePage(lockPage(memory()));
   // Not by fetch(): that of Bun mends the path.
   const socket = connect(Number(new URL(served.url).port), "127.0.0.1");
   socket.write("GET // HTTP/1.1\r\nHost: here\r\n\r\n");
-  const [answer] = await once(socket, "data");
+  const [response] = await once(socket, "data");
   socket.destroy();
   served.close();
-  assertStringIncludes(String(answer), "HTTP/1.1 400");
+  assertStringIncludes(String(response), "HTTP/1.1 400");
 });
 
 test("the status page works as a route of Next.js", () =>
-  isServed((page) => {
+  assertServed((page) => {
     const route = { GET: page, POST: page };
-    const ask: Ask = (query, method = "GET") => {
+    const send: Send = (query, method = "GET") => {
       const url = `http://localhost${PATH}${query}`;
       return route[method as keyof typeof route](
         new Request(url, { method, headers }),
       );
     };
-    return Promise.resolve([ask, () => {}]);
+    return Promise.resolve([send, () => {}]);
   }));
 
 test("the page releases neither a key outside its pattern, nor a lock without its id", async () => {
@@ -124,13 +124,14 @@ const { Bun } = globalThis as unknown as {
 };
 if (Bun !== undefined) {
   test("the status page works in Bun.serve()", () =>
-    isServed((page) => {
+    assertServed((page) => {
       const options = { port: 0, hostname: "127.0.0.1" };
       const server = Bun.serve({ fetch: page, ...options });
-      const ask: Ask = (query, method = "GET") =>
+      const send: Send = (query, method = "GET") =>
         fetch(`http://127.0.0.1:${server.port}${PATH}${query}`, {
-          ...{ method, headers },
+          method,
+          headers,
         });
-      return Promise.resolve([ask, () => server.stop(true)]);
+      return Promise.resolve([send, () => server.stop(true)]);
     }));
 }

@@ -53,13 +53,16 @@ for (const kind of runtimeClients) {
     "after toJSON(), a handle neither renews nor releases its lock",
     async (on, key) => {
       await timersEnd();
-      const given = await acquireLock(on, key, { ttl: 60, autoExtend: true });
+      const handedOver = await acquireLock(on, key, {
+        ttl: 60,
+        autoExtend: true,
+      });
       assert(timersLeft() > 0, "not about to be renewed");
-      JSON.stringify(given);
+      JSON.stringify(handedOver);
       assertEquals(timersLeft(), 0, "still about to be renewed");
-      assertFalse(given.isAcquired());
-      assertEquals(await given.release(), false);
-      await given[Symbol.asyncDispose]();
+      assertFalse(handedOver.isAcquired());
+      assertEquals(await handedOver.release(), false);
+      await handedOver[Symbol.asyncDispose]();
       assertEquals(await exists(key), 1, "freed");
       assert(await leftMs(key) > 0, "it never expires");
     },
@@ -123,9 +126,9 @@ for (const kind of runtimeClients) {
     let lock = await acquireLock(on, key, { ttl: 60, fencing: true });
     const { fencingToken } = lock;
     for (let turn = 0; turn < 3; turn++) {
-      const given = lock;
-      lock = await DistributedLock.resume(on, JSON.stringify(given));
-      assertFalse(given.isAcquired());
+      const handedOver = lock;
+      lock = await DistributedLock.resume(on, JSON.stringify(handedOver));
+      assertFalse(handedOver.isAcquired());
       lock.assertHeld();
     }
     assertEquals(lock.fencingToken, fencingToken);
@@ -167,13 +170,13 @@ for (const kind of runtimeClients) {
     const never = new DistributedLock(on, key, "never", 5);
     const released = await acquireLock(on, key, { ttl: 60 });
     await released.release();
-    const given = await acquireLock(on, key, { ttl: 60 });
-    JSON.stringify(given);
+    const handedOver = await acquireLock(on, key, { ttl: 60 });
+    JSON.stringify(handedOver);
     for (
       const [lock, why] of [
         [never, "it was never acquired"],
         [released, "it was released"],
-        [given, "it was handed over"],
+        [handedOver, "it was handed over"],
       ] as const
     ) {
       const error = assertThrows(() => JSON.stringify(lock), LockError);
@@ -191,11 +194,11 @@ for (const kind of runtimeClients) {
     );
     await late.release();
 
-    const robbed = await acquireLock(on, key, { ttl: 60 });
+    const lost = await acquireLock(on, key, { ttl: 60 });
     await server.command("SET", key, "somebody else");
-    await assertRejects(() => robbed.extend(), LockLostError);
+    await assertRejects(() => lost.extend(), LockLostError);
     assertEquals(
-      assertThrows(() => robbed.toJSON(), LockLostError).reason,
+      assertThrows(() => lost.toJSON(), LockLostError).reason,
       "taken",
     );
     await server.command("DEL", key);
@@ -246,12 +249,12 @@ for (const kind of runtimeClients) {
   test(
     `${kind.name}: resume() reports a dead server as a backend error`,
     async () => {
-      await using mortal = await startRedis();
-      await using opened = await kind.open(mortal.url, { offline: "fail" });
+      await using ownServer = await startRedis();
+      await using opened = await kind.open(ownServer.url, { offline: "fail" });
       const on = opened.client;
       const lock = await acquireLock(on, "dead", { ttl: 60, autoExtend: true });
       const message = JSON.stringify(lock);
-      await mortal.kill();
+      await ownServer.kill();
       const error = await assertRejects(
         () => DistributedLock.resume(on, message),
         LockBackendError,

@@ -45,7 +45,7 @@ for (const { name, open } of runtimeClients) {
     await using proxy = await startProxy(server.port);
     await using it = await open(proxy.url);
     const key = "aborted";
-    const asked = (command: RegExp) =>
+    const wasSent = (command: RegExp) =>
       proxy.requests.some((words) =>
         command.test(words[0]) && words.includes(key)
       );
@@ -58,16 +58,16 @@ for (const { name, open } of runtimeClients) {
     const attempt = acquireLock(it.client, key, { signal: quitter.signal });
     quitter.abort(reason);
     assertStrictEquals(await caught(() => attempt), reason);
-    assertFalse(asked(/^set$/i));
+    assertFalse(wasSent(/^set$/i));
 
     proxy.hold(false);
     // What was under way is granted, and then given back.
-    await until("it is given back", () => asked(/^eval/i));
+    await until("it is given back", () => wasSent(/^eval/i));
     await until(
       "the key is gone",
       async () => await server.command("EXISTS", key) === 0,
     );
-    assert(asked(/^set$/i));
+    assert(wasSent(/^set$/i));
     // Once this is answered that was, too: nothing is left to be cleaned up.
     await (await acquireLock(it.client, "other")).release();
   });
@@ -117,12 +117,12 @@ test(
     const listening = async () =>
       / sub=[1-9]/.test(String(await server.command("CLIENT", "LIST")));
     assert(await listening());
-    const given = await DistributedLock.resume(
+    const resumed = await DistributedLock.resume(
       there.client,
       JSON.stringify(lock),
     );
     await until("nobody listens", async () => !await listening());
-    assertEquals(await given.release(), true);
+    assertEquals(await resumed.release(), true);
   },
   STAYS_SUBSCRIBED,
 );
@@ -138,10 +138,10 @@ test(
     const mayConnect = new Promise<void>((done) => connect = done);
     const duplicate = client.duplicate.bind(client);
     client.duplicate = (options) => {
-      const ear = opened = duplicate(options);
-      const connect = ear.connect.bind(ear);
-      ear.connect = () => mayConnect.then(() => connect());
-      return ear;
+      const subscriber = opened = duplicate(options);
+      const connect = subscriber.connect.bind(subscriber);
+      subscriber.connect = () => mayConnect.then(() => connect());
+      return subscriber;
     };
     const leaving = new AbortController();
     const { signal } = leaving;
@@ -178,11 +178,11 @@ test(
       sent.push(called);
       // As by another connection of the pool, which was slower.
       if (called === "enqueue") await isWithdrawn;
-      const answer = await send();
+      const reply = await send();
       if (called === "withdraw") arrive();
       // Nobody hears the answer.
       if (called === "enqueue") await new Promise(() => {});
-      return answer;
+      return reply;
     });
     const abort = new AbortController();
     const waiting = acquireLock(postgres(late as typeof client), key, {

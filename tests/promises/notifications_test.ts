@@ -106,8 +106,8 @@ test("Redis: a subscribed waiter polls at most once a second", async () => {
   for (let seconds = 0; seconds < 60; seconds++) await it.pass(1_000);
   const stats = String(await it.server.command("INFO", "commandstats"));
   const calls = [...stats.matchAll(/cmdstat_eval(?:sha)?:calls=(\d+)/g)];
-  const asked = calls.reduce((sum, [, count]) => sum + Number(count), 0);
-  assert(asked > 0 && asked <= 60, `it asked ${asked} times in 60 s`);
+  const polls = calls.reduce((sum, [, count]) => sum + Number(count), 0);
+  assert(polls > 0 && polls <= 60, `it asked ${polls} times in 60 s`);
   assertEquals(it.got(), undefined);
   await it.holder.release();
   await until("it is notified", it.got);

@@ -24,25 +24,22 @@ import { PATIENT, type WaitSuite } from "../wait_suite.ts";
 
 /** Registers the cases with one client. */
 export function lockCases(
-  { name, holds, holdsIfAble, holdsOverTimeIfAble }: LockSuite,
+  { name, test, testOptional, testOptionalOnFakeClock }: LockSuite,
 ): void {
-  holdsIfAble("the label is on the server as long as the lock", async ({
-    on,
-    key,
-  }) => {
-    const label = "web-3: Grüße, 你好:7";
-    const lock = await acquireLock(on, key, { label });
-    assertEquals((await inspectLock(on, key)).label, label);
-    assertEquals(await lock.release(), true);
-    assertEquals((await inspectLock(on, key)).label, undefined);
-  });
+  testOptional(
+    "the label is on the server as long as the lock",
+    async ({ on, key }) => {
+      const label = "web-3: Grüße, 你好:7";
+      const lock = await acquireLock(on, key, { label });
+      assertEquals((await inspectLock(on, key)).label, label);
+      assertEquals(await lock.release(), true);
+      assertEquals((await inspectLock(on, key)).label, undefined);
+    },
+  );
 
-  holds(
+  test(
     "withLock() with throwOnFail: false returns null when the key is taken",
-    async ({
-      on,
-      key,
-    }) => {
+    async ({ on, key }) => {
       const lock = await acquireLock(on, key);
       let ran = false;
       const value = await withLock(on, key, () => (ran = true), {
@@ -54,10 +51,7 @@ export function lockCases(
     },
   );
 
-  holds("withLock() calls ifTaken instead of fn when the key is taken", async ({
-    on,
-    key,
-  }) => {
+  test("withLock() calls ifTaken instead of fn when the key is taken", async ({ on, key }) => {
     const lock = await acquireLock(on, key);
     const value = await withLock(on, key, () => "ran", {
       ifTaken: (taken) => Promise.resolve(taken),
@@ -81,21 +75,13 @@ export function lockCases(
     assertStrictEquals(thrown, value);
   });
 
-  holds("withLock() lets fn release the lock", async ({
-    on,
-    key,
-  }) => {
+  test("withLock() lets fn release the lock", async ({ on, key }) => {
     assertEquals(await withLock(on, key, (lock) => lock.release()), true);
   });
 
-  holdsOverTimeIfAble(
+  testOptionalOnFakeClock(
     "resume() continues a hold that toJSON() handed over",
-    async ({
-      on,
-      key,
-      others,
-      pass,
-    }) => {
+    async ({ on, key, others, pass }) => {
       const lock = await acquireLock(on, key, {
         ttl: 1,
         autoExtend: true,
@@ -125,7 +111,7 @@ export function lockCases(
         LockLostError,
       );
       assertEquals(taken.reason, "taken");
-      await others.leave();
+      await others.release();
       const gone = await assertRejects(
         () => DistributedLock.resume(on, json),
         LockLostError,
@@ -135,7 +121,7 @@ export function lockCases(
     },
   );
 
-  holdsIfAble(
+  testOptional(
     "inspectLock() reports everything but the owner",
     async ({ on, key, pass }) => {
       assertEquals((await inspectLock(on, key)).held, false);
@@ -166,29 +152,26 @@ export function lockCases(
 
   // These two may run any script as if it were a release.
   if (name !== "minimal" && name !== "ioredis-mock") {
-    holdsIfAble(
+    testOptional(
       "inspectLock() reports the age and the lease of a hold",
       async ({ on, key, pass }) => {
         const lock = await acquireLock(on, key, { ttl: 20, autoExtend: true });
-        const isAbout = async (ms: number) => {
+        const assertAge = async (ms: number) => {
           const { heldMs, ...info } = await inspectLock(on, key);
           assert(heldMs! >= ms - 3 && heldMs! < 15_000, `${heldMs} ms`);
           assertEquals([info.leaseMs, info.autoExtend], [20_000, true]);
         };
         await pass(30);
-        await isAbout(30);
+        await assertAge(30);
         await lock.release();
       },
     );
   }
 
   if (name !== "minimal") {
-    holdsIfAble(
+    testOptional(
       "listLocks() lists what matches, each once, and nothing else",
-      async ({
-        on,
-        key,
-      }) => {
+      async ({ on, key }) => {
         const names = Array.from({ length: 30 }, (_, i) => `${key}:list:${i}`);
         const locks = await Promise.all(
           names.map((name) =>
@@ -209,8 +192,8 @@ export function lockCases(
 }
 
 /** Registers the cases with waiters. */
-export function waitCases({ way, waits }: WaitSuite): void {
-  waits(
+export function waitCases({ way, test }: WaitSuite): void {
+  test(
     "a call with waitMs acquires a free key",
     async ({ wait, here, served }) => {
       const lock = await served(wait(here));
@@ -221,7 +204,7 @@ export function waitCases({ way, waits }: WaitSuite): void {
     },
   );
 
-  waits("withLock() waits, and then settles like fn", async (it) => {
+  test("withLock() waits, and then settles like fn", async (it) => {
     const { hold, here, there, served, inLine, key } = it;
     const holder = await hold();
     const second = withLock(there.on, key, (lock) => {
@@ -238,7 +221,7 @@ export function waitCases({ way, waits }: WaitSuite): void {
     await assertRejects(() => served(third), Error, "of fn");
   });
 
-  waits("each waiter keeps its own label", async (it) => {
+  test("each waiter keeps its own label", async (it) => {
     const { wait, hold, here, served, inLine, key } = it;
     const holder = await hold({ label: "first" });
     const labels = ["x", "y", undefined, "x", "y", undefined];
@@ -253,8 +236,8 @@ export function waitCases({ way, waits }: WaitSuite): void {
     assertEquals(info.label, "first");
     if (way !== "no line") {
       assertEquals(info.waiting, 3);
-      const line = info.line!.map(({ label }) => label);
-      assertEquals(line.sort(), ["x", "y", undefined]);
+      const queued = info.line!.map(({ label }) => label);
+      assertEquals(queued.sort(), ["x", "y", undefined]);
       for (const { waitedMs } of info.line!) {
         assert(waitedMs >= 0 && waitedMs < 45_000, `${waitedMs} ms`);
       }

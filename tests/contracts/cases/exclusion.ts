@@ -23,11 +23,8 @@ import type { LockSuite } from "../lock_suite.ts";
 import { PATIENT, type Side, type WaitSuite } from "../wait_suite.ts";
 
 /** Registers the cases with one client. */
-export function lockCases({ holds, holdsOverTime }: LockSuite): void {
-  holds("acquireLock() acquires a free key, and release() frees it", async ({
-    on,
-    key,
-  }) => {
+export function lockCases({ test, testOnFakeClock }: LockSuite): void {
+  test("acquireLock() acquires a free key, and release() frees it", async ({ on, key }) => {
     const lock = await acquireLock(on, key, { ttl: 30 });
     assertInstanceOf(lock, DistributedLock);
     assertEquals([lock.key, lock.keys], [key, [key]]);
@@ -47,10 +44,7 @@ export function lockCases({ holds, holdsOverTime }: LockSuite): void {
     await next.release();
   });
 
-  holds("a taken key is refused, with the caller's message", async ({
-    on,
-    key,
-  }) => {
+  test("a taken key is refused, with the caller's message", async ({ on, key }) => {
     const lock = await acquireLock(on, key, { ttl: 30 });
     const error = await assertRejects(
       () => acquireLock(on, key, { errorMessage: "Withdrawal in progress" }),
@@ -73,12 +67,9 @@ export function lockCases({ holds, holdsOverTime }: LockSuite): void {
     await lock.release();
   });
 
-  holds(
+  test(
     "withLock() holds the lock while fn runs, and returns its result",
-    async ({
-      on,
-      key,
-    }) => {
+    async ({ on, key }) => {
       const value = await withLock(on, key, async (lock) => {
         assert(lock.isAcquired());
         await assertRejects(() => withLock(on, key, () => 0), LockError);
@@ -89,32 +80,27 @@ export function lockCases({ holds, holdsOverTime }: LockSuite): void {
     },
   );
 
-  holdsOverTime("withLock() renews for as long as fn takes", async ({
-    on,
-    key,
-    pass,
-  }) => {
-    const value = await withLock(on, key, async (lock) => {
-      for (let i = 0; i < 12; i++) {
-        await pass(90);
-        lock.assertHeld();
-        assertStrictEquals(
-          await acquireLock(on, key, { throwOnFail: false }),
-          null,
-        );
-      }
-      return "done";
-    }, { ttl: 1 });
-    assertEquals(value, "done");
-  });
+  testOnFakeClock(
+    "withLock() renews for as long as fn takes",
+    async ({ on, key, pass }) => {
+      const value = await withLock(on, key, async (lock) => {
+        for (let i = 0; i < 12; i++) {
+          await pass(90);
+          lock.assertHeld();
+          assertStrictEquals(
+            await acquireLock(on, key, { throwOnFail: false }),
+            null,
+          );
+        }
+        return "done";
+      }, { ttl: 1 });
+      assertEquals(value, "done");
+    },
+  );
 
-  holdsOverTime(
+  testOnFakeClock(
     "extend() keeps a lock past the ttl that it was acquired for",
-    async ({
-      on,
-      key,
-      pass,
-    }) => {
+    async ({ on, key, pass }) => {
       const lock = await acquireLock(on, key, { ttl: 0.8 });
       const { signal } = lock;
       await lock.extend(30);
@@ -129,7 +115,7 @@ export function lockCases({ holds, holdsOverTime }: LockSuite): void {
     },
   );
 
-  holds("any string works as a key", async ({ on }) => {
+  test("any string works as a key", async ({ on }) => {
     const keys = [
       "a b",
       "{}",
@@ -145,12 +131,12 @@ export function lockCases({ holds, holdsOverTime }: LockSuite): void {
     }
   });
 
-  holds(
+  test(
     "concurrent callers hold the lock one at a time",
     async ({ on, key }) => {
       let inside = 0;
       let turns = 0;
-      const party = async () => {
+      const compete = async () => {
         for (let mine = 0; mine < 5;) {
           const done = await withLock(on, key, async (lock) => {
             assertEquals(++inside, 1);
@@ -162,15 +148,15 @@ export function lockCases({ holds, holdsOverTime }: LockSuite): void {
           if (done) mine++, turns++;
         }
       };
-      await Promise.all(Array.from({ length: 8 }, party));
+      await Promise.all(Array.from({ length: 8 }, compete));
       assertEquals(turns, 40);
     },
   );
 }
 
 /** Registers the cases with waiters. */
-export function waitCases({ way, hasQueue, waits, soon }: WaitSuite): void {
-  waits(
+export function waitCases({ way, hasQueue, test, soon }: WaitSuite): void {
+  test(
     "a key and the same key in braces are separate locks",
     async (world) => {
       const { here, there, key, hold, wait, served } = world;
@@ -199,7 +185,7 @@ export function waitCases({ way, hasQueue, waits, soon }: WaitSuite): void {
     },
   );
 
-  waits("a waiter gets the lock only after its release", async (it) => {
+  test("a waiter gets the lock only after its release", async (it) => {
     const { wait, hold, here, there, served, inLine, key } = it;
     const holder = await hold();
     let isServed = false;
@@ -219,20 +205,22 @@ export function waitCases({ way, hasQueue, waits, soon }: WaitSuite): void {
     assertEquals(await lock.release(), true);
   });
 
-  waits(
+  test(
     "waiters of two clients are all served, one at a time",
     async (it) => {
       const { here, there, served, key } = it;
       const rounds = { called: 20, asking: 4, "no line": 2 }[way];
       let inside = 0;
       let done = 0;
-      let crowded = 0;
+      let overlaps = 0;
       const work = async (side: Side, localTurns: number) => {
         for (let round = 0; round < rounds; round++) {
           await withLock(side.on, key, async (lock) => {
-            if (++inside !== 1) crowded++;
+            if (++inside !== 1) overlaps++;
             await Promise.resolve();
-            if (round % 5 === 0) await new Promise((go) => setTimeout(go));
+            if (round % 5 === 0) {
+              await new Promise((resolve) => setTimeout(resolve));
+            }
             lock.assertHeld();
             inside--;
             done++;
@@ -245,7 +233,7 @@ export function waitCases({ way, hasQueue, waits, soon }: WaitSuite): void {
           (_, i) => work(i % 2 ? here : there, [16, 0, 2][i % 3]),
         ),
       ));
-      assertEquals([crowded, done], [0, 10 * rounds]);
+      assertEquals([overlaps, done], [0, 10 * rounds]);
     },
   );
 }

@@ -21,11 +21,8 @@ import type { LockSuite } from "../lock_suite.ts";
 import { isFree, type WaitSuite } from "../wait_suite.ts";
 
 /** Registers the cases with one client. */
-export function lockCases({ holds, holdsIfAble }: LockSuite): void {
-  holds("withLock() releases the lock and rethrows when fn throws", async ({
-    on,
-    key,
-  }) => {
+export function lockCases({ test, testOptional }: LockSuite): void {
+  test("withLock() releases the lock and rethrows when fn throws", async ({ on, key }) => {
     const bad = new Error("fn failed");
     const caught = await withLock(on, key, () => Promise.reject(bad))
       .catch((error) => error);
@@ -34,10 +31,7 @@ export function lockCases({ holds, holdsIfAble }: LockSuite): void {
     await withLock(on, key, () => {});
   });
 
-  holds("release() also frees a lock that is still being acquired", async ({
-    on,
-    key,
-  }) => {
+  test("release() also frees a lock that is still being acquired", async ({ on, key }) => {
     const lock = new DistributedLock(on, key, "my-own-value", 10);
     const acquiring = lock.acquire();
     assertEquals(await lock.release(), true);
@@ -54,12 +48,9 @@ export function lockCases({ holds, holdsIfAble }: LockSuite): void {
     assertEquals(await next.release(), true);
   });
 
-  holdsIfAble(
+  testOptional(
     "releaseAll() releases every lock and aborts its signal",
-    async ({
-      on,
-      key,
-    }) => {
+    async ({ on, key }) => {
       const lock = await acquireLock(on, key);
       const several = await acquireLock(on, [`${key}:1`, `${key}:2`]);
       await (await acquireLock(on, `${key}:3`)).release();
@@ -87,12 +78,9 @@ export function lockCases({ holds, holdsIfAble }: LockSuite): void {
     },
   );
 
-  holdsIfAble(
+  testOptional(
     "releaseAll() rejects calls that wait, and all later ones",
-    async ({
-      on,
-      key,
-    }) => {
+    async ({ on, key }) => {
       await acquireLock(on, key);
       const other = `${key}:other`;
       const calls = [
@@ -122,27 +110,27 @@ export function lockCases({ holds, holdsIfAble }: LockSuite): void {
 }
 
 /** Registers the cases with waiters. */
-export function waitCases({ hasQueue, waits, soon }: WaitSuite): void {
-  waits(
+export function waitCases({ hasQueue, test, soon }: WaitSuite): void {
+  test(
     "an abort at the moment of the grant leaves the key free",
     async (it) => {
       const { wait, here, there, served, inLine, key, pass } = it;
-      const ends = { held: 0, aborted: 0 };
+      const outcomes = { held: 0, aborted: 0 };
       for (let round = 0; round < (hasQueue ? 40 : 8); round++) {
         const side = round % 2 === 0 ? here : there;
         const holder = await served(wait(here));
-        const ending = new AbortController();
+        const abort = new AbortController();
         const waiting = wait(side, {
-          signal: ending.signal,
+          signal: abort.signal,
           localTurns: round % 4 < 2 ? 16 : 0,
         });
-        const end = waiting.then((lock) => {
-          ends.held++;
+        const settled = waiting.then((lock) => {
+          outcomes.held++;
           assert(lock.isAcquired());
           return lock.release();
         }, (error) => {
-          ends.aborted++;
-          assertStrictEquals(error, ending.signal.reason);
+          outcomes.aborted++;
+          assertStrictEquals(error, abort.signal.reason);
         });
         if (round % 8 < 4) await inLine(key, 1);
         const released = holder.release();
@@ -151,12 +139,12 @@ export function waitCases({ hasQueue, waits, soon }: WaitSuite): void {
         if (round % 5 === 2) await pass(0);
         if (round % 5 === 3) await released;
         if (round % 5 === 4) await pass(1);
-        ending.abort(new Error("just now"));
+        abort.abort(new Error("just now"));
         assertEquals(await released, true);
-        await served(end);
+        await served(settled);
         await soon(it, "the key is free", () => isFree(it));
       }
-      assert(ends.aborted > 0, "the abort always came too late");
+      assert(outcomes.aborted > 0, "the abort always came too late");
     },
   );
 }

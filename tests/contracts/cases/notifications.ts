@@ -5,9 +5,9 @@ import { forceRelease, inspectLock, LockLostError } from "@dreamer/utils/lock";
 import type { WaitSuite } from "../wait_suite.ts";
 
 /** Registers the cases with waiters. */
-export function waitCases({ way, waits, soon }: WaitSuite): void {
+export function waitCases({ way, test, soon }: WaitSuite): void {
   for (const how of ["", " with an id"]) {
-    waits(
+    test(
       `forceRelease()${how} passes the lock to the next waiter`,
       async (it) => {
         const { wait, hold, here, there, served, inLine, key } = it;
@@ -39,7 +39,7 @@ export function waitCases({ way, waits, soon }: WaitSuite): void {
     );
   }
 
-  waits(
+  test(
     "onEvent reports the wait, and whether the waiter has to poll",
     async (it) => {
       const { wait, hold, observed, served, inLine, pass, key } = it;
@@ -50,18 +50,18 @@ export function waitCases({ way, waits, soon }: WaitSuite): void {
       await pass(20);
       await holder.release();
       await (await served(waiting)).release();
-      const told = events.filter(({ type }) =>
+      const transitions = events.filter(({ type }) =>
         type !== "push-failed" && type !== "waiting"
       );
       assertEquals(
-        told.map(({ type, key, label }) => [type, key, label]),
+        transitions.map(({ type, key, label }) => [type, key, label]),
         [["acquired", key, "patient"], ["released", key, "patient"]],
       );
-      const places = events.flatMap((event) =>
+      const positions = events.flatMap((event) =>
         event.type === "waiting" ? [[event.key, event.label, event.place]] : []
       );
-      assertEquals(places, way === "no line" ? [] : [[key, "patient", 1]]);
-      const [acquired] = told;
+      assertEquals(positions, way === "no line" ? [] : [[key, "patient", 1]]);
+      const [acquired] = transitions;
       assert(acquired.type === "acquired" && acquired.tookMs >= 19);
       const failed = events.filter(({ type }) => type === "push-failed");
       assertEquals(failed.length, way === "asking" ? 1 : 0);

@@ -4,11 +4,11 @@ import { assert, assertEquals, assertStrictEquals } from "@std/assert";
 import { recordAndRelease, type WaitSuite } from "../wait_suite.ts";
 
 /** Registers the cases with waiters. */
-export function waitCases({ hasQueue, waits }: WaitSuite): void {
+export function waitCases({ hasQueue, test }: WaitSuite): void {
   if (!hasQueue) return;
 
   for (const localTurns of [16, 2, 0]) {
-    waits(
+    test(
       `waiters are served in order, with localTurns: ${localTurns}`,
       async (it) => {
         const { wait, hold, here, served, inLine, key } = it;
@@ -29,7 +29,7 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
     );
   }
 
-  waits(
+  test(
     "two clients are served in order of arrival, with localTurns: 0",
     async (it) => {
       const { wait, hold, here, there, served, inLine, key } = it;
@@ -49,7 +49,7 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
     },
   );
 
-  waits(
+  test(
     "a client serves at most localTurns of its waiters while another client waits",
     async (it) => {
       const { wait, hold, here, there, served, inLine, key } = it;
@@ -72,7 +72,7 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
   );
 
   for (const how of ["pass", "stall"] as const) {
-    waits(
+    test(
       `after a long hold, the lock goes to the other client (${how})`,
       async (it) => {
         const { wait, hold, here, there, served, inLine, key } = it;
@@ -100,7 +100,7 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
     );
   }
 
-  waits(
+  test(
     "a waiter that leaves the queue does not change the order of the others",
     async (it) => {
       const { wait, hold, here, served, inLine, key } = it;
@@ -108,8 +108,8 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
         const holder = await hold();
         const order: string[] = [];
         const reason = new Error("leaving");
-        const ending = new AbortController();
-        const { signal } = ending;
+        const abort = new AbortController();
+        const { signal } = abort;
         const all = Array.from(
           "abcde",
           (who) =>
@@ -118,7 +118,7 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
         );
         const gone = all.splice(2, 1)[0].catch((error) => error);
         await inLine(key, localTurns === 0 ? 5 : 1);
-        ending.abort(reason);
+        abort.abort(reason);
         assertStrictEquals(await gone, reason);
         await inLine(key, localTurns === 0 ? 4 : 1);
         await holder.release();

@@ -21,18 +21,14 @@ import { type LockSuite, passUntil } from "../lock_suite.ts";
 
 /** Registers the cases with one client. */
 export function lockCases(
-  { holds, holdsOverTime, holdsOverTimeIfAble }: LockSuite,
+  { test, testOnFakeClock, testOptionalOnFakeClock }: LockSuite,
 ): void {
-  holdsOverTime(
+  testOnFakeClock(
     "a lock reports its expiry before anyone else can acquire it",
-    async ({
-      on,
-      key,
-      pass,
-    }) => {
+    async ({ on, key, pass }) => {
       const lock = await acquireLock(on, key, { ttl: 0.6 });
       const { signal } = lock;
-      const told = new Promise<void>((done) =>
+      const aborted = new Promise<void>((done) =>
         signal.addEventListener("abort", () => done(), { once: true })
       );
       let next: DistributedLock | null = null;
@@ -41,7 +37,7 @@ export function lockCases(
         next = await acquireLock(on, key, { throwOnFail: false });
       }
       assertFalse(lock.isAcquired(), "two holders");
-      await told;
+      await aborted;
       assertInstanceOf(signal.reason, LockLostError);
       assertEquals(signal.reason.reason, "expired");
       assertEquals([signal.reason.code, signal.reason.key], ["LOCK_LOST", key]);
@@ -56,16 +52,13 @@ export function lockCases(
     },
   );
 
-  holds("remainingMs stays below a fractional ttl", async ({ on, key }) => {
+  test("remainingMs stays below a fractional ttl", async ({ on, key }) => {
     const lock = await acquireLock(on, key, { ttl: 29.9 });
     assert(lock.remainingMs > 15_000 && lock.remainingMs <= 29_900 - 301);
     await lock.release();
   });
 
-  holds("extend() replaces the lease with a longer or a shorter one", async ({
-    on,
-    key,
-  }) => {
+  test("extend() replaces the lease with a longer or a shorter one", async ({ on, key }) => {
     const lock = await acquireLock(on, key, { ttl: 30 });
     await lock.extend(90);
     assert(lock.remainingMs > 60_000 && lock.remainingMs <= 90_000 - 902);
@@ -81,13 +74,9 @@ export function lockCases(
     assertEquals(error.code, "LOCK_NOT_HELD");
   });
 
-  holds(
+  test(
     "extend() rejects when the lock was deleted, and does not recreate it",
-    async ({
-      on,
-      key,
-      others,
-    }) => {
+    async ({ on, key, others }) => {
       const lock = await acquireLock(on, key, { ttl: 10 });
       await others.delete(lock);
       const error = await assertRejects(() => lock.extend(), LockLostError);
@@ -97,18 +86,14 @@ export function lockCases(
   );
 
   for (const how of ["take", "delete"] as const) {
-    holds(`withLock() rejects when others ${how} the lock`, async ({
-      on,
-      key,
-      others,
-    }) => {
+    test(`withLock() rejects when others ${how} the lock`, async ({ on, key, others }) => {
       const error = await assertRejects(
         () => withLock(on, key, (lock) => others[how](lock)),
         LockLostError,
       );
       assertEquals(error.reason, how === "take" ? "taken" : "deleted");
       const bad = new Error("fn failed first");
-      await others.leave();
+      await others.release();
       const caught = await withLock(on, key, async (lock) => {
         await others[how](lock);
         throw bad;
@@ -118,13 +103,9 @@ export function lockCases(
     });
   }
 
-  holdsOverTime(
+  testOnFakeClock(
     "withLock() rejects when the lock expired before fn was done",
-    async ({
-      on,
-      key,
-      pass,
-    }) => {
+    async ({ on, key, pass }) => {
       const error = await assertRejects(
         () =>
           withLock(on, key, () => pass(400), {
@@ -141,13 +122,9 @@ export function lockCases(
     },
   );
 
-  holdsOverTime(
+  testOnFakeClock(
     "maxHoldMs ends a renewed hold and aborts its signal",
-    async ({
-      on,
-      key,
-      pass,
-    }) => {
+    async ({ on, key, pass }) => {
       const error = await assertRejects(
         () =>
           withLock(on, key, async ({ signal }) => {
@@ -159,13 +136,9 @@ export function lockCases(
     },
   );
 
-  holdsOverTimeIfAble(
+  testOptionalOnFakeClock(
     "the holder notices forceRelease() at its next renewal",
-    async ({
-      on,
-      key,
-      pass,
-    }) => {
+    async ({ on, key, pass }) => {
       assertEquals(await forceRelease(on, key), false);
       const lock = await acquireLock(on, key, { ttl: 2, autoExtend: true });
       const { signal } = lock;
@@ -178,11 +151,7 @@ export function lockCases(
     },
   );
 
-  holds("`await using` releases the lock, and throws if it was lost", async ({
-    on,
-    key,
-    others,
-  }) => {
+  test("`await using` releases the lock, and throws if it was lost", async ({ on, key, others }) => {
     {
       await using lock = await acquireLock(on, key);
       lock.assertHeld();

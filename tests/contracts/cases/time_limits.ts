@@ -11,8 +11,8 @@ import { acquireLock, LockNotAcquiredError } from "@dreamer/utils/lock";
 import { isFree, TTL, type WaitSuite } from "../wait_suite.ts";
 
 /** Registers the cases with waiters. */
-export function waitCases({ hasQueue, waits }: WaitSuite): void {
-  waits(
+export function waitCases({ hasQueue, test }: WaitSuite): void {
+  test(
     "a waiter gives up after waitMs, and leaves the queue",
     async (it) => {
       const { hold, here, observed, served, inLine, key, hasFakeClock } = it;
@@ -33,16 +33,16 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
       assertEquals([error.message, error.key], [errorMessage, key]);
       const { retryAfterMs, place } = error;
       // A busy server may not have said it by then.
-      const isTold = hasQueue && (hasFakeClock || place !== undefined);
-      if (isTold) {
+      const hasPosition = hasQueue && (hasFakeClock || place !== undefined);
+      if (hasPosition) {
         assert(retryAfterMs! > 0 && retryAfterMs! <= 1_000, `${retryAfterMs}`);
       }
-      assertEquals(place, isTold ? 1 : undefined);
+      assertEquals(place, hasPosition ? 1 : undefined);
       assertStrictEquals(await served(second), null);
       const refusal = observed.events.find(({ type }) => type === "refused");
       assert(refusal?.type === "refused");
       // The one before may have left by the time of its last look.
-      if (isTold) assert([1, 2, undefined].includes(refusal.place));
+      if (hasPosition) assert([1, 2, undefined].includes(refusal.place));
       // A timer of the machine may be early by less than a millisecond.
       assert(refusal.tookMs >= 399, `${refusal.tookMs} ms`);
       await inLine(key, 0);
@@ -52,31 +52,31 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
     },
   );
 
-  waits("an abort ends the wait with the signal's reason", async (it) => {
+  test("an abort ends the wait with the signal's reason", async (it) => {
     const { wait, hold, here, there, inLine, key } = it;
     const holder = await hold();
-    const ending = new AbortController();
+    const abort = new AbortController();
     const reason = { why: "enough" };
-    const { signal } = ending;
+    const { signal } = abort;
     const all = [here, there].map((side) =>
       wait(side, { waitMs: Infinity, signal })
         .then(() => "served", (error) => error)
     );
     await inLine(key, 2);
-    ending.abort(reason);
-    for (const end of all) assertStrictEquals(await end, reason);
+    abort.abort(reason);
+    for (const outcome of all) assertStrictEquals(await outcome, reason);
     await inLine(key, 0);
     assertEquals(await holder.release(), true);
     assert(await isFree(it), "given to one who waits no more");
   });
 
-  waits("a call with an aborted signal does not wait", async (it) => {
+  test("a call with an aborted signal does not wait", async (it) => {
     const { wait, hold, here, inLine, key } = it;
     const holder = await hold();
     const reason = new Error("before");
     const signal = AbortSignal.abort(reason);
-    const end = await wait(here, { signal }).catch((error) => error);
-    assertStrictEquals(end, reason);
+    const outcome = await wait(here, { signal }).catch((error) => error);
+    assertStrictEquals(outcome, reason);
     await inLine(key, 0);
     assertEquals(await holder.release(), true);
     assertStrictEquals(
@@ -87,7 +87,7 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
     assert(await isFree(it));
   });
 
-  waits("waitMs: Infinity waits for as long as it takes", async (it) => {
+  test("waitMs: Infinity waits for as long as it takes", async (it) => {
     const { wait, hold, there, pass, inLine, served, key } = it;
     const holder = await hold();
     let isServed = false;

@@ -18,8 +18,8 @@ import type { LockSuite } from "../lock_suite.ts";
 import type { WaitSuite } from "../wait_suite.ts";
 
 /** Registers the cases with one client. */
-export function lockCases({ holds }: LockSuite): void {
-  holds(
+export function lockCases({ test }: LockSuite): void {
+  test(
     "with graceMs the signal aborts that much before others can have the lock",
     async ({ on, key, pass }) => {
       const lock = await acquireLock(on, key, { ttl: 1.2, graceMs: 600 });
@@ -39,8 +39,8 @@ export function lockCases({ holds }: LockSuite): void {
 }
 
 /** Registers the cases with waiters. */
-export function waitCases({ hasQueue, waits }: WaitSuite): void {
-  waits("an expired lock goes to the next waiter", async (it) => {
+export function waitCases({ hasQueue, test }: WaitSuite): void {
+  test("an expired lock goes to the next waiter", async (it) => {
     const { wait, hold, there, served } = it;
     const holder = await hold({ ttl: 2 });
     const { signal } = holder;
@@ -55,7 +55,7 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
 
   if (!hasQueue) return;
 
-  waits(
+  test(
     "a waiter keeps its short ttl when the lock is passed on within the process",
     async (it) => {
       const { wait, here, there, served } = it;
@@ -64,14 +64,14 @@ export function waitCases({ hasQueue, waits }: WaitSuite): void {
       const short = wait(here, { ttl: 1.5 });
       await before.release();
       // It never releases: a crash could not be told from that.
-      const silent = await served(short);
+      const abandoned = await served(short);
       const lock = await served(wait(there, { waitMs: 20_000 }));
-      assertFalse(silent.isAcquired(), "two holders");
+      assertFalse(abandoned.isAcquired(), "two holders");
       assertEquals(await lock.release(), true);
     },
   );
 
-  waits(
+  test(
     "a lock that is passed on within the process has one valid handle at a time",
     async (it) => {
       const { wait, hold, here, served, inLine, key } = it;

@@ -27,7 +27,7 @@ let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
-const rest = (ms: number) => new Promise((done) => setTimeout(done, ms));
+const sleep = (ms: number) => new Promise((done) => setTimeout(done, ms));
 
 /**
  * Whether the library gave up on a reply, or got it after the lease, as it can on a busy machine.
@@ -48,10 +48,10 @@ const FAULTS: Record<string, (() => Promise<unknown>)[]> = {
   ],
 };
 
-for (const [story, faults] of Object.entries(FAULTS)) {
+for (const [scenario, faults] of Object.entries(FAULTS)) {
   for (const kind of clients.filter(({ name }) => /^(io)?redis$/.test(name))) {
     test(
-      `${kind.name}: the line keeps its promises ${story}`,
+      `${kind.name}: the line keeps its promises ${scenario}`,
       () => soak(kind, faults),
       { timeoutMs: (seconds + 30) * 1_000 },
     );
@@ -72,9 +72,9 @@ async function soak(
   /** Who is inside, by their own word. */
   const inside = new Set<{ isAcquired(): boolean }>();
   let lastToken = 0;
-  const strange: unknown[] = [];
+  const violations: unknown[] = [];
 
-  const live = async (on: typeof backends[number]) => {
+  const runWorker = async (on: typeof backends[number]) => {
     while (performance.now() < endsAt) {
       const roll = random();
       const abort = new AbortController();
@@ -93,22 +93,24 @@ async function soak(
         });
         for (const other of inside) {
           if (other !== lock && other.isAcquired()) {
-            strange.push(`two inside, ${seed}`);
+            violations.push(`two inside, ${seed}`);
           }
         }
         inside.add(lock);
         const token = lock.fencingToken!;
         // One that was lost on the way here may come late, and is refused.
         if (lock.isAcquired()) {
-          if (token <= lastToken) strange.push(`${token} after ${lastToken}`);
+          if (token <= lastToken) {
+            violations.push(`${token} after ${lastToken}`);
+          }
           lastToken = Math.max(token, lastToken);
         }
         count.held++;
-        if (random() < 0.3) await rest(random() * 12);
+        if (random() < 0.3) await sleep(random() * 12);
         // Forgotten: never released, it runs out.
         if (random() < 0.01) {
           const { signal } = lock;
-          if (random() < 0.5) await rest(500);
+          if (random() < 0.5) await sleep(500);
           else if (!signal.aborted) await lock.extend(0.05).catch(() => {});
         }
         inside.delete(lock);
@@ -120,22 +122,22 @@ async function soak(
         else if (error instanceof LockLostError) count.lost++;
         else if (code === "LOCK_BACKEND" && faults.length > 0) count.failed++;
         else if (isLate(error)) count.failed++;
-        else strange.push(name, error);
+        else violations.push(name, error);
       } finally {
         clearTimeout(timer);
       }
     }
   };
-  const lives = backends.flatMap((on) => Array.from({ length: 12 }, () => on))
-    .map(live);
+  const workers = backends.flatMap((on) => Array.from({ length: 12 }, () => on))
+    .map(runWorker);
   while (performance.now() < endsAt) {
-    await rest(40 + random() * 100);
+    await sleep(40 + random() * 100);
     const fault = faults[Math.floor(random() * faults.length)];
     // Our own connection may be the one that is cut.
     await fault?.().catch(() => {});
   }
-  await Promise.all(lives);
-  assertEquals(strange, [], `seed ${seed}, ${JSON.stringify(count)}`);
+  await Promise.all(workers);
+  assertEquals(violations, [], `seed ${seed}, ${JSON.stringify(count)}`);
   assert(
     count.held > 17 * seconds,
     `only ${JSON.stringify(count)}, seed ${seed}`,
@@ -146,9 +148,9 @@ async function soak(
   });
   await Promise.all(open.map((client) => client.close()));
   await timersEnd();
-  if (process.env.SOAK_SECONDS) console.log(story(kind.name, count));
+  if (process.env.SOAK_SECONDS) console.log(summarize(kind.name, count));
 }
 
-function story(name: string, count: object): string {
+function summarize(name: string, count: object): string {
   return `${name}: ${JSON.stringify(count)}`;
 }
