@@ -22,13 +22,13 @@ import {
 } from "@dreamer/utils/lock";
 import { test } from "../support/test.ts";
 
-/** Where the suite runs. */
+/** The backend that the suite runs on, and the means to control it. */
 export interface World extends AsyncDisposable {
-  /** Where locks are made that the given observer is told of. */
+  /** The backend under test, which sends its events to the `onEvent` that `open` was given. */
   on: Backend;
-  /** Lets `ms` go by, timers included. */
+  /** Lets `ms` milliseconds pass, and runs the timers that become due. */
   pass(ms: number): Promise<void>;
-  /** While true, every command fails immediately. */
+  /** Starts or ends an outage, during which every command fails immediately. */
   fail(isDown: boolean): void | Promise<void>;
 }
 
@@ -37,33 +37,33 @@ type EventOf<Type extends LockEvent["type"]> = Extract<
   { type: Type }
 >;
 
-/** An observer that remembers, and looks at each event as it comes. */
+/** Records the events of one test. */
 class Observer {
   readonly events: LockEvent[] = [];
 
-  /** What happened, in order. */
+  /** The types of all events, in order. */
   get types(): string[] {
     return this.events.map((event) => event.type);
   }
 
-  /** How often it happened. */
+  /** Counts the events of this type. */
   count(type: LockEvent["type"]): number {
     return this.types.filter((each) => each === type).length;
   }
 
-  /** The one event of this type. */
+  /** Returns the event of this type, and asserts that there is exactly one. */
   only<Type extends LockEvent["type"]>(type: Type): EventOf<Type> {
     const all = this.events.filter((event) => event.type === type);
-    assertEquals(all.length, 1, `told once: ${type} of ${this.types}`);
+    assertEquals(all.length, 1, `expected one ${type} in ${this.types}`);
     return all[0] as EventOf<Type>;
   }
 }
 
 /**
- * Runs the suite in the world that `open` opens, once for each test.
+ * Registers all cases. Each test calls `open` once.
  *
- * @param hasFakeClock Whether `pass()` lets exactly so much time go by. What
- * leases do by and by is tested there alone: elsewhere the machine may be late.
+ * @param hasFakeClock Whether `pass()` is exact. Expiry and renewal are tested only then, because
+ * a busy machine can be late on the real clock.
  */
 export function eventContract(
   name: string,
@@ -75,12 +75,12 @@ export function eventContract(
   ) => Promise<void>;
   let serial = 0;
 
-  /** One test, with a key and a label of its own. */
+  /** Registers a case, which gets its own key and label. */
   function testCase(title: string, fn: Case): void {
     test(`${name}: ${title}`, () => run(fn));
   }
 
-  /** The same for one that lets leases end, or be renewed. */
+  /** Registers a case that needs the fake clock, because leases expire or are renewed. */
   function testOnFakeClock(title: string, fn: Case): void {
     if (hasFakeClock) testCase(title, fn);
   }
@@ -110,7 +110,7 @@ export function eventContract(
       const text = textOf(event);
       assert(owners.size > 0);
       for (const owner of owners) {
-        // Its random part; behind it is the label, which is no secret.
+        // Only the random part of an owner is secret. The rest is the label.
         assertFalse(text.includes(owner.slice(0, 32)), `an owner in ${text}`);
       }
     }
@@ -144,7 +144,7 @@ export function eventContract(
   for (const throwOnFail of [true, false]) {
     const as = throwOnFail ? "an error" : "null";
     testCase(
-      `a refusal that gives ${as} is emitted`,
+      `a refusal emits \`refused\` when the caller gets ${as}`,
       async ({ on, key, label, observer }) => {
         const lock = await acquireLock(on, key, { ttl: 30, label });
         const options = { throwOnFail, label };
@@ -173,7 +173,7 @@ export function eventContract(
       await withLock(on, key, () => Promise.reject(bad), { label })
         .catch((error) => assertStrictEquals(error, bad));
       assertEquals(observer.types.slice(2), ["acquired", "released"]);
-      // Released by fn: not once more by us.
+      // If fn releases the lock itself, withLock() must not emit a second `released`.
       await withLock(on, key, (lock) => lock.release(), { label });
       assertEquals(observer.types.slice(4), ["acquired", "released"]);
     },
@@ -225,7 +225,7 @@ export function eventContract(
   testOnFakeClock(
     "each renewal emits `extended`",
     async ({ on, key, label, observer, pass }) => {
-      // Due is each after a third: with the fourth the first lease is over.
+      // A renewal is due after each third of the ttl, so the fourth comes after the first lease.
       const isRenewed = () => observer.count("extended") >= 4;
       const options = { ttl: 1, label };
       await withLock(on, key, () => until(pass, isRenewed), options);
@@ -244,8 +244,8 @@ export function eventContract(
         const signal = isPolled ? lock.signal : undefined;
         const readStatus =
           () => [lock.remainingMs, lock.isAcquired(), signal?.aborted];
-        // It is due after 394 ms, before our last: a busy machine is late with
-        // both, and has them in order all the same.
+        // The expiry is due after 394 ms, before this loop's last timer. A busy machine delays
+        // both timers, but still runs them in order.
         for (let past = 0; past < 425; past += 25) {
           await pass(25);
           if (isPolled) readStatus();
@@ -258,7 +258,7 @@ export function eventContract(
         assertStrictEquals(lock.signal.reason, error);
         await assertRejects(() => lock.extend(), LockLostError);
         assertEquals(await lock.release(), false);
-        assertEquals(observer.types, ["acquired", "lost"], "told twice");
+        assertEquals(observer.types, ["acquired", "lost"], "emitted twice");
       },
     );
   }
@@ -293,7 +293,7 @@ export function eventContract(
         await until(pass, () => observer.count("lost") > 0);
         assertEquals(observer.types, ["acquired", "lost"]);
         assertEquals(observer.only("lost").reason, reason);
-        // Until the next renewal would have been due.
+        // Wait until the next renewal would have been due.
         await pass(350);
         assertEquals(await lock.release(), false);
         assertEquals(observer.types, ["acquired", "lost"]);
@@ -304,7 +304,7 @@ export function eventContract(
   testOnFakeClock(
     "maxHoldMs emits `lost`, despite renewals",
     async ({ on, key, label, observer, pass }) => {
-      // More than two leases: it can't last so long without two renewals.
+      // maxHoldMs is longer than two leases, so the hold needs at least two renewals.
       const options = { ttl: 1, label, autoExtend: true, maxHoldMs: 2_050 };
       const lock = await acquireLock(on, key, options);
       await pass(2_100);
@@ -313,7 +313,7 @@ export function eventContract(
       assert(heldMs >= 2_050, `lost after ${heldMs} ms`);
       assert(observer.count("extended") >= 2);
       assertEquals(observer.types.at(-1), "lost");
-      // The server lets go of it later: it was renewed for longer.
+      // The last renewal outlasts maxHoldMs, so the key is still on the server.
       await on.release(lock);
       assertEquals(await lock.release(), false);
       assertEquals(observer.types.at(-1), "lost");
@@ -373,7 +373,7 @@ export function eventContract(
   testCase(
     "withLock() emits `release-failed` once, and returns fn's result",
     async ({ on, key, label, observer, pass, fail }) => {
-      // Longer than the test may take, so that only a release can free the key.
+      // The lease outlasts the test's timeout, so that only a release can free the key.
       const options = { ttl: 120, label };
       const value = await withLock(on, key, async () => {
         await fail(true);
@@ -382,7 +382,7 @@ export function eventContract(
       assertEquals(value, "done");
       assertInstanceOf(observer.only("release-failed").error, LockBackendError);
       await fail(false);
-      // It is tried again in the background, which is no affair of the observer.
+      // The release is retried in the background, which emits no further events.
       const free = { key, owner: "somebody-else", ttlMs: 60_000 };
       while (!(await on.tryAcquire(free)).granted) await pass(10);
       await on.release(free);
@@ -422,7 +422,7 @@ export function eventContract(
       const lock = await acquireLock(on, key, options);
       const resumed = await DistributedLock.resume(on, JSON.stringify(lock));
       assertEquals(observer.types, ["acquired"]);
-      // For more than the lease that was handed over.
+      // Four renewals take longer than the lease that was handed over.
       await until(pass, () => observer.count("extended") >= 4);
       const renewals = observer.count("extended");
       assertEquals(await lock.release(), false);
@@ -433,7 +433,7 @@ export function eventContract(
   );
 }
 
-/** Lets time go by until it is so; gives up where it takes far too long. */
+/** Lets time pass until `condition` holds, and fails after 10 seconds. */
 async function until(
   pass: (ms: number) => Promise<void>,
   condition: () => boolean,
@@ -444,12 +444,12 @@ async function until(
   }
 }
 
-/** The time by which durations of locks on `backend` are measured. */
+/** Reads the clock that measures the durations in the events of `backend`. */
 function clockOf(backend: Backend): number {
   return backend.clock?.now() ?? performance.now();
 }
 
-/** Every owner that anything is asked of `backend` for, from now on. */
+/** Returns a set that collects the owner of every later attempt on `backend`. */
 function recordOwners(backend: Backend): Set<string> {
   const owners = new Set<string>();
   const { tryAcquire, tryAcquireFenced } = backend;
@@ -464,7 +464,7 @@ function recordOwners(backend: Backend): Set<string> {
   return owners;
 }
 
-/** All that a logger would write down of an event, errors and causes included. */
+/** Returns everything that a logger would print for an event, including errors and causes. */
 function textOf(event: LockEvent): string {
   const replacer = (_: string, value: unknown) =>
     value instanceof Error
@@ -473,7 +473,7 @@ function textOf(event: LockEvent): string {
   return JSON.stringify(event, replacer);
 }
 
-/** Of what a client threw, its text: the rest is between it and its user. */
+/** Reduces a client's error to its stack, because we don't control its other properties. */
 function causeText(cause: unknown): unknown {
   if (!(cause instanceof Error)) return cause;
   return { text: `${cause.stack}`, cause: causeText(cause.cause) };

@@ -1,4 +1,4 @@
-/** Where the contracts of the features run on a single Redis server. */
+/** Sets up a single Redis server for the contracts of the features. */
 
 import { type Backend, type LockEvent, redis } from "@dreamer/utils/lock";
 import type { ClientKind } from "../support/clients.ts";
@@ -9,7 +9,7 @@ import type { World as EventWorld } from "./event.ts";
 import type { WaitWorld } from "./wait.ts";
 import { twoClients } from "./wait_worlds.ts";
 
-/** Two clients of one kind, like those of two processes. */
+/** Opens two clients of one kind, which stand in for two processes. */
 export function twoOnRedis(
   { open }: ClientKind,
   server: RedisServer,
@@ -20,7 +20,7 @@ export function twoOnRedis(
   );
 }
 
-/** One client whose connection can be cut. */
+/** Opens one client whose connection can be cut. */
 export async function cutFromRedis(
   { open }: ClientKind,
   server: RedisServer,
@@ -37,7 +37,7 @@ export async function cutFromRedis(
     async fail(isDown: boolean) {
       proxy.refuse(isDown);
       if (isDown) proxy.cut();
-      // The client has to notice, either way.
+      // Wait until the client has noticed that its connection is down, or up again.
       const what = isDown ? "cut" : "connected again";
       await until(what, async () => await isReachable() !== isDown);
     },

@@ -1,4 +1,4 @@
-/** The contract of `lead()` on any backend: there is one leader, and another follows it. */
+/** The contract of `lead()` on any backend: one candidate leads, and another takes over. */
 import { assertEquals } from "@std/assert";
 
 import { inspectLock, lead, type LockTarget } from "@dreamer/utils/lock";
@@ -7,13 +7,13 @@ import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 import type { WaitWorld } from "./wait.ts";
 
-/** Runs the suite in the world that `open` opens. */
+/** Registers the test, which calls `open` once. */
 export function leadContract(
   name: string,
   open: () => Promise<WaitWorld & AsyncDisposable>,
 ): void {
   test(
-    `${name}: one of all candidates leads, and the next one follows`,
+    `${name}: one candidate leads, and the next takes over when it stops`,
     async () => {
       await using world = await open();
       const key = `lead:${name}`;

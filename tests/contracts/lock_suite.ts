@@ -11,15 +11,15 @@ import {
 } from "@dreamer/utils/lock";
 import { test } from "../support/test.ts";
 
-/** Where the suite runs. */
+/** The backend that the suite runs on, and the means to control it. */
 export interface World {
-  /** What locks are made on; all of it is the suite's own. */
+  /** The client or backend under test. Nothing but the suite may use it. */
   on: LockTarget;
-  /** Lets `ms` go by, timers included. */
+  /** Lets `ms` milliseconds pass, and runs the timers that become due. */
   pass(ms: number): Promise<void>;
-  /** How many keys there are, where that can be told. */
+  /** Counts the keys that are left, or returns 0 if the backend can't count them. */
   keysLeft(): Promise<number>;
-  /** Deletes a lock, where `forceRelease()` can't. */
+  /** Deletes a lock, for a backend that doesn't support `forceRelease()`. */
   remove?(key: string): Promise<void>;
 }
 
@@ -34,6 +34,7 @@ export interface LockSuite {
   testOptional: Register;
   /** For a case that needs the fake clock, because leases expire or are renewed. */
   testOnFakeClock: Register;
+  /** For a case that needs both. */
   testOptionalOnFakeClock: Register;
 }
 
@@ -76,7 +77,7 @@ export async function passUntil(
   while (!await condition()) await pass(10);
 }
 
-/** What others do to a lock behind its back. */
+/** Interferes with a lock as another process would, without its holder's knowledge. */
 class Others {
   readonly #world: World;
   readonly #theirs: DistributedLock;
@@ -86,25 +87,25 @@ class Others {
     this.#theirs = new DistributedLock(world.on, key, "somebody-else", 60);
   }
 
-  /** Deletes it, as an operator would. */
+  /** Deletes the lock, as an operator would. */
   async delete({ key }: DistributedLock): Promise<void> {
     const { on, remove } = this.#world;
     if (remove !== undefined) return await remove(key);
     assertEquals(await forceRelease(on, key), true);
   }
 
-  /** Takes it over. */
+  /** Deletes the lock, and acquires it for another owner. */
   async take(lock: DistributedLock): Promise<void> {
     await this.delete(lock);
     assertEquals(await this.#theirs.acquire(), true);
   }
 
-  /** Whether it is somebody else's now. */
+  /** Checks that the other owner holds the lock, by extending it. */
   async hasLock(): Promise<boolean> {
     return await this.#theirs.extend().then(() => true, () => false);
   }
 
-  /** Gives back what was taken over. */
+  /** Releases the other owner's lock. */
   async release(): Promise<void> {
     await this.#theirs.release();
   }

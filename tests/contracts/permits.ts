@@ -26,7 +26,7 @@ import type { Side, WaitWorld, Way } from "./wait.ts";
 
 const TTL = 60;
 const SHORT_MS = 500;
-/** Less than a lease: a waiter that is served only by an expiry was forgotten. */
+/** Waits for less than a lease, so that a missed release fails the test. */
 const PATIENT = { ttl: TTL, waitMs: 40_000 } as const;
 const STAYS_SUBSCRIBED = "a waiter stays subscribed for a second";
 
@@ -38,11 +38,11 @@ type Context = WaitWorld & {
   key: string;
   /** Waits for a lock on the key. */
   wait(side: Side, options: LockOptions): Promise<DistributedLock>;
-  /** Makes one attempt; `null` where it is refused. */
+  /** Makes one attempt, and returns `null` if it is refused. */
   attempt(side: Side, options: LockOptions): Promise<DistributedLock | null>;
 };
 
-/** Runs the suite in the world that `open` opens, once for each test. */
+/** Registers all cases. Each test calls `open` once. */
 export function permitsContract(
   name: string,
   way: Way,
@@ -50,7 +50,7 @@ export function permitsContract(
 ): void {
   let serial = 0;
 
-  /** One test, with a key of its own, that must leave nothing behind. */
+  /** Registers a case. It gets its own key, and must leave nothing behind. */
   function testCase(title: string, fn: (it: Context) => Promise<void>): void {
     test(`${name}: ${title}`, async () => {
       await using world = await open();
@@ -72,7 +72,7 @@ export function permitsContract(
     }, { allowTimers: STAYS_SUBSCRIBED });
   }
 
-  /** A lock that has to be granted. */
+  /** Asserts that an attempt was granted, and returns its lock. */
   async function granted(
     lock: Promise<DistributedLock | null>,
   ): Promise<DistributedLock> {
@@ -176,7 +176,7 @@ export function permitsContract(
   );
 
   testCase(
-    "a reader enters neither with a writer, nor when a waiter leaves",
+    "a reader keeps waiting when a writer gets the lock, or another waiter leaves",
     async (it) => {
       const { attempt, wait, served, inLine, here, there, key } = it;
       const holder = await granted(attempt(here, WRITER));
@@ -405,7 +405,7 @@ export function permitsContract(
         (_, i) => run(i % 2 ? here : there),
       );
       await served(Promise.all(all));
-      assert(most <= 3, `${most} at once`);
+      assert(most <= 3, `${most} ran concurrently`);
     },
   );
 }
@@ -420,7 +420,7 @@ function shorten(lock: DistributedLock): Promise<boolean> {
   return lock.extend({ ttlMs: SHORT_MS }).then(() => true, () => false);
 }
 
-/** Waits for `isTrue`, but for less than a lease. Only the fake clock has a tight limit. */
+/** Waits for `condition`, but for less than a lease. Only the fake clock has a tight limit. */
 async function eventually(
   world: WaitWorld,
   what: string,

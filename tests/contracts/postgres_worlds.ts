@@ -15,7 +15,10 @@ import type { WaitWorld } from "./wait.ts";
 
 const pass = (ms: number) => new Promise<void>((done) => setTimeout(done, ms));
 
-/** What is left of locks at `time`, but for fencing tokens, which are remembered for a day. */
+/**
+ * Returns the FROM and WHERE clauses for the locks that are still in use at `time`. Fencing tokens
+ * and results don't count, unless they are stored for more than a day.
+ */
 const leftAt = (time: string) =>
   `FROM dreamer_lock.locks l, dreamer_lock.ms() t WHERE (waiting > 0
   OR dreamer_lock.live(holders, ${time}) <> '{}' OR value_until > ${time}
@@ -26,7 +29,7 @@ async function countOf({ query }: OpenPostgres, sql: string): Promise<number> {
   return Number(n);
 }
 
-/** One client; `admin` looks at what is left. */
+/** Sets up one client. `admin` checks what the tests leave behind. */
 export function onPostgres(
   { client }: OpenPostgres,
   admin: OpenPostgres,
@@ -36,8 +39,8 @@ export function onPostgres(
     on,
     pass,
     async keysLeft() {
-      // What is given up is released in the background. The time stays fixed, so that a lease
-      // that expires meanwhile does not pass for a release.
+      // Abandoned attempts are released in the background. The time stays fixed, so that a lease
+      // that expires meanwhile is not mistaken for one that was released.
       const [{ now }] = await admin.query("SELECT dreamer_lock.ms() AS now");
       await until(
         "no key is left behind",
@@ -51,7 +54,7 @@ export function onPostgres(
   };
 }
 
-/** Two clients, as two processes have them. */
+/** Sets up two clients, which stand in for two processes. */
 export function twoOnPostgres(
   here: OpenPostgres,
   there: OpenPostgres,
@@ -83,7 +86,7 @@ export function twoOnPostgres(
   };
 }
 
-/** One client whose connections can be cut. */
+/** Opens one client whose connections can be cut. */
 export async function cutFromPostgres(
   { open }: PostgresKind,
   port: number,
@@ -101,7 +104,8 @@ export async function cutFromPostgres(
     on,
     pass,
     async fail(isDown: boolean) {
-      // Without a listener, as postgres.js waits for ever for one that hangs up.
+      // Stop listening altogether, because postgres.js waits forever if a server accepts its
+      // connection and then closes it.
       if (isDown) await proxy.stop();
       else proxy = await startProxy(port, proxyPort);
       const what = isDown ? "cut" : "connected again";

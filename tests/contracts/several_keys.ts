@@ -13,17 +13,17 @@ import type { RedisServer } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
-/** Where the suite runs. */
+/** The client that the suite runs on. */
 interface World extends AsyncDisposable {
   readonly client: LockTarget;
-  /** Counts what is left of a key, for a backend without a Redis server. */
+  /** Counts the entries that are left for `key`, on a backend without a Redis server. */
   keysLeft?(key: string): Promise<number>;
 }
 
 let serial = 0;
 
 /**
- * Runs the suite through the client that `open` opens, once for each test.
+ * Registers all cases. Each test calls `open` once.
  *
  * @param server Returns the client's Redis server, if it has one. No key may be left there.
  */
@@ -95,7 +95,7 @@ export function severalKeysContract(
         () => acquireLock(on, [a, b, c], { waitMs: 40 }),
         LockNotAcquiredError,
       );
-      // A busy machine may still give back what it took.
+      // On a busy machine, the refused calls may still be releasing the keys that they got.
       const free = await acquireLock(on, [c, a], { waitMs: 20_000 });
       await free.release();
       await other.release();
@@ -161,7 +161,7 @@ export function severalKeysContract(
         signal: abort.signal,
       }).catch((reason) => reason);
       await until(
-        "the first of both is had",
+        "the first key is acquired",
         async () => {
           const lock = await acquireLock(on, a, { throwOnFail: false });
           await lock?.release();
@@ -170,7 +170,7 @@ export function severalKeysContract(
       );
       abort.abort("enough");
       assertEquals(await waiting, "enough");
-      await until("it is given back", async () => {
+      await until("the first key is released", async () => {
         const lock = await acquireLock(on, a, { throwOnFail: false });
         await lock?.release();
         return lock !== null;

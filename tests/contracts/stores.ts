@@ -41,15 +41,15 @@ interface Connection extends AsyncDisposable {
   close(): Promise<void>;
 }
 
-/** A server, as one kind of client reaches it. */
+/** A server, together with the kind of client that connects to it. */
 export interface Store {
   /** The name of the client. */
   readonly name: string;
   readonly isPostgres: boolean;
   readonly way: Way;
-  /** The URL of the server of this file, once it has started. */
+  /** The URL of the test file's server. It is available once the server has started. */
   readonly url: string;
-  /** Opens a client, by default to the server of this file. */
+  /** Opens a client, by default to the test file's server. */
   connect(url?: string): Promise<Connection>;
   /** Opens a client that can't subscribe, so that its waiters poll. */
   connectPolling(): Promise<Connection>;
@@ -61,7 +61,7 @@ export interface Store {
     key: string,
     ...args: string[]
   ): Script;
-  /** Ends the lease on the server, without telling its holder. */
+  /** Ends the lease on the server, without notifying its holder. */
   expire(key: string): Promise<unknown>;
   lockWorld(): Promise<World & AsyncDisposable>;
   waitWorld(): Promise<WaitWorld & AsyncDisposable>;

@@ -30,18 +30,21 @@ export function subscriptionFaults(kinds: ClientKind[]): void {
         const holder = await acquireLock(on, key);
         const next = startWaiting(there, key);
         await untilQueued(server, key, 1);
-        // Nothing passes, and nothing breaks: the server thinks that it was heard.
+        // The connection stalls but stays open, so the server thinks that it notified the waiter.
         proxy.hold(true);
         await holder.release();
         const lock = await served(next);
         const after = startWaiting(there, key);
         await untilQueued(server, key, 1);
-        // Only new ones work from now on.
+        // From now on, only new connections work.
         proxy.freeze();
         const subscribed = proxy.requests.length;
-        await until("it listens anew", () =>
-          proxy.requests.slice(subscribed)
-            .some(([command]) => /^subscribe$/i.test(command)));
+        await until(
+          "it subscribes again",
+          () =>
+            proxy.requests.slice(subscribed)
+              .some(([command]) => /^subscribe$/i.test(command)),
+        );
         assert(await lock.release());
         const nextLock = await served(after);
         assert(await nextLock.release());

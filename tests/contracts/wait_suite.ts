@@ -12,30 +12,30 @@ import {
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
-/** One of two processes, as far as a queue can tell. */
+/** One of two clients, which the queue treats as separate processes. */
 export interface Side {
   readonly on: LockTarget;
-  /** What tells it from the other where both live on the same. */
+  /** Options that distinguish this side from the other if both share one backend. */
   readonly options?: LockOptions;
 }
 
-/** Where the suite runs. */
+/** The two clients that the suite runs on, and the means to control them. */
 export interface WaitWorld {
   readonly here: Side;
   readonly there: Side;
-  /** The same as `here`, with an observer, and what that was told. */
+  /** The same client as `here`, but with an observer that records its events. */
   readonly observed: Side & { readonly events: readonly LockEvent[] };
-  /** Lets `ms` go by, timers included. */
+  /** Lets `ms` milliseconds pass, and runs the timers that become due. */
   pass(ms: number): Promise<void>;
-  /** Whether no other time goes by: elsewhere the machine may be late. */
+  /** Whether only the test moves the clock. On a real clock, a busy machine can be late. */
   readonly hasFakeClock?: boolean;
-  /** Keeps everything else from running for `ms`. */
+  /** Blocks the event loop for `ms` milliseconds. */
   stall(ms: number): void;
-  /** What becomes of it, however much time that takes. */
+  /** Returns the result of `waiting`, and advances a fake clock until there is one. */
   served<T>(waiting: Promise<T>): Promise<T>;
   /** Resolves once the queue of `key` has `count` entries. */
   inLine(key: string, count: number): Promise<void>;
-  /** How many keys there are for `key`, besides a fence that expires. */
+  /** Counts the keys that are left for `key`. A fencing counter that expires doesn't count. */
   keysLeft(key: string): Promise<number>;
 }
 
@@ -51,9 +51,9 @@ const STAYS_SUBSCRIBED = "a subscription outlives its last waiter by a second";
 
 type Context = WaitWorld & {
   key: string;
-  /** Waits for the key, patiently. */
+  /** Acquires the key, and waits for it with the `PATIENT` options. */
   wait(side: Side, options?: LockOptions): Promise<DistributedLock>;
-  /** Holds it without having waited. */
+  /** Acquires the key on the side `here`, without waiting. */
   hold(options?: LockOptions): Promise<DistributedLock>;
 };
 

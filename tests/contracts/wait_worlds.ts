@@ -10,7 +10,7 @@ import { until } from "../support/until.ts";
 import type { WaitWorld } from "./wait.ts";
 
 /**
- * Two clients of one kind, as two processes have them.
+ * Opens two clients of one kind, which stand in for two processes.
  *
  * @param command Sends a command to the server that has `key`.
  */
@@ -70,7 +70,7 @@ function sidesInMemory(clock?: FakeClock) {
   };
 }
 
-/** In memory, by the clock of the machine. */
+/** Sets up `memory()` on the real clock. */
 export function inMemory(): Promise<WaitWorld & AsyncDisposable> {
   return Promise.resolve({
     ...sidesInMemory(),
@@ -82,7 +82,7 @@ export function inMemory(): Promise<WaitWorld & AsyncDisposable> {
   });
 }
 
-/** In memory, where time goes by only as the test lets it. */
+/** Sets up `memory()` on a fake clock, which only the test advances. */
 export function inFakeMemory(): Promise<WaitWorld & AsyncDisposable> {
   const clock = new FakeClock();
   return Promise.resolve({
@@ -96,7 +96,7 @@ export function inFakeMemory(): Promise<WaitWorld & AsyncDisposable> {
       waiting.then(done, done);
       await settle();
       for (let ms = 0; !isDone; ms++) {
-        if (ms > 20_000) throw new Error("Not served in 20 s by that clock");
+        if (ms > 20_000) throw new Error("Not served in 20 s of fake time");
         await clock.advance(1);
       }
       return await waiting;

@@ -27,7 +27,7 @@ export function lockCases(
   { name, test, testOptional, testOptionalOnFakeClock }: LockSuite,
 ): void {
   testOptional(
-    "the label is on the server as long as the lock",
+    "the label is stored for as long as the lock is held",
     async ({ on, key }) => {
       const label = "web-3: Grüße, 你好:7";
       const lock = await acquireLock(on, key, { label });
@@ -66,7 +66,7 @@ export function lockCases(
     }).catch((error) => error);
     assertStrictEquals(caught, bad);
     await lock.release();
-    // What fn returns or throws is no refusal, whatever it is.
+    // Nothing that fn returns or throws counts as a refusal, even if it looks like one.
     const ifTaken = () => "taken";
     assertEquals(await withLock(on, key, () => null, { ifTaken }), null);
     const thrown = await withLock(on, key, () => Promise.reject(value), {
@@ -91,7 +91,10 @@ export function lockCases(
       const { fencingToken } = lock;
       const json = JSON.stringify(lock);
       assertFalse(lock.isAcquired());
-      assert(lock.signal.reason instanceof LockError, "nobody is told");
+      assert(
+        lock.signal.reason instanceof LockError,
+        "the signal did not abort",
+      );
       assertEquals(await lock.release(), false);
       assertThrows(() => lock.toJSON(), LockError, "handed over");
       const resumed = await DistributedLock.resume(on, json);
@@ -134,7 +137,7 @@ export function lockCases(
       const info = await inspectLock(on, key);
       assertEquals(info.key, key);
       assertEquals([info.held, info.label], [true, "me"]);
-      // Its TIME is made of seconds and microseconds of different clocks.
+      // The mock's TIME takes its seconds and its microseconds from different clocks.
       if (name !== "ioredis-mock") {
         assert(
           info.heldMs! >= 19 && info.heldMs! < 15_000,
@@ -150,7 +153,7 @@ export function lockCases(
     },
   );
 
-  // These two may run any script as if it were a release.
+  // These two clients may be test doubles, which can treat any script as if it were a release.
   if (name !== "minimal" && name !== "ioredis-mock") {
     testOptional(
       "inspectLock() reports the age and the lease of a hold",
@@ -170,7 +173,7 @@ export function lockCases(
 
   if (name !== "minimal") {
     testOptional(
-      "listLocks() lists what matches, each once, and nothing else",
+      "listLocks() lists each matching lock once, and no others",
       async ({ on, key }) => {
         const names = Array.from({ length: 30 }, (_, i) => `${key}:list:${i}`);
         const locks = await Promise.all(

@@ -79,17 +79,17 @@ export function lockCases({ test, testOptional }: LockSuite): void {
   );
 
   testOptional(
-    "releaseAll() rejects calls that wait, and all later ones",
+    "releaseAll() rejects waiting calls, and all later calls",
     async ({ on, key }) => {
       await acquireLock(on, key);
       const other = `${key}:other`;
       const calls = [
         ...[1, 2, 3].map(() => acquireLock(on, key, { waitMs: 40_000 })),
         acquireLock(on, [key, other], { waitMs: 40_000 }),
-        // It may be granted before the server hears of the end.
+        // The server may grant this attempt before the releases reach it.
         acquireLock(on, other),
       ].map((call) => assertRejects(() => call, LockBackendError));
-      // As by one signal after the other.
+      // Call it twice, as a process does that receives two signals in a row.
       await Promise.all([releaseAll(on), releaseAll(on)]);
       for (const error of await Promise.all(calls)) {
         assertMatch(error.message, /^Cannot acquire ".+": releaseAll\(\) was/);
@@ -134,7 +134,7 @@ export function waitCases({ hasQueue, test, soon }: WaitSuite): void {
         });
         if (round % 8 < 4) await inLine(key, 1);
         const released = holder.release();
-        // From before the release is sent until after its word has come back.
+        // Vary the moment of the abort, from before the release is sent until after its reply.
         if (round % 5 === 1) await Promise.resolve();
         if (round % 5 === 2) await pass(0);
         if (round % 5 === 3) await released;

@@ -15,7 +15,7 @@ export function waitCases({ way, test, soon }: WaitSuite): void {
         const second = wait(here, { localTurns: 0 });
         await inLine(key, 1);
         await first.release();
-        // This one has it by a turn: it can be told.
+        // This holder got the lock through the queue, so it can be notified of its loss.
         const holder = await served(second);
         const { signal } = holder;
         const waiting = wait(there);
@@ -27,7 +27,11 @@ export function waitCases({ way, test, soon }: WaitSuite): void {
         const lock = await served(waiting);
         assert(lock.isAcquired());
         if (way === "called") {
-          await soon(it, "it is told", () => Promise.resolve(signal.aborted));
+          await soon(
+            it,
+            "it is notified",
+            () => Promise.resolve(signal.aborted),
+          );
           assert(signal.reason instanceof LockLostError);
           assertEquals(signal.reason.reason, "deleted");
           assertFalse(holder.isAcquired());

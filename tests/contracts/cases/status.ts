@@ -66,7 +66,7 @@ export function lockCases(
     assert(lock.remainingMs > 0 && lock.remainingMs <= 15_000 - 152);
     await lock.extend();
     assert(lock.remainingMs > 15_000 && lock.remainingMs <= 30_000 - 302);
-    // In their order, also when nobody waits for one before the next.
+    // Extensions apply in the order of their calls, even if they overlap.
     await Promise.all([lock.extend(90), lock.extend(60), lock.extend(15)]);
     assert(lock.remainingMs <= 15_000 - 152);
     await lock.release();
@@ -167,7 +167,7 @@ export function lockCases(
       await others.delete(lock);
     }, LockLostError);
     assertEquals(error.reason, "deleted");
-    // Of two errors the runtime makes one (SuppressedError); neither is hidden.
+    // The runtime combines the two errors in a SuppressedError, so neither is hidden.
     const bad = new Error("the block failed");
     const both = await assertRejects(async () => {
       await using lock = await acquireLock(on, key);

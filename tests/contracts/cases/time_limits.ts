@@ -20,7 +20,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
       const options = { waitMs: 400, localTurns: 0, ttl: TTL };
       const errorMessage = "busy";
       const first = acquireLock(here.on, key, { ...options, errorMessage });
-      // On a busy machine it may have left before anybody has looked.
+      // On a busy machine, the waiter may give up before the test sees it in the queue.
       await Promise.race([inLine(key, 1), first.catch(() => {})]);
       const second = acquireLock(observed.on, key, {
         ...options,
@@ -32,7 +32,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
       );
       assertEquals([error.message, error.key], [errorMessage, key]);
       const { retryAfterMs, place } = error;
-      // A busy server may not have said it by then.
+      // A busy server may not have reported the position before the wait ended.
       const hasPosition = hasQueue && (hasFakeClock || place !== undefined);
       if (hasPosition) {
         assert(retryAfterMs! > 0 && retryAfterMs! <= 1_000, `${retryAfterMs}`);
@@ -41,14 +41,14 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
       assertStrictEquals(await served(second), null);
       const refusal = observed.events.find(({ type }) => type === "refused");
       assert(refusal?.type === "refused");
-      // The one before may have left by the time of its last look.
+      // The first waiter may have left before the second one's last poll.
       if (hasPosition) assert([1, 2, undefined].includes(refusal.place));
-      // A timer of the machine may be early by less than a millisecond.
+      // A real timer can fire up to a millisecond early.
       assert(refusal.tookMs >= 399, `${refusal.tookMs} ms`);
       await inLine(key, 0);
       holder.assertHeld();
       assertEquals(await holder.release(), true);
-      assert(await isFree(it), "given to one who waits no more");
+      assert(await isFree(it), "granted to a waiter that had left");
     },
   );
 
@@ -67,7 +67,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
     for (const outcome of all) assertStrictEquals(await outcome, reason);
     await inLine(key, 0);
     assertEquals(await holder.release(), true);
-    assert(await isFree(it), "given to one who waits no more");
+    assert(await isFree(it), "granted to a waiter that had left");
   });
 
   test("a call with an aborted signal does not wait", async (it) => {
@@ -82,7 +82,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
     assertStrictEquals(
       await wait(here, { signal }).catch((error) => error),
       reason,
-      "also where it is free",
+      "a free key is refused too",
     );
     assert(await isFree(it));
   });

@@ -20,7 +20,7 @@ import type { WaitSuite } from "../wait_suite.ts";
 /** Registers the cases with one client. */
 export function lockCases({ test }: LockSuite): void {
   test(
-    "with graceMs the signal aborts that much before others can have the lock",
+    "graceMs aborts the signal before anyone else can acquire the lock",
     async ({ on, key, pass }) => {
       const lock = await acquireLock(on, key, { ttl: 1.2, graceMs: 600 });
       const { signal } = lock;
@@ -59,11 +59,11 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
     "a waiter keeps its short ttl when the lock is passed on within the process",
     async (it) => {
       const { wait, here, there, served } = it;
-      // Granted in full, as nobody else was there.
+      // This lock gets its full lease, because nobody else is waiting.
       const before = await served(wait(here, { ttl: 60 }));
       const short = wait(here, { ttl: 1.5 });
       await before.release();
-      // It never releases: a crash could not be told from that.
+      // This holder never releases the lock, which looks like a crash to the other waiters.
       const abandoned = await served(short);
       const lock = await served(wait(there, { waitMs: 20_000 }));
       assertFalse(abandoned.isAcquired(), "two holders");
@@ -76,7 +76,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
     async (it) => {
       const { wait, hold, here, served, inLine, key } = it;
       let passed = 0;
-      // How fast the machine is decides whether a turn is passed on at all.
+      // A hand-off happens only if the machine is fast enough, so try many rounds.
       for (let round = 0; round < 200 && passed < 3; round++) {
         const holder = await hold();
         const waiting = Array.from({ length: 4 }, () => wait(here));
@@ -96,7 +96,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
           last = lock;
         }
       }
-      assert(passed >= 3, "no turn was ever passed on");
+      assert(passed >= 3, "too few hand-offs");
     },
   );
 }
