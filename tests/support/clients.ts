@@ -92,42 +92,51 @@ export const allClients: readonly ClientKind[] = [
     name: "ioredis",
     isCalled: true,
     resends: "seen",
-    async open(url, how) {
+    async open(url, options) {
       const { Redis } = await import("ioredis");
-      return openIoredis(new Redis(url, ioSettings(how)), how);
+      return openIoredis(new Redis(url, ioredisSettings(options)), options);
     },
   },
   {
     name: "ioredis5",
     isCalled: true,
     resends: "seen",
-    async open(url, how) {
+    async open(url, options) {
       const { Redis } = await import("ioredis5");
-      return openIoredis(new Redis(url, ioSettings(how)), how);
+      return openIoredis(new Redis(url, ioredisSettings(options)), options);
     },
   },
   {
     name: "redis",
     isCalled: true,
-    async open(url, how) {
+    async open(url, options) {
       const { createClient } = await import("redis");
-      return openNodeRedis(createClient(nodeSettings(url, how)), how);
+      return openNodeRedis(
+        createClient(nodeRedisSettings(url, options)),
+        options,
+      );
     },
   },
   {
     name: "redis5",
     isCalled: true,
-    async open(url, how) {
+    async open(url, options) {
       const { createClient } = await import("redis5");
-      return openNodeRedis(createClient(nodeSettings(url, how)), how);
+      return openNodeRedis(
+        createClient(nodeRedisSettings(url, options)),
+        options,
+      );
     },
   },
   {
     name: "redis4",
     isCalled: true,
-    async open(url, how) {
+    async open(url, options) {
       const { createClient } = await import("redis4");
-      return openNodeRedis(createClient(nodeSettings(url, how)), how);
+      return openNodeRedis(
+        createClient(nodeRedisSettings(url, options)),
+        options,
+      );
     },
   },
   {
@@ -145,27 +154,34 @@ export const allClients: readonly ClientKind[] = [
       client.on("error", () => {});
       const it = opened(client, () => client.end(true));
       const ready = new Promise<void>((done) => client.on("ready", done));
-      if (connect ?? true) await orClosed(ready, it);
+      if (connect ?? true) await closeOnFailure(ready, it);
       return it;
     },
   },
   {
     name: "redis pool",
-    async open(url, how) {
+    async open(url, options) {
       const { createClientPool } = await import("redis");
-      return openNodeRedis(createClientPool(nodeSettings(url, how)), how);
+      return openNodeRedis(
+        createClientPool(nodeRedisSettings(url, options)),
+        options,
+      );
     },
   },
   {
     name: "minimal",
     resends: "unseen",
     hidesEnd: true,
-    async open(url, how) {
+    async open(url, options) {
       const { Redis } = await import("ioredis");
-      const inner = new Redis(url, ioSettings(how));
-      const { close } = await openIoredis(inner, how);
+      const inner = new Redis(url, ioredisSettings(options));
+      const { close } = await openIoredis(inner, options);
       const client = fourMethods(inner);
-      return await proven(opened(client, close), minimal(client), how);
+      return await withNxChecked(
+        opened(client, close),
+        minimal(client),
+        options,
+      );
     },
   },
   {
@@ -193,7 +209,7 @@ export const allClients: readonly ClientKind[] = [
         closing.abort();
         return server.stop();
       });
-      if (connect) await orClosed(server.connect(), it);
+      if (connect) await closeOnFailure(server.connect(), it);
       return it;
     },
   },
@@ -220,12 +236,16 @@ export const allClients: readonly ClientKind[] = [
   {
     name: "function",
     hidesEnd: true,
-    async open(url, how) {
+    async open(url, options) {
       const { createClient } = await import("redis");
-      const inner = createClient(nodeSettings(url, how));
-      const { close } = await openNodeRedis(inner, how);
+      const inner = createClient(nodeRedisSettings(url, options));
+      const { close } = await openNodeRedis(inner, options);
       const send: CommandFunction = (args) => inner.sendCommand(args);
-      return await proven(opened(send, close), commandFunction(send), how);
+      return await withNxChecked(
+        opened(send, close),
+        commandFunction(send),
+        options,
+      );
     },
   },
   // Nowhere else is there such a client.
@@ -239,7 +259,7 @@ export const allClients: readonly ClientKind[] = [
         close(): void;
       } = new RedisClient(url, { enableOfflineQueue: offline !== "fail" });
       const it = opened(client, () => client.close());
-      if (connect) await orClosed(client.connect(), it);
+      if (connect) await closeOnFailure(client.connect(), it);
       return it;
     },
   }],
@@ -249,8 +269,11 @@ export const allClients: readonly ClientKind[] = [
       name: "deno-redis",
       resends: "seen" as const,
       givesUp: true,
-      async open(url: string, { connect = true, ...how }: OpenOptions = {}) {
-        const settings = denoSettings(url, how);
+      async open(
+        url: string,
+        { connect = true, ...options }: OpenOptions = {},
+      ) {
+        const settings = denoSettings(url, options);
         const client = connect
           ? await connectDenoRedis(settings)
           : createLazyClient(settings);
@@ -262,14 +285,14 @@ export const allClients: readonly ClientKind[] = [
       resends: "unseen" as const,
       givesUp: true,
       hidesEnd: true,
-      async open(url: string, how?: OpenOptions) {
+      async open(url: string, options?: OpenOptions) {
         const client = await createPoolClient({
-          connection: denoSettings(url, how),
+          connection: denoSettings(url, options),
         });
         const it = opened(client, () => client.close());
         // It connects at the first command.
-        const { connect = true } = how ?? {};
-        if (connect) await orClosed(client.sendCommand("PING"), it);
+        const { connect = true } = options ?? {};
+        if (connect) await closeOnFailure(client.sendCommand("PING"), it);
         return it;
       },
     },
@@ -310,7 +333,7 @@ type AnyNodeRedis = NodeRedisClient & {
   on(event: "error", listener: () => void): unknown;
 };
 
-function ioSettings(
+function ioredisSettings(
   { offline, isOfflineQueueOff = false }: OpenOptions = {},
 ) {
   return {
@@ -333,7 +356,7 @@ function ioSettings(
  */
 export const sameAsTheLast = { toJSON: () => "the same" } as const;
 
-function nodeSettings(url: string, { offline }: OpenOptions = {}) {
+function nodeRedisSettings(url: string, { offline }: OpenOptions = {}) {
   return {
     ...sameAsTheLast,
     url,
@@ -348,7 +371,9 @@ function denoSettings(
 ): ConnectOptions {
   const { hostname, port, password } = new URL(url);
   return {
-    ...{ hostname, port: Number(port), backoff: () => RETRY_MS },
+    hostname,
+    port: Number(port),
+    backoff: () => RETRY_MS,
     ...password && { password },
     maxRetryCount: offline === "fail" ? 1 : 100,
   };
@@ -372,9 +397,9 @@ async function openIoredis(
   client: AnyIoredis,
   { connect = true, bareDuplicates, commandTimeout }: OpenOptions = {},
 ): Promise<OpenClient> {
-  hush(client, bareDuplicates);
+  ignoreErrors(client, bareDuplicates);
   const it = opened(client, () => client.disconnect());
-  if (connect) await orClosed(client.connect(), it);
+  if (connect) await closeOnFailure(client.connect(), it);
   // Once connected: on a busy machine that may take longer.
   if (commandTimeout !== undefined) {
     client.options.commandTimeout = commandTimeout;
@@ -386,19 +411,19 @@ async function openNodeRedis(
   client: AnyNodeRedis,
   { connect = true, bareDuplicates }: OpenOptions = {},
 ): Promise<OpenClient> {
-  hush(client, bareDuplicates);
+  ignoreErrors(client, bareDuplicates);
   const it = opened(client, () => {
     // Closed twice, it throws.
     if (client.isOpen) {
       return (client.destroy ?? client.disconnect)?.call(client);
     }
   });
-  if (connect) await orClosed(client.connect(), it);
+  if (connect) await closeOnFailure(client.connect(), it);
   return it;
 }
 
 /** Without a listener for 'error' a cut ends the process. */
-function hush(
+function ignoreErrors(
   client: {
     on(event: "error", listener: () => void): unknown;
     duplicate?: unknown;
@@ -409,9 +434,9 @@ function hush(
   const { duplicate } = client;
   if (bareDuplicates || typeof duplicate !== "function") return;
   client.duplicate = (...args: unknown[]) => {
-    const twin = duplicate.apply(client, args);
-    hush(twin);
-    return twin;
+    const copy = duplicate.apply(client, args);
+    ignoreErrors(copy);
+    return copy;
   };
 }
 
@@ -424,16 +449,16 @@ function opened(client: LockTarget, end: () => unknown): OpenClient {
  * The same once it has proven itself, if it can: later that would be among what
  * the wires of many tests count.
  */
-async function proven(
+async function withNxChecked(
   it: OpenClient,
-  port: RedisAdapter,
+  adapter: RedisAdapter,
   { connect = true }: OpenOptions = {},
 ): Promise<OpenClient> {
-  if (connect) await new Probe(port).prove("first").catch(() => {});
+  if (connect) await new Probe(adapter).prove("first").catch(() => {});
   return it;
 }
 
-async function orClosed(
+async function closeOnFailure(
   connected: Promise<unknown>,
   it: OpenClient,
 ): Promise<void> {

@@ -27,7 +27,7 @@ export interface ConnectOptions {
   /** 10 unless given: for each command, and for each of its connections. */
   maxRetryCount?: number;
   /** Milliseconds before the nth try. */
-  backoff?: (nth: number) => number;
+  backoff?: (attempt: number) => number;
 }
 
 type Value = string | number | Uint8Array;
@@ -62,13 +62,15 @@ class Connection {
   }
 
   async #connect(): Promise<void> {
-    for (let nth = 1;; nth++) {
+    for (let attempt = 1;; attempt++) {
       try {
         await this.#open();
         break;
       } catch (error) {
-        if (nth >= this.#tries || error instanceof ErrorReplyError) throw error;
-        await this.#rest(nth);
+        if (attempt >= this.#tries || error instanceof ErrorReplyError) {
+          throw error;
+        }
+        await this.#backOff(attempt);
       }
     }
     this.#events.dispatchEvent(new Event("ready"));
@@ -96,20 +98,20 @@ class Connection {
     this.isConnected = true;
     this.#events.dispatchEvent(new Event("connect"));
     try {
-      if (password !== undefined) await this.#ask(["AUTH", password]);
-      if (db !== undefined) await this.#ask(["SELECT", db]);
+      if (password !== undefined) await this.#send(["AUTH", password]);
+      if (db !== undefined) await this.#send(["SELECT", db]);
     } catch (error) {
       this.close();
       throw error;
     }
   }
 
-  #rest(nth: number): Promise<void> {
-    const ms = this.#options.backoff?.(nth) ?? 500;
+  #backOff(attempt: number): Promise<void> {
+    const ms = this.#options.backoff?.(attempt) ?? 500;
     return new Promise((done) => setTimeout(done, ms));
   }
 
-  async #ask(words: readonly Value[]): Promise<unknown> {
+  async #send(words: readonly Value[]): Promise<unknown> {
     const socket = this.#socket!;
     const reply = await new Promise<Reply>((resolve, reject) => {
       if (socket.destroyed) return reject(new Error("Bad resource ID"));
@@ -126,27 +128,29 @@ class Connection {
   }
 
   sendCommand(command: string, args: Value[] = []): Promise<unknown> {
-    const reply = this.#last.then(() => this.#insist([command, ...args]));
+    const reply = this.#last.then(() =>
+      this.#sendWithRetries([command, ...args])
+    );
     this.#last = reply.catch(() => {});
     return reply;
   }
 
-  async #insist(words: readonly Value[]): Promise<unknown> {
+  async #sendWithRetries(words: readonly Value[]): Promise<unknown> {
     if (this.#socket === undefined) {
       throw new TypeError("Cannot read properties of undefined");
     }
     try {
-      return await this.#ask(words);
+      return await this.#send(words);
     } catch (error) {
-      const isOver = this.isClosed && !this.isConnected;
-      if (error instanceof ErrorReplyError || isOver) throw error;
-      for (let nth = 1; nth <= this.#tries; nth++) {
+      const wasClosed = this.isClosed && !this.isConnected;
+      if (error instanceof ErrorReplyError || wasClosed) throw error;
+      for (let attempt = 1; attempt <= this.#tries; attempt++) {
         this.close();
         try {
           await this.connect();
-          return await this.#ask(words);
+          return await this.#send(words);
         } catch {
-          await this.#rest(nth);
+          await this.#backOff(attempt);
         }
       }
       throw error;
@@ -287,7 +291,7 @@ export function createPoolClient(
   const all = new Set<Connection>();
   const idle: Connection[] = [];
   const waiting: ((connection: Connection) => void)[] = [];
-  const take = async (): Promise<Connection> => {
+  const checkOut = async (): Promise<Connection> => {
     const free = idle.shift();
     if (free !== undefined) return free;
     if (all.size >= (options.maxConnections ?? 8)) {
@@ -309,7 +313,7 @@ export function createPoolClient(
         throw new Error("PoolClient.connection is not supported");
       },
       async sendCommand(command, args) {
-        const connection = await take();
+        const connection = await checkOut();
         try {
           return await connection.sendCommand(command, args);
         } finally {
@@ -332,51 +336,53 @@ export async function connectToCluster(
   { nodes }: { nodes: readonly { hostname: string; port: number }[] },
 ): Promise<DenoRedis> {
   const open = new Map<number, DenoRedis>();
-  const at = async (port: number) => {
+  const nodeAt = async (port: number) => {
     const node = open.get(port) ??
       await connect({ hostname: nodes[0].hostname, port });
     open.set(port, node);
     return node;
   };
-  const homes = new Map<number, number>();
-  const readHomes = async () => {
-    const first = await at(nodes[0].port);
+  const portBySlot = new Map<number, number>();
+  const readSlots = async () => {
+    const first = await nodeAt(nodes[0].port);
     const ranges = await first.sendCommand("CLUSTER", ["SLOTS"]) as Range[];
     for (const [from, to, [, port]] of ranges) {
-      for (let slot = from; slot <= to; slot++) homes.set(slot, port);
+      for (let slot = from; slot <= to; slot++) portBySlot.set(slot, port);
     }
   };
-  await readHomes();
+  await readSlots();
   let hasMoved = false;
   return new DenoRedis({
     get connection(): Connection {
       throw new Error("Not implemented: Not implemented yet");
     },
     async sendCommand(command, args = []) {
-      if (hasMoved) await readHomes();
+      if (hasMoved) await readSlots();
       hasMoved = false;
       const slot = slotOf(String(args[0]));
-      let guest: number | undefined;
-      let last: unknown;
+      let redirectPort: number | undefined;
+      let lastError: unknown;
       for (let sent = 0; sent < 16; sent++) {
-        const node = await at(guest ?? homes.get(slot)!);
+        const node = await nodeAt(redirectPort ?? portBySlot.get(slot)!);
         try {
-          if (guest !== undefined) await node.sendCommand("ASKING");
+          if (redirectPort !== undefined) await node.sendCommand("ASKING");
           return await node.sendCommand(command, args);
         } catch (error) {
-          const [word, moved, to] = (error as Error).message.split(" ");
-          if (word !== "-MOVED" && word !== "-ASK") throw error;
-          last = error;
+          const [code, moved, to] = (error as Error).message.split(" ");
+          if (code !== "-MOVED" && code !== "-ASK") throw error;
+          lastError = error;
           const port = Number(to.split(":").at(-1));
-          guest = word === "-ASK" ? port : undefined;
-          if (guest !== undefined) continue;
+          redirectPort = code === "-ASK" ? port : undefined;
+          if (redirectPort !== undefined) continue;
           // It learns where the slot is that was asked for, and asks again by
           // that of the first argument. All others it reads before the next command.
-          homes.set(Number(moved), port);
+          portBySlot.set(Number(moved), port);
           hasMoved = true;
         }
       }
-      throw new Error(`Too many Cluster redirections? (last error: ${last})`);
+      throw new Error(
+        `Too many Cluster redirections? (last error: ${lastError})`,
+      );
     },
     close() {
       for (const node of open.values()) node.close();

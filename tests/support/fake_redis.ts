@@ -17,7 +17,7 @@ export interface FakeRedis extends AsyncDisposable {
 }
 
 /** What clients say before they are ready, and what they want to hear. */
-const MANNERS: Record<string, (words: string[]) => string> = {
+const HANDSHAKE: Record<string, (words: string[]) => string> = {
   HELLO: (words) =>
     `${words[1] === "3" ? "%1" : "*2"}\r\n$5\r\nproto\r\n:${words[1]}\r\n`,
   INFO: () => {
@@ -36,7 +36,7 @@ const MANNERS: Record<string, (words: string[]) => string> = {
  * the last line's end: `-LOADING …`, `+OK`, `$-1`.
  */
 export async function startFakeRedis(
-  answer: (words: string[]) => string,
+  replyTo: (words: string[]) => string,
 ): Promise<FakeRedis> {
   const requests: string[][] = [];
   const sockets = new Set<Socket>();
@@ -54,9 +54,9 @@ export async function startFakeRedis(
       for (let next; (next = parseReply(pending));) {
         pending = pending.subarray(next.end);
         const words = [next.value].flat().map(String);
-        const polite = MANNERS[words[0].toUpperCase()];
-        if (!polite) requests.push(words);
-        socket.write(polite?.(words) ?? `${answer(words)}\r\n`);
+        const handshake = HANDSHAKE[words[0].toUpperCase()];
+        if (!handshake) requests.push(words);
+        socket.write(handshake?.(words) ?? `${replyTo(words)}\r\n`);
       }
     });
   });

@@ -27,53 +27,57 @@ export class FlakyServer {
   constructor(options: MemoryOptions = {}) {
     this.#options = options;
     this.inner = memory(options);
-    const ask = <T>(what: keyof Backend, key: string, fn: () => Promise<T>) => {
-      this.calls.push(what);
-      return this.#ask(key, fn);
+    const send = <T>(
+      method: keyof Backend,
+      key: string,
+      fn: () => Promise<T>,
+    ) => {
+      this.calls.push(method);
+      return this.#send(key, fn);
     };
     const { clock } = this.inner;
     this.on = {
       name: "flaky",
       clock,
       tryAcquire: (claim) =>
-        ask("tryAcquire", claim.key, () => this.inner.tryAcquire(claim)),
+        send("tryAcquire", claim.key, () => this.inner.tryAcquire(claim)),
       tryAcquireFenced: (claim) =>
-        ask(
+        send(
           "tryAcquireFenced",
           claim.key,
           () => this.inner.tryAcquireFenced!(claim),
         ),
       raiseFence: (hold, token) =>
-        ask("raiseFence", hold.key, () => this.inner.raiseFence!(hold, token)),
+        send("raiseFence", hold.key, () => this.inner.raiseFence!(hold, token)),
       extend: (claims) =>
-        ask("extend", claims[0].key, () => this.inner.extend(claims)),
+        send("extend", claims[0].key, () => this.inner.extend(claims)),
       release: (hold) =>
-        ask("release", hold.key, () => this.inner.release(hold)),
+        send("release", hold.key, () => this.inner.release(hold)),
       rename: (hold, owner) =>
-        ask("rename", hold.key, () => this.inner.rename!(hold, owner)),
+        send("rename", hold.key, () => this.inner.rename!(hold, owner)),
       inquire: (hold) =>
-        ask("inquire", hold.key, () => this.inner.inquire(hold)),
-      inspect: (key) => ask("inspect", key, () => this.inner.inspect!(key)),
+        send("inquire", hold.key, () => this.inner.inquire(hold)),
+      inspect: (key) => send("inspect", key, () => this.inner.inspect!(key)),
       forceRelease: (key) =>
-        ask("forceRelease", key, () => this.inner.forceRelease!(key)),
+        send("forceRelease", key, () => this.inner.forceRelease!(key)),
       scan: (pattern) => this.#scan(pattern),
       notices: {
         isOpen: true,
-        listen: (ears) =>
+        listen: (listener) =>
           this.inner.notices!.listen({
             onNotice: (name) => {
-              if (!this.isMute) ears.onNotice(name);
+              if (!this.isMute) listener.onNotice(name);
             },
-            onGap: () => ears.onGap(),
+            onGap: () => listener.onGap(),
           }),
-        tryAcquire: (wish, watcher) =>
-          ask(
+        tryAcquire: (claim, watcher) =>
+          send(
             "tryAcquire",
-            wish.key,
-            () => this.inner.notices!.tryAcquire(wish, watcher),
+            claim.key,
+            () => this.inner.notices!.tryAcquire(claim, watcher),
           ),
         release: (hold) =>
-          ask("release", hold.key, () => this.inner.notices!.release(hold)),
+          send("release", hold.key, () => this.inner.notices!.release(hold)),
         forget: (key, watcher) => this.inner.notices!.forget(key, watcher),
       },
       // Tried again until it succeeds, as a real one's.
@@ -92,7 +96,7 @@ export class FlakyServer {
     if (state !== "well") return;
     const waiting = this.#waiting;
     this.#waiting = [];
-    for (const go of waiting) go();
+    for (const resume of waiting) resume();
   }
 
   /** It comes back empty. */
@@ -105,10 +109,10 @@ export class FlakyServer {
     return (await this.inner.inspect!(key)).owner;
   }
 
-  #ask<T>(key: string, fn: () => Promise<T>): Promise<T> {
+  #send<T>(key: string, fn: () => Promise<T>): Promise<T> {
     const cause = new Error("the connection is closed");
     const failed = () =>
-      Promise.reject(new LockBackendError(key, `No answer: "${key}"`, cause));
+      Promise.reject(new LockBackendError(key, `No reply: "${key}"`, cause));
     switch (this.#state) {
       case "well":
         return fn();
@@ -117,9 +121,9 @@ export class FlakyServer {
       case "lost":
         return fn().then(failed);
       case "late": {
-        const answer = fn();
+        const reply = fn();
         return new Promise((resolve) =>
-          this.#waiting.push(() => resolve(answer))
+          this.#waiting.push(() => resolve(reply))
         );
       }
       case "frozen":
@@ -130,7 +134,7 @@ export class FlakyServer {
   }
 
   async *#scan(pattern: string): AsyncGenerator<string> {
-    const keys = await this.#ask(pattern, async () => {
+    const keys = await this.#send(pattern, async () => {
       const found: string[] = [];
       for await (const key of this.inner.scan!(pattern)) found.push(key);
       return found;

@@ -26,9 +26,9 @@ export function toNode(page: Page): RequestListener {
     } catch {
       return void res.writeHead(400).end(); // a bad path, host or method
     }
-    const answer = await page(request);
-    res.writeHead(answer.status, Object.fromEntries(answer.headers));
-    res.end(await answer.text());
+    const response = await page(request);
+    res.writeHead(response.status, Object.fromEntries(response.headers));
+    res.end(await response.text());
   };
 }
 

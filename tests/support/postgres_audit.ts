@@ -102,13 +102,13 @@ class KeyAudit {
   check(changes: readonly Change[]): string[] {
     // A lock on the row has them follow each other.
     for (const all of grouped(changes, "x").values()) {
-      this.#take(all);
+      this.#checkTransaction(all);
     }
     return this.#faults;
   }
 
   /** One transaction. */
-  #take(changes: readonly Change[]): void {
+  #checkTransaction(changes: readonly Change[]): void {
     const { gone, diedAt } = this.#known;
     const waited = new Map(this.#queue);
     const granted = new Set<string>();
@@ -137,11 +137,11 @@ class KeyAudit {
     }
     if (last?.holders) this.#checkHolders(last, last.holders, granted, waited);
     for (const owner of waited.keys()) {
-      const isThere = this.#queue.has(owner) || granted.has(owner) ||
+      const isAccountedFor = this.#queue.has(owner) || granted.has(owner) ||
         gone.has(owner) || owner in (last?.holders ?? {});
       const inbox = /@([0-9a-f]*)/.exec(owner)![1];
       // Of one without an inbox, its last question tells if it lives.
-      if (!isThere && inbox !== "" && !diedAt.has(inbox)) {
+      if (!isAccountedFor && inbox !== "" && !diedAt.has(inbox)) {
         this.#faults.push(`${owner} was dropped, but lives`);
       }
     }
@@ -162,9 +162,9 @@ class KeyAudit {
     for (const owner of granted) {
       const [since, , token] = holders[owner] ?? [];
       // Who takes over the position of another gets its lock, if that was granted.
-      const isHeir = Object.entries(was ?? {})
+      const isSuccessor = Object.entries(was ?? {})
         .some(([other, hold]) => gone.has(other) && hold[0] === since);
-      if (isHeir) continue;
+      if (isSuccessor) continue;
       const ticket = waited.get(owner) ?? Infinity;
       const first = [...this.#queue].find(([, other]) => other < ticket);
       if (first) this.#faults.push(`${owner} has overtaken ${first[0]}`);

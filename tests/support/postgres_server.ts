@@ -75,10 +75,10 @@ const SETTINGS = {
 };
 
 /** How to remove the folder of a server, whose last processes may still write. */
-const ALL_OF_IT = { recursive: true, force: true, maxRetries: 20 };
+const REMOVE_OPTIONS = { recursive: true, force: true, maxRetries: 20 };
 
 /** For what takes seconds on a busy machine: the proxies of other tests go on meanwhile. */
-const runBeside = promisify(execFile);
+const runAsync = promisify(execFile);
 
 const running = new Set<ChildProcess>();
 /** The processes of suspended servers. */
@@ -108,7 +108,7 @@ export async function startPostgres(
   if (standbyOf !== undefined) await copy(programs, standbyOf, data);
   else {
     const template = hasOneDatabase ? smallTemplate : fullTemplate;
-    await runBeside("cp", ["-a", template(programs), data]);
+    await runAsync("cp", ["-a", template(programs), data]);
   }
   let port = 0;
   let child: ChildProcess;
@@ -126,8 +126,8 @@ export async function startPostgres(
       child = spawn(command, args, { stdio: ["ignore", log, log] });
       closeSync(log);
       running.add(child);
-      const begun = child;
-      child.on("exit", () => running.delete(begun));
+      const started = child;
+      child.on("exit", () => running.delete(started));
       if (await isReady(child, data)) {
         port = at;
         return;
@@ -147,7 +147,7 @@ export async function startPostgres(
     url: `postgres://lock@127.0.0.1:${port}/lock`,
     async stop() {
       await end(child);
-      await rm(folder, ALL_OF_IT);
+      await rm(folder, REMOVE_OPTIONS);
       folders.delete(folder);
     },
     kill: () => end(child),
@@ -208,10 +208,10 @@ async function end(
   signal: NodeJS.Signals = "SIGQUIT",
 ): Promise<void> {
   if (!running.has(child)) return;
-  const gone = new Promise((done) => child.once("exit", done));
+  const exited = new Promise((done) => child.once("exit", done));
   child.kill(signal);
   thaw(child);
-  await gone;
+  await exited;
 }
 
 function thaw(child: ChildProcess): void {
@@ -241,7 +241,7 @@ async function copy(
     ...["-D", data, "-d", `postgres://postgres@${host}:${port}`],
     ...["--write-recovery-conf", "--checkpoint=fast", "--no-sync"],
   ]);
-  await runBeside(command, args);
+  await runAsync(command, args);
 }
 
 /** A data folder as `initdb` makes it, with a user and a database `lock`. */
@@ -252,7 +252,7 @@ function fullTemplate(programs: string): string {
       ...["--locale=C", "--no-sync", "--wal-segsize=1"],
     ]);
     run(initdb, ...options);
-    runAlone(programs, data, "postgres", [
+    runSingleUser(programs, data, "postgres", [
       "CREATE ROLE lock LOGIN",
       "CREATE DATABASE lock OWNER lock",
     ]);
@@ -263,7 +263,7 @@ function fullTemplate(programs: string): string {
 function smallTemplate(programs: string): string {
   return cachedFolder(programs, "-small", (data) => {
     run("cp", "-a", fullTemplate(programs), data);
-    runAlone(programs, data, "lock", [
+    runSingleUser(programs, data, "lock", [
       "UPDATE pg_database SET datistemplate = false",
       ...["template0", "template1", "postgres"]
         .map((name) => `DROP DATABASE ${name}`),
@@ -282,23 +282,23 @@ function cachedFolder(
   const folder = join(tmpdir(), `lock-template-${version}${userId()}${suffix}`);
   if (existsSync(folder)) return folder;
   // Several processes may create it concurrently. The first one to finish wins.
-  const mine = mkdtempSync(join(tmpdir(), "lock-template-"));
+  const temporary = mkdtempSync(join(tmpdir(), "lock-template-"));
   const user = serverUser();
-  if (user) chownSync(mine, user.uid, user.gid);
-  const data = join(mine, "data");
+  if (user) chownSync(temporary, user.uid, user.gid);
+  const data = join(temporary, "data");
   try {
     create(data);
     renameSync(data, folder);
   } catch (error) {
     if (!existsSync(folder)) throw error;
   } finally {
-    remove(mine);
+    remove(temporary);
   }
   return folder;
 }
 
 /** Runs statements on a data folder that no server is using. */
-function runAlone(
+function runSingleUser(
   programs: string,
   data: string,
   database: string,
@@ -342,6 +342,6 @@ function run(command: string, ...args: string[]): string {
 }
 
 function remove(folder: string): void {
-  rmSync(folder, ALL_OF_IT);
+  rmSync(folder, REMOVE_OPTIONS);
   folders.delete(folder);
 }

@@ -75,7 +75,7 @@ export function spawnScript(
 ): Script {
   const path = fileURLToPath(file);
   const compiled = COMPILED[relative(ROOT, path)];
-  const how = {
+  const runtimeArgs = {
     deno: ["run", "-A", "--no-check", "--quiet", path],
     bun: ["run", path],
     node: compiled === undefined
@@ -84,7 +84,7 @@ export function spawnScript(
   }[runtime];
   const child = spawn(
     process.execPath,
-    [...how, ...args.map(String)],
+    [...runtimeArgs, ...args.map(String)],
     // The folder is where all three find their settings.
     { cwd: ROOT, env: { ...process.env, NO_COLOR: "1", ...env } },
   );
@@ -97,28 +97,28 @@ export function spawnScript(
   let stderr = "";
   child.stderr.on("data", (chunk) => stderr += chunk);
 
-  const said: Message[] = [];
+  const messages: Message[] = [];
   const listeners = new Set<() => void>();
-  let over: Exit | undefined;
-  const tell = () => {
+  let exit: Exit | undefined;
+  const notify = () => {
     for (const listener of [...listeners]) listener();
   };
   createInterface({ input: stdout }).on("line", (line) => {
     try {
-      said.push(JSON.parse(line));
+      messages.push(JSON.parse(line));
     } catch {
       // Not for us: somebody's console.log.
       stderr += `${line}\n`;
     }
-    tell();
+    notify();
   });
 
   const exited = new Promise<Exit>((resolve) => {
     const ended = (code: number | null, signal: string | null) => {
       running.delete(pid);
-      over = { code, signal };
-      resolve(over);
-      tell();
+      exit = { code, signal };
+      resolve(exit);
+      notify();
     };
     child.on("error", (error) => {
       stderr += String(error);
@@ -139,20 +139,20 @@ export function spawnScript(
       return new Promise((resolve, reject) => {
         const done = () => {
           clearTimeout(limit);
-          listeners.delete(look);
+          listeners.delete(check);
         };
-        const look = () => {
-          const index = said.findIndex((message) =>
+        const check = () => {
+          const index = messages.findIndex((message) =>
             type === undefined || message.type === type
           );
           if (index >= 0) {
             done();
-            resolve(said.splice(index, 1)[0]);
-          } else if (over) {
+            resolve(messages.splice(index, 1)[0]);
+          } else if (exit) {
             done();
-            const how = over.signal ?? over.code;
+            const status = exit.signal ?? exit.code;
             reject(
-              new Error(`Ended (${how}) before ${waitedFor}:\n${stderr}`),
+              new Error(`Ended (${status}) before ${waitedFor}:\n${stderr}`),
             );
           }
         };
@@ -162,8 +162,8 @@ export function spawnScript(
             new Error(`No ${waitedFor} in ${timeoutMs} ms:\n${stderr}`),
           );
         }, timeoutMs);
-        listeners.add(look);
-        look();
+        listeners.add(check);
+        check();
       });
     },
     send(message) {

@@ -212,11 +212,11 @@ export async function startProxy(
     loseNext: () => new Promise((happened) => lost = happened),
     delayReplies: (ms) => void (delayMs = ms),
     keepBack(text) {
-      let letGo = () => {};
-      keptBack = { text, until: new Promise((done) => letGo = done) };
+      let resume = () => {};
+      keptBack = { text, until: new Promise((done) => resume = done) };
       return () => {
         keptBack = undefined;
-        letGo();
+        resume();
       };
     },
     moveTo: (other) => void (port = other),

@@ -37,10 +37,10 @@ export async function startCluster(): Promise<RedisCluster> {
   /** Where slots are that were moved. */
   const moved = new Map<number, number>();
   /** Done once no slot is being given to another. */
-  let giving: Promise<void> = Promise.resolve();
+  let reassigning: Promise<void> = Promise.resolve();
   const slotOf = async (key: string) =>
     Number(await masters[0].command("CLUSTER", "KEYSLOT", key));
-  const homeOf = (slot: number) =>
+  const masterOf = (slot: number) =>
     moved.get(slot) ?? Math.floor(slot * 3 / SLOTS);
   const cluster: RedisCluster = {
     masters,
@@ -53,18 +53,18 @@ export async function startCluster(): Promise<RedisCluster> {
       return replies;
     },
     async commandFor(key, ...args) {
-      let home = masters[homeOf(await slotOf(key))];
+      let master = masters[masterOf(await slotOf(key))];
       let reply: unknown;
       // Busy masters may name each other until they have heard whose slot it is.
       await until("a master has the slot", async () => {
         try {
-          reply = await home.command(...args);
+          reply = await master.command(...args);
           return true;
         } catch (error) {
           const [, port] = /^Error: MOVED .*:(\d+)$/.exec(String(error)) ?? [];
           const other = masters.find((it) => String(it.port) === port);
           if (other === undefined) throw error;
-          home = other;
+          master = other;
           return false;
         }
       });
@@ -72,13 +72,13 @@ export async function startCluster(): Promise<RedisCluster> {
     },
     async move(key) {
       const slot = await slotOf(key);
-      const there = (homeOf(slot) + 1) % masters.length;
-      const [from, to] = [masters[homeOf(slot)], masters[there]];
+      const toIndex = (masterOf(slot) + 1) % masters.length;
+      const [from, to] = [masters[masterOf(slot)], masters[toIndex]];
       const [fromId, toId] = await Promise.all(
         [from, to].map((it) => it.command("CLUSTER", "MYID").then(String)),
       );
-      const set = (on: RedisServer, how: string, id: string) =>
-        on.command("CLUSTER", "SETSLOT", slot, how, id);
+      const set = (on: RedisServer, state: string, id: string) =>
+        on.command("CLUSTER", "SETSLOT", slot, state, id);
       await set(to, "IMPORTING", fromId);
       // It may not have heard yet that a slot that was moved is its own again.
       await until(
@@ -88,8 +88,8 @@ export async function startCluster(): Promise<RedisCluster> {
       const migrate = async (...keys: string[]) => {
         if (keys.length === 0) return;
         const [host, port] = [to.host, to.port];
-        const how = ["MIGRATE", host, port, "", 0, 30_000, "KEYS", ...keys];
-        await from.command(...how);
+        const command = ["MIGRATE", host, port, "", 0, 30_000, "KEYS", ...keys];
+        await from.command(...command);
       };
       return {
         from,
@@ -105,16 +105,16 @@ export async function startCluster(): Promise<RedisCluster> {
           }
           // One after the other: each counts up what decides who has a slot, and
           // of two who count at the same time one may lose what it was given.
-          const before = giving;
-          giving = (async () => {
+          const before = reassigning;
+          reassigning = (async () => {
             await before;
             await set(to, "NODE", toId);
             await set(from, "NODE", toId);
             const [other] = masters.filter((it) => it !== from && it !== to);
             await set(other, "NODE", toId);
-            moved.set(slot, there);
+            moved.set(slot, toIndex);
           })();
-          await giving;
+          await reassigning;
         },
       };
     },

@@ -108,7 +108,7 @@ export async function startRedis(
         ...args,
       ]);
       try {
-        await answered(child, admin);
+        await untilReady(child, admin);
         port = at;
         busPort = busAt;
         return;
@@ -199,7 +199,7 @@ function launch(program: string, args: string[]): ChildProcess {
 }
 
 /** Waits until it is this very child that answers at its port. */
-async function answered(
+async function untilReady(
   child: ChildProcess,
   server: AdminConnection,
 ): Promise<void> {
@@ -229,9 +229,9 @@ async function answered(
  */
 async function end(child: ChildProcess): Promise<void> {
   if (!running.has(child)) return;
-  const gone = new Promise((resolve) => child.once("exit", resolve));
+  const exited = new Promise((resolve) => child.once("exit", resolve));
   signal(child, "SIGKILL");
-  await gone;
+  await exited;
 }
 
 function signal(child: ChildProcess, name: NodeJS.Signals): void {

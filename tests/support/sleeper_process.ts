@@ -7,12 +7,12 @@ const SLEEPER = new URL("./programs/sleeper.ts", import.meta.url);
 
 /** Starts a process that holds a lock for each of `looks`, and looks at it so. */
 export function spawnSleeper(
-  what: "watch" | "block" | "keep",
+  mode: "watch" | "block" | "keep",
   kind: ClientKind,
   { url }: RedisServer,
   key: string,
   ttl: number,
-  ...looks: string[]
+  ...checks: string[]
 ): Script {
-  return spawnScript(SLEEPER, [what, kind.name, url, key, ttl, `${looks}`]);
+  return spawnScript(SLEEPER, [mode, kind.name, url, key, ttl, `${checks}`]);
 }

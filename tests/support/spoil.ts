@@ -9,11 +9,11 @@ const TIMES = 200;
 const SEED = Math.floor(Math.random() * 2 ** 31);
 
 /** A test that looks at many random messages. A failure names the seed of its own. */
-export function often(name: string, look: (random: Random) => unknown): void {
+export function often(name: string, check: (random: Random) => unknown): void {
   test(name, async () => {
     for (let seed = SEED; seed < SEED + TIMES; seed++) {
       try {
-        await look(seededRandom(seed));
+        await check(seededRandom(seed));
       } catch (cause) {
         throw new Error(`With seededRandom(${seed}): ${cause}`, { cause });
       }

@@ -4,10 +4,10 @@ import { setImmediate } from "node:timers";
 
 // On globalThis, because Bun can load this module again for each file of one process.
 const SLOT = Symbol.for("dreamer.tests.uncaught");
-const world = globalThis as unknown as { [SLOT]?: unknown[] };
+const globals = globalThis as unknown as { [SLOT]?: unknown[] };
 
 /** The errors that no test has reported yet. */
-export const uncaught: unknown[] = world[SLOT] ??= listen();
+export const uncaught: unknown[] = globals[SLOT] ??= listen();
 
 /** A runtime reports a rejection only once the microtasks have run out. */
 export async function rejectionsReported(): Promise<void> {

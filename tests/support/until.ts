@@ -2,15 +2,19 @@
 
 /** Resolves once `look` sees it; rejects where it doesn't for `limitMs`. */
 export async function until(
-  what: string,
-  look: () => unknown,
+  condition: string,
+  isDone: () => unknown,
   limitMs = 40_000,
 ): Promise<void> {
   const deadline = performance.now() + limitMs;
   // Less often by and by: many look at the same time, and tests have two cores.
-  for (let pauseMs = 2; !await look(); pauseMs = Math.min(pauseMs * 1.3, 20)) {
+  for (
+    let pauseMs = 2;
+    !await isDone();
+    pauseMs = Math.min(pauseMs * 1.3, 20)
+  ) {
     if (performance.now() > deadline) {
-      throw new Error(`Not in ${limitMs} ms: ${what}`);
+      throw new Error(`Not in ${limitMs} ms: ${condition}`);
     }
     await new Promise((done) => setTimeout(done, pauseMs));
   }

@@ -24,7 +24,7 @@ export interface UpstashServer extends AsyncDisposable {
 type Words = (string | number)[];
 
 /** What is answered: a result, or the words of an error. */
-type Answer = { result: unknown } | { error: string };
+type Outcome = { result: unknown } | { error: string };
 
 const TOKEN = "a-token";
 
@@ -34,22 +34,22 @@ export async function startUpstash(url: string): Promise<UpstashServer> {
   const redis = new AdminConnection(Number(port), password || undefined);
 
   /** Rejects only where there is no answer. */
-  const ask = (words: Words): Promise<Reply> =>
+  const send = (words: Words): Promise<Reply> =>
     redis.send(...words).catch((error) => {
       if (/^[A-Z]{2,} /.test(error.message)) return error;
       throw error;
     }) as Promise<Reply>;
 
-  async function answerTo(path: string, body: unknown): Promise<unknown> {
+  async function handle(path: string, body: unknown): Promise<unknown> {
     switch (path) {
       case "/":
-        return toAnswer(await ask(body as Words));
+        return toOutcome(await send(body as Words));
       case "/pipeline":
-        return (await Promise.all((body as Words[]).map(ask))).map(toAnswer);
+        return (await Promise.all((body as Words[]).map(send))).map(toOutcome);
       case "/multi-exec": {
         const all = [["MULTI"], ...body as Words[], ["EXEC"]];
-        const reply = (await Promise.all(all.map(ask))).at(-1)!;
-        return Array.isArray(reply) ? reply.map(toAnswer) : toAnswer(reply);
+        const reply = (await Promise.all(all.map(send))).at(-1)!;
+        return Array.isArray(reply) ? reply.map(toOutcome) : toOutcome(reply);
       }
       default:
         return { error: `ERR no such path: ${path}` };
@@ -60,14 +60,14 @@ export async function startUpstash(url: string): Promise<UpstashServer> {
     try {
       const body = JSON.parse(await textOf(request));
       const { authorization, "upstash-encoding": encoding } = request.headers;
-      const answer = authorization === `Bearer ${TOKEN}`
-        ? await answerTo(request.url!, body)
+      const outcome = authorization === `Bearer ${TOKEN}`
+        ? await handle(request.url!, body)
         : { error: "WRONGPASS invalid or missing auth token" };
-      const isBad = Object.hasOwn(answer as object, "error");
-      response.statusCode = isBad ? 400 : 200;
+      const isError = Object.hasOwn(outcome as object, "error");
+      response.statusCode = isError ? 400 : 200;
       response.setHeader("Content-Type", "application/json");
       response.end(
-        JSON.stringify(encoding === "base64" ? inBase64(answer) : answer),
+        JSON.stringify(encoding === "base64" ? inBase64(outcome) : outcome),
       );
     } catch {
       // No answer from there is none from here.
@@ -95,15 +95,15 @@ async function textOf(request: IncomingMessage): Promise<string> {
   return Buffer.concat(chunks).toString();
 }
 
-function toAnswer(reply: Reply): Answer {
+function toOutcome(reply: Reply): Outcome {
   return reply instanceof Error ? { error: reply.message } : { result: reply };
 }
 
 /** All text but errors and the plain "OK". */
-function inBase64(answer: unknown): unknown {
-  if (Array.isArray(answer)) return answer.map(inBase64);
-  const { result } = answer as { result?: unknown };
-  if (result === undefined) return answer;
+function inBase64(outcome: unknown): unknown {
+  if (Array.isArray(outcome)) return outcome.map(inBase64);
+  const { result } = outcome as { result?: unknown };
+  if (result === undefined) return outcome;
   const encoded = (value: unknown): unknown =>
     typeof value === "string"
       ? Buffer.from(value).toString("base64")

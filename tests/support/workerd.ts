@@ -42,18 +42,18 @@ export async function startWorker(
     "workerd",
   );
   const child = spawn(program, ["serve", settings], { stdio: "ignore" });
-  const ended = new Promise((done) => child.on("exit", done));
+  const exited = new Promise((done) => child.on("exit", done));
   const url = `http://127.0.0.1:${port}/`;
   await until("the Worker answers", async () => {
-    const answer = await fetch(url).catch(() => undefined);
-    await answer?.body?.cancel();
-    return answer !== undefined;
+    const response = await fetch(url).catch(() => undefined);
+    await response?.body?.cancel();
+    return response !== undefined;
   });
   return {
     url,
     async [Symbol.asyncDispose]() {
       child.kill();
-      await ended;
+      await exited;
       rmSync(folder, { recursive: true });
     },
   };

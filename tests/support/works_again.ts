@@ -23,7 +23,7 @@ const TIMES = 5;
 export async function worksAgain(
   on: LockTarget,
   key: string,
-  failed: (error: unknown) => void = () => {},
+  onError: (error: unknown) => void = () => {},
 ): Promise<void> {
   let inARow = 0;
   // Of a pool one connection may work and the next not. What could not be
@@ -38,7 +38,7 @@ export async function worksAgain(
       inARow = isDone ? inARow + 1 : 0;
     } catch (error) {
       inARow = 0;
-      failed(error);
+      onError(error);
     }
     return inARow >= TIMES;
   });

@@ -9,7 +9,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { parseArgs } from "node:util";
 
-import * as bring from "../install.mjs";
+import * as install from "../install.mjs";
 import { filesIn, isIn } from "./files.mjs";
 import { runBatches, runCommand, runTests } from "./runtimes.mjs";
 import { CHECKS, FOLDERS, RUNTIMES } from "./tiers.mjs";
@@ -32,9 +32,9 @@ const CONCURRENT_JOBS = { quick: 4, slow: 3, full: 1 }[flags.tier];
 
 /** What only some folders need. */
 const EXTRAS = {
-  browser: bring.installBrowser,
-  workerd: bring.installWorkerd,
-  pgbouncer: bring.installPgBouncer,
+  browser: install.installBrowser,
+  workerd: install.installWorkerd,
+  pgbouncer: install.installPgBouncer,
   cliBinary: buildCliBinary,
   templates: () => prepare("bun", "tools/test/templates.ts"),
 };
@@ -45,11 +45,11 @@ checkArguments();
 const jobs = [...checkJobs("quick"), ...testJobs(), ...checkJobs("slow")];
 
 await Promise.all([
-  bring.installPackages(),
-  bring.installBun(),
-  bring.installDenoPackages(),
-  bring.installRedis(),
-  bring.installPostgres(),
+  install.installPackages(),
+  install.installBun(),
+  install.installDenoPackages(),
+  install.installRedis(),
+  install.installPostgres(),
 ]);
 for (const name of new Set(jobs.flatMap(({ needs = [] }) => needs))) {
   await EXTRAS[name]();
@@ -142,7 +142,7 @@ async function runJob({ name, run }) {
 
 /** Builds lock-cli once for all its tests, because the binary starts faster than the sources. */
 async function buildCliBinary() {
-  const binary = join(await bring.installPackages(), ".cache", "lock-cli");
+  const binary = join(await install.installPackages(), ".cache", "lock-cli");
   await prepare("node", "tools/build_cli.mjs", "--binary", binary);
   process.env.CLI_BINARY = binary;
 }

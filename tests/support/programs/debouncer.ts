@@ -9,7 +9,9 @@ const { open } = clients.find(({ name }) => name === "ioredis")!;
 const { client, close } = await open(url);
 const ran: number[] = [];
 const it = new Debounce({
-  ...{ id, redis: client, wait: Number(wait) },
+  id,
+  redis: client,
+  wait: Number(wait),
   callback: (i: number) => void ran.push(i),
 });
 say({ type: "ready" });

@@ -9,7 +9,7 @@ import { LockBackendError } from "../../../src/core/common/errors.ts";
 import { args, say } from "../child.ts";
 import { seededRandom } from "../random.ts";
 
-const [seed, holds, how] = [Number(args[0]), Number(args[1]), args[2]];
+const [seed, holds, mode] = [Number(args[0]), Number(args[1]), args[2]];
 const SERVERS = 5;
 const TTL_MS = 20;
 /** By how much a wall clock may be off, either way: the model's limit. */
@@ -18,7 +18,7 @@ const SKEW_MS = 500;
  * How long a server stays away that comes back empty: until its clock, however
  * slow, is past all that was drawn, however fast, before it went.
  */
-const AWAY_MS = how === "at once" ? 0 : 2 * SKEW_MS;
+const DOWNTIME_MS = mode === "at once" ? 0 : 2 * SKEW_MS;
 
 const random = seededRandom(seed);
 const upTo = (max: number) => random() * max;
@@ -32,7 +32,7 @@ class Server {
   /** When it is back. */
   backAt = 0;
   /** Whether it hears what it is asked, and is heard, in this attempt. */
-  isReached = true;
+  isReachable = true;
 
   constructor() {
     this.inner = this.#empty();
@@ -41,7 +41,7 @@ class Server {
   /** It lost all that it had. */
   wipe(): void {
     this.inner = this.#empty();
-    this.backAt = time + AWAY_MS;
+    this.backAt = time + DOWNTIME_MS;
   }
 
   #empty(): Backend {
@@ -54,8 +54,8 @@ class Server {
   }
 
   /** Asks it, unless it can't be reached; it may answer before others or after. */
-  async ask<T>(key: string, fn: () => Promise<T>): Promise<T> {
-    if (!this.isReached || time < this.backAt) {
+  async send<T>(key: string, fn: () => Promise<T>): Promise<T> {
+    if (!this.isReachable || time < this.backAt) {
       throw new LockBackendError(key, "away");
     }
     for (let steps = upTo(4); steps > 1; steps--) await undefined;
@@ -70,19 +70,19 @@ class Server {
       setTimer: () => () => {},
     },
     tryAcquire: (claim) =>
-      this.ask(claim.key, () => this.inner.tryAcquire(claim)),
+      this.send(claim.key, () => this.inner.tryAcquire(claim)),
     tryAcquireFenced: (claim) =>
-      this.ask(claim.key, () => this.inner.tryAcquireFenced!(claim)),
+      this.send(claim.key, () => this.inner.tryAcquireFenced!(claim)),
     raiseFence: (hold, token) => {
-      if (how === "forgetful") return Promise.resolve("done");
+      if (mode === "forgetful") return Promise.resolve("done");
       // Some go between the two.
-      if (random() < 0.03) this.isReached = false;
-      return this.ask(hold.key, () => this.inner.raiseFence!(hold, token));
+      if (random() < 0.03) this.isReachable = false;
+      return this.send(hold.key, () => this.inner.raiseFence!(hold, token));
     },
     extend: (claims) => this.inner.extend(claims),
-    release: (hold) => this.ask(hold.key, () => this.inner.release(hold)),
+    release: (hold) => this.send(hold.key, () => this.inner.release(hold)),
     discard: (claim) => {
-      if (this.isReached && time >= this.backAt) this.inner.discard(claim);
+      if (this.isReachable && time >= this.backAt) this.inner.discard(claim);
     },
     inquire: (hold) => this.inner.inquire(hold),
   };
@@ -100,24 +100,24 @@ while (held < holds) {
   for (const server of servers) {
     // Set at random within the limits: forward, and back.
     if (random() < 0.2) server.skewMs = upTo(2 * SKEW_MS) - SKEW_MS;
-    server.isReached = random() < 0.8;
+    server.isReachable = random() < 0.8;
   }
   if (random() < 0.01) {
     // A majority of them is there: more would be a model of nothing.
-    const away = servers.filter(({ backAt }) => backAt > time).length;
-    if (away < 2) {
+    const down = servers.filter(({ backAt }) => backAt > time).length;
+    if (down < 2) {
       servers[Math.floor(upTo(SERVERS))].wipe();
       wiped++;
     }
   }
   const claim = { key: "k", owner: `${held} ${failed}`, ttlMs: TTL_MS };
-  const answer = await quorum.tryAcquireFenced!(claim).catch(() => undefined);
+  const reply = await quorum.tryAcquireFenced!(claim).catch(() => undefined);
   // What is left over is over by the time of the next.
   for (let steps = 0; steps < 12; steps++) await undefined;
-  if (answer?.granted) {
+  if (reply?.granted) {
     held++;
-    if (answer.fencingToken! <= last) fallen++;
-    last = answer.fencingToken!;
+    if (reply.fencingToken! <= last) fallen++;
+    last = reply.fencingToken!;
     if (random() < 0.7) await quorum.release(claim).catch(() => {});
     else time += TTL_MS;
   } else {

@@ -13,7 +13,7 @@ const { signal, owner, fencingToken } = lock;
 say({ type: "held", owner, fencingToken });
 
 /** The code of what `assertHeld()` throws. */
-function standing(): string {
+function heldStatus(): string {
   try {
     lock.assertHeld();
     return "held";
@@ -28,7 +28,7 @@ for await (const _ of lines()) {
     isAcquired: lock.isAcquired(),
     remainingMs: lock.remainingMs,
     aborted: signal.aborted,
-    standing: standing(),
+    standing: heldStatus(),
     freed: await lock.release(),
   };
   say({ type: "gave", message, after });

@@ -13,12 +13,12 @@ const redis = new Redis(url);
 await redis.ping();
 say({ type: "ready" });
 
-const told = lines();
-await told.next();
+const messages = lines();
+await messages.next();
 let runs = 0;
 const run = async () => {
   say({ type: "running" });
-  await told.next();
+  await messages.next();
   return { by: process.pid, runs: ++runs };
 };
 const calls = Array.from(

@@ -40,7 +40,7 @@ const random = seededRandom(Number(seed));
 const ledger = new Redis(ledgerUrl);
 const it = await clients[Number(seed) % clients.length].open(url);
 const endsAt = performance.now() + Number(seconds) * 1_000;
-const strange: string[] = [];
+const problems: string[] = [];
 
 async function hold(kind: string, lock: DistributedLock): Promise<void> {
   const now = Date.now();
@@ -55,12 +55,12 @@ async function hold(kind: string, lock: DistributedLock): Promise<void> {
   const [exclusive, shared, counted] = counts;
   const isCrowded = exclusive > 1 || exclusive === 1 && shared + counted > 0 ||
     counted > PERMITS;
-  if (isCrowded && lock.isAcquired()) strange.push(`inside: ${counts}`);
+  if (isCrowded && lock.isAcquired()) problems.push(`inside: ${counts}`);
   await new Promise((done) => setTimeout(done, random() * 8));
   await ledger.zrem(kind, lock.owner);
 }
 
-async function live(): Promise<void> {
+async function runClient(): Promise<void> {
   // Twice at least, however slow the machine is.
   for (let served = 0; served < 2 || performance.now() < endsAt;) {
     const kind = Object.keys(KINDS)[Math.floor(random() * 3)];
@@ -71,7 +71,9 @@ async function live(): Promise<void> {
     try {
       const lock = await acquireLock(it.client, "shared", {
         ...KINDS[kind],
-        ...{ ttl: 2, waitMs: 30_000, signal: end.signal },
+        ttl: 2,
+        waitMs: 30_000,
+        signal: end.signal,
         fencing: random() < 0.3,
         throwOnFail: true,
       });
@@ -81,7 +83,7 @@ async function live(): Promise<void> {
       if (random() > 0.001) await lock.release();
     } catch (error) {
       if (error === "enough") continue;
-      strange.push(
+      problems.push(
         error instanceof LockNotAcquiredError
           ? `${kind}: not served in 30 s`
           : String(error),
@@ -94,8 +96,8 @@ async function live(): Promise<void> {
 }
 
 say({ type: "ready" });
-await Promise.all(Array.from({ length: Number(count) }, live));
+await Promise.all(Array.from({ length: Number(count) }, runClient));
 ledger.disconnect();
 await it.close();
-say({ type: "done", strange });
+say({ type: "done", strange: problems });
 process.stdin.destroy();

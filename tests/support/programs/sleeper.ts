@@ -15,7 +15,7 @@ import { allClients } from "../clients.ts";
 import { stall } from "../stall.ts";
 import { until } from "../until.ts";
 
-const [what, name, url, key, ttl, list] = args;
+const [mode, name, url, key, ttl, checkList] = args;
 const kind = allClients.find((kind) => kind.name === name)!;
 const opened = await kind.open(url);
 const pause = (ms: number) => new Promise((done) => setTimeout(done, ms));
@@ -27,7 +27,7 @@ const observed = redis(opened.client as IoredisClient, {
 });
 
 /** Every way to ask a lock, and nobody else, whether it is held. */
-function looksAt(lock: DistributedLock): Record<string, () => boolean> {
+function checksOf(lock: DistributedLock): Record<string, () => boolean> {
   // As handed out while it was held.
   const { signal } = lock;
   const throws = (fn: () => void) => {
@@ -49,48 +49,48 @@ function looksAt(lock: DistributedLock): Record<string, () => boolean> {
 }
 
 /** Looks again and again until it is lost, and tells when it last was not. */
-async function watch(lock: DistributedLock, by: string): Promise<void> {
-  const looks = looksAt(lock);
-  const isHeld = looks[by];
-  say({ type: `held, ${by}` });
+async function watch(lock: DistributedLock, check: string): Promise<void> {
+  const checks = checksOf(lock);
+  const isHeld = checks[check];
+  say({ type: `held, ${check}` });
   let lastHeld = 0;
   for (let at = Date.now(); isHeld(); at = Date.now()) {
     lastHeld = at;
     await pause(1);
   }
-  tell(lock, by, looks, lastHeld);
+  reportLoss(lock, check, checks, lastHeld);
 }
 
 /** Does nothing but one thing until the other process says a word. */
-async function block(lock: DistributedLock, by: string): Promise<void> {
-  const looks = looksAt(lock);
+async function block(lock: DistributedLock, check: string): Promise<void> {
+  const checks = checksOf(lock);
   // The first lease is over then, and no renewal is under way.
   await until("it was renewed", () => renewals >= 4);
   say({ type: "blocked", isAcquired: lock.isAcquired() });
   // Said and sent, long before the next renewal is due.
   await pause(20);
-  for (const word = Buffer.alloc(1);;) {
+  for (const byte = Buffer.alloc(1);;) {
     try {
-      if (readSync(0, word) > 0) break;
+      if (readSync(0, byte) > 0) break;
     } catch {
       // EAGAIN: nothing there yet.
       stall(5);
     }
   }
-  looks[by]();
-  tell(lock, by, looks, 0);
+  checks[check]();
+  reportLoss(lock, check, checks, 0);
 }
 
-function tell(
+function reportLoss(
   lock: DistributedLock,
-  by: string,
-  looks: Record<string, () => boolean>,
+  check: string,
+  checks: Record<string, () => boolean>,
   lastHeld: number,
 ): void {
-  const stillHeld = Object.keys(looks).filter((look) => looks[look]());
+  const stillHeld = Object.keys(checks).filter((name) => checks[name]());
   const reason: unknown = lock.signal.reason;
   say({
-    type: `lost, ${by}`,
+    type: `lost, ${check}`,
     lastHeld,
     stillHeld,
     reason: reason instanceof LockLostError ? reason.reason : String(reason),
@@ -98,20 +98,20 @@ function tell(
 }
 
 /** Holds a lock of its own for one way to look at it. */
-async function hold(by: string): Promise<void> {
-  const own = `${key}:${by}`;
-  if (what === "keep") {
+async function hold(check: string): Promise<void> {
+  const own = `${key}:${check}`;
+  if (mode === "keep") {
     const options = { ttl: Number(ttl), autoExtend: true };
-    return await watch(await acquireLock(opened.client, own, options), by);
+    return await watch(await acquireLock(opened.client, own, options), check);
   }
-  const fn = what === "block" ? block : watch;
-  const on = what === "block" ? observed : opened.client;
-  const error = await withLock(on, own, (lock) => fn(lock, by), {
+  const fn = mode === "block" ? block : watch;
+  const on = mode === "block" ? observed : opened.client;
+  const error = await withLock(on, own, (lock) => fn(lock, check), {
     ttl: Number(ttl),
   }).catch((error) => error);
-  say({ type: `ended, ${by}`, name: error?.name, reason: error?.reason });
+  say({ type: `ended, ${check}`, name: error?.name, reason: error?.reason });
 }
 
-await Promise.all(list.split(",").map(hold));
+await Promise.all(checkList.split(",").map(hold));
 // With its client closed the process ends by itself: nothing of ours is left.
 await opened.close();

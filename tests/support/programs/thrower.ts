@@ -8,7 +8,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { args, say } from "../child.ts";
 import { until } from "../until.ts";
 
-const [by, how] = args;
+const [observer, mode] = args;
 const types: string[] = [];
 const uncaught: string[] = [];
 
@@ -17,25 +17,27 @@ function observe({ type }: LockEvent): void {
   throw new Error(`bad: ${type}`);
 }
 
-if (how === "catch") {
+if (mode === "catch") {
   process.on("uncaughtException", (error) => void uncaught.push(error.message));
 }
-if (by === "subscriber") {
+if (observer === "subscriber") {
   for (const name of Object.values(lockChannels)) {
     subscribe(name, (message) => observe(message as LockEvent));
   }
 }
-const here = memory({ onEvent: by === "onEvent" ? observe : diagnostics() });
+const on = memory({
+  onEvent: observer === "onEvent" ? observe : diagnostics(),
+});
 
-const result = await withLock(here, "report", async (lock) => {
+const result = await withLock(on, "report", async (lock) => {
   await lock.extend();
   return "fn's value";
 });
-const lock = await acquireLock(here, "report", { ttl: 0.05 });
-await acquireLock(here, "report", { throwOnFail: false });
+const lock = await acquireLock(on, "report", { ttl: 0.05 });
+await acquireLock(on, "report", { throwOnFail: false });
 await until("the lock is lost", () => lock.signal.aborted);
 if (lock.isAcquired()) throw new Error("not lost");
-if (how === "catch") {
+if (mode === "catch") {
   await until("the last is caught", () => uncaught.length === types.length);
 }
 say({ type: "done", types, uncaught, result });

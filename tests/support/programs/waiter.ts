@@ -14,7 +14,7 @@ import { allClients } from "../clients.ts";
 import { allClusterClients } from "../cluster_clients.ts";
 
 /** What it is told, with a name of the teller's for each lock. */
-type Order =
+type Command =
   | { do: "acquire"; id: string; key: string; options: LockOptions }
   /** All of them at once, each released as soon as it is held. */
   | { do: "pass"; count: number; key: string; options: LockOptions }
@@ -26,11 +26,11 @@ const named = ({ name }: { name: string }) => name === kind;
 const it = await (allClusterClients.find(named)?.open(urls) ??
   allClients.find(named)!.open(urls[0]));
 const locks = new Map<string, DistributedLock>();
-const watching = setInterval(look, 2);
+const watching = setInterval(reportLosses, 2);
 const lastHeld = new Map<string, number>();
 
 /** Looks at all of them: also the first thing after a stall. */
-function look(): void {
+function reportLosses(): void {
   for (const [id, lock] of locks) {
     // Read before: the lock is held at that time or later.
     const at = Date.now();
@@ -42,8 +42,8 @@ function look(): void {
   }
 }
 
-async function acquire(order: Order & { do: "acquire" }): Promise<void> {
-  const { id, key, options } = order;
+async function acquire(command: Command & { do: "acquire" }): Promise<void> {
+  const { id, key, options } = command;
   try {
     const lock = await acquireLock(it.client, key, options);
     if (lock === null) return say({ type: "refused", id });
@@ -55,8 +55,8 @@ async function acquire(order: Order & { do: "acquire" }): Promise<void> {
   }
 }
 
-async function pass(order: Order & { do: "pass" }): Promise<void> {
-  const { count, key, options } = order;
+async function pass(command: Command & { do: "pass" }): Promise<void> {
+  const { count, key, options } = command;
   const locks: { owner: string; fencingToken: number | undefined }[] = [];
   await Promise.all(Array.from({ length: count }, async () => {
     const lock = await acquireLock(it.client, key, {
@@ -70,14 +70,14 @@ async function pass(order: Order & { do: "pass" }): Promise<void> {
 }
 
 say({ type: "ready" });
-for await (const order of lines<Order>()) {
-  if (order.do === "acquire") void acquire(order);
-  else if (order.do === "pass") void pass(order);
-  else if (order.do === "release") {
-    const lock = locks.get(order.id);
-    locks.delete(order.id);
+for await (const command of lines<Command>()) {
+  if (command.do === "acquire") void acquire(command);
+  else if (command.do === "pass") void pass(command);
+  else if (command.do === "release") {
+    const lock = locks.get(command.id);
+    locks.delete(command.id);
     const freed = await lock?.release().catch((error) => String(error));
-    say({ type: "released", id: order.id, freed });
+    say({ type: "released", id: command.id, freed });
   } else {
     clearInterval(watching);
     await it.close();
