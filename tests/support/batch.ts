@@ -20,7 +20,9 @@ const files = new Map<string, TestFile>();
 for (const path of JSON.parse(process.env.TEST_FILES!) as string[]) {
   const file = await collect(() => import(urlOf(path)));
   if (file.tests.length + file.skipped.length === 0) {
-    throw new Error(`${path} has no tests`);
+    throw new Error(
+      `${path} registered no tests. Use test() from tests/support/test.ts`,
+    );
   }
   files.set(path, file);
 }

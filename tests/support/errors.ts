@@ -14,7 +14,7 @@ export const wrong = (value: unknown) => value as never;
 
 /** A callback that must not run. */
 export const neverCalled = () => {
-  throw new Error("fn was called");
+  throw new Error("A callback that must not run was called");
 };
 
 /** Returns the error that `fn` throws or rejects with. */
@@ -26,7 +26,7 @@ export async function caught(fn: () => unknown): Promise<Error> {
     assertInstanceOf(error, Error);
     return error;
   }
-  throw new Error(`No error, but ${result}`);
+  throw new Error(`Expected an error, but the call returned ${result}`);
 }
 
 /**

@@ -45,13 +45,15 @@ export function testInFakeTime(
     const running = fn(clock);
     running.then(finish, finish);
     for (let ms = 0; !isDone; ms++) {
-      if (ms === LIMIT_MS) throw new Error(`Not done after ${ms} fake ms`);
+      if (ms === LIMIT_MS) {
+        throw new Error(`The test did not finish within ${ms} ms of fake time`);
+      }
       await hashes.finished();
       await clock.tickAsync(1);
     }
     await running;
     await clock.tickAsync(LINGER_MS);
-    assertEquals(clock.countTimers(), 0, "timers left behind");
+    assertEquals(clock.countTimers(), 0, "The test left timers behind");
   });
 }
 

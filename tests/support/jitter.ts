@@ -13,7 +13,9 @@ export function withJitter(name: string, fn: () => unknown): void {
     try {
       await fn();
     } catch (cause) {
-      throw new Error(`With SOAK_SEED=${seed}: ${cause}`, { cause });
+      throw new Error(`The test failed with SOAK_SEED=${seed}: ${cause}`, {
+        cause,
+      });
     } finally {
       Math.random = random;
     }

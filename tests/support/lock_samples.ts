@@ -34,7 +34,7 @@ export async function untilFree(
 ): Promise<void> {
   const keys = locks.map(({ key }) => key);
   await until(
-    "all are free",
+    "all the locks are free",
     async () => await server.command("EXISTS", ...keys) === 0,
   );
 }

@@ -23,7 +23,9 @@ export async function startPgBouncer(
   poolSize: number,
 ): Promise<PgBouncer> {
   const program = findPgBouncer();
-  if (program === undefined) throw new Error("pgbouncer is not installed");
+  if (program === undefined) {
+    throw new Error("PgBouncer is missing. Install it, and add it to PATH");
+  }
   const port = await freePort();
   const folder = mkdtempSync(join(tmpdir(), "lock-pgbouncer-"));
   chmodSync(folder, 0o755);
@@ -53,7 +55,9 @@ server_round_robin = 1
   let log = "";
   child.stderr.on("data", (chunk) => log += chunk);
   await until("PgBouncer has started", () => {
-    if (child.exitCode !== null) throw new Error(`PgBouncer failed: ${log}`);
+    if (child.exitCode !== null) {
+      throw new Error(`PgBouncer exited during startup:\n${log}`);
+    }
     return log.includes("process up");
   });
   return {

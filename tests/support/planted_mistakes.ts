@@ -6,29 +6,35 @@ import { SCRIPTS, type Scripts } from "./permits_world.ts";
 
 /** What is replaced, by what, in every script that has it. */
 const MISTAKES: Readonly<Record<string, readonly [string, string]>> = {
-  "one holder too many": ["if inside >= permits", "if inside > permits"],
-  "a holder beside an exclusive one": [
+  "one holder too many is admitted": [
+    "if inside >= permits",
+    "if inside > permits",
+  ],
+  "an exclusive lock gets a second holder": [
     "if not holder or permitsOf(holder) > 0 then",
     "if true then",
   ],
-  "whoever asks overtakes the first of the queue": [
+  "a waiter that polls overtakes the first waiter": [
     `else member = redis.call("ZRANGE", queue, 0, 0)[1] end`,
     `else
       member = asker and redis.call("ZSCORE", queue, asker) and asker or
         redis.call("ZRANGE", queue, 0, 0)[1]
     end`,
   ],
-  "holders whose lease is over stay": [
+  "expired holders are not removed": [
     `redis.call("ZREMRANGEBYSCORE", holders, "-inf", nowMs)`,
     "",
   ],
-  "the first holder is forgotten as the second enters": [
+  "the first holder is forgotten when the second is admitted": [
     `redis.call("ZADD", holders, string.format("%.0f", ends), holder)`,
     "",
   ],
-  "holders of the past come back": [`redis.call("DEL", holders)`, ""],
-  "only one enters at a time": ["inside = inside + 1\n", "inside = full + 1\n"],
-  "the lock ends with the first of its holders": [
+  "former holders come back": [`redis.call("DEL", holders)`, ""],
+  "a command admits only one waiter": [
+    "inside = inside + 1\n",
+    "inside = full + 1\n",
+  ],
+  "the lock expires with the first of its holders": [
     `redis.call("ZRANGE", holders, -1, -1, "WITHSCORES")`,
     `redis.call("ZRANGE", holders, 0, 0, "WITHSCORES")`,
   ],
@@ -36,15 +42,15 @@ const MISTAKES: Readonly<Record<string, readonly [string, string]>> = {
     "elseif holder == SEVERAL and (inside > before or not isExpiry) then",
     "elseif holder == SEVERAL and granted then",
   ],
-  "nobody enters as a waiter withdraws": [
+  "nobody is admitted when a waiter withdraws": [
     `elseif leaving == "" or holder and permitsOf(holder) == 0 then`,
     "else",
   ],
-  "a token is drawn a second time": [
+  "a token is issued twice": [
     "draw(fence, count, holder == owner)",
     "draw(fence, count, true)",
   ],
-  "a process that nobody hears of holds the lock": [
+  "an unsubscribed process gets the lock": [
     "if heard ~= 0 then",
     "if true then",
   ],
@@ -60,7 +66,11 @@ export function planted(): [name: string, scripts: Scripts][] {
     const isPlanted = Object.keys(scripts).some((script) =>
       scripts[script as keyof Scripts] !== SCRIPTS[script as keyof Scripts]
     );
-    if (!isPlanted) throw new Error(`Nothing to replace for: ${name}`);
+    if (!isPlanted) {
+      throw new Error(
+        `Cannot plant the mistake "${name}", because no script contains its text. Update MISTAKES`,
+      );
+    }
     return [name, scripts];
   });
 }

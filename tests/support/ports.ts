@@ -35,7 +35,9 @@ async function reserve(): Promise<void> {
     for (let i = 1; i < BLOCK_SIZE; i++) unused.push(first + i);
     return;
   }
-  throw new Error("All ports for tests are reserved");
+  throw new Error(
+    "All ports for tests are reserved. Stop other test runs, and try again",
+  );
 }
 
 async function isFree(port: number): Promise<boolean> {

@@ -123,14 +123,14 @@ class KeyAudit {
         last = change;
         if (kind === "INSERT") this.#rows++;
         if (kind === "DELETE") this.#rows--;
-        if (this.#rows > 1) this.#faults.push("it has two rows");
+        if (this.#rows > 1) this.#faults.push("the lock has two rows");
         const was = change.was ?? {};
         const holders = change.holders ?? {};
         for (const owner in holders) if (!(owner in was)) granted.add(owner);
         for (const owner in was) {
           const leftMs = was[owner][1] - t;
           if (!(owner in holders) && leftMs > 1 && !gone.has(owner)) {
-            this.#faults.push(`${owner} lost it ${leftMs} ms too early`);
+            this.#faults.push(`${owner} lost the lock ${leftMs} ms too early`);
           }
         }
       }
@@ -142,7 +142,9 @@ class KeyAudit {
       const inbox = /@([0-9a-f]*)/.exec(owner)![1];
       // Of one without an inbox, its last question tells if it lives.
       if (!isAccountedFor && inbox !== "" && !diedAt.has(inbox)) {
-        this.#faults.push(`${owner} was dropped, but lives`);
+        this.#faults.push(
+          `${owner} was dropped from the queue, although its process is alive`,
+        );
       }
     }
   }
@@ -155,9 +157,13 @@ class KeyAudit {
   ): void {
     const { gone } = this.#known;
     const live = Object.keys(holders).filter((owner) => holders[owner][1] > t);
-    if (!mayShare(live)) this.#faults.push(`it has the holders ${live}`);
+    if (!mayShare(live)) {
+      this.#faults.push(`${live} hold the lock together, but may not share it`);
+    }
     if (Object.keys(holders).length === 0 && this.#queue.size > 0) {
-      this.#faults.push(`it is free, but ${[...this.#queue.keys()]} wait`);
+      this.#faults.push(
+        `the lock is free, but has the waiters ${[...this.#queue.keys()]}`,
+      );
     }
     for (const owner of granted) {
       const [since, , token] = holders[owner] ?? [];
@@ -167,11 +173,17 @@ class KeyAudit {
       if (isSuccessor) continue;
       const ticket = waited.get(owner) ?? Infinity;
       const first = [...this.#queue].find(([, other]) => other < ticket);
-      if (first) this.#faults.push(`${owner} has overtaken ${first[0]}`);
+      if (first) {
+        this.#faults.push(
+          `${owner} got the lock ahead of the earlier waiter ${first[0]}`,
+        );
+      }
       if (token == null) continue;
       // Those that are granted together have no order here.
       if (token <= this.#token && granted.size === 1) {
-        this.#faults.push(`the token ${token} follows ${this.#token}`);
+        this.#faults.push(
+          `the token ${token} is not greater than the earlier token ${this.#token}`,
+        );
       }
       this.#token = Math.max(this.#token, token);
     }

@@ -98,7 +98,9 @@ export async function startPostgres(
 ): Promise<PostgresServer> {
   const programs = postgresFolder();
   if (programs === undefined) {
-    throw new Error("Cannot start a server: there is no initdb and postgres");
+    throw new Error(
+      "No PostgreSQL server was found. Add initdb and postgres to PATH",
+    );
   }
   const folder = mkdtempSync(join(tmpdir(), "lock-postgres-"));
   folders.add(folder);
@@ -135,7 +137,9 @@ export async function startPostgres(
       await end(child);
       if (tries === 1) {
         const text = readFileSync(join(folder, "log"), "utf8").slice(-2_000);
-        throw new Error(`No server on port ${at}:\n${text}`);
+        throw new Error(
+          `PostgreSQL did not start on port ${at}. Its log ends with:\n${text}`,
+        );
       }
     }
   }
@@ -310,7 +314,9 @@ function runSingleUser(
   ]);
   const input = `${statements.join("\n")}\n`;
   const { status, stderr } = spawnSync(postgres, args, { input });
-  if (status !== 0) throw new Error(`postgres gave ${status}: ${stderr}`);
+  if (status !== 0) {
+    throw new Error(`postgres exited with code ${status}:\n${stderr}`);
+  }
 }
 
 /** Whom the server runs as if this is root, as it refuses that. */
@@ -338,7 +344,9 @@ function run(command: string, ...args: string[]): string {
     encoding: "utf8",
   });
   if (status === 0) return stdout.trim();
-  throw new Error(`${command} gave ${status}: ${stderr}`, { cause: error });
+  throw new Error(`${command} exited with code ${status}:\n${stderr}`, {
+    cause: error,
+  });
 }
 
 function remove(folder: string): void {

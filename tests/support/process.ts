@@ -135,7 +135,9 @@ export function spawnScript(
       return stderr;
     },
     next(type, timeoutMs = 40_000) {
-      const waitedFor = type === undefined ? "anything" : `"${type}"`;
+      const waitedFor = type === undefined
+        ? "a message"
+        : `the message "${type}"`;
       return new Promise((resolve, reject) => {
         const done = () => {
           clearTimeout(limit);
@@ -150,16 +152,20 @@ export function spawnScript(
             resolve(messages.splice(index, 1)[0]);
           } else if (exit) {
             done();
-            const status = exit.signal ?? exit.code;
+            const status = exit.signal ?? `code ${exit.code}`;
             reject(
-              new Error(`Ended (${status}) before ${waitedFor}:\n${stderr}`),
+              new Error(
+                `The script exited with ${status} before it sent ${waitedFor}:\n${stderr}`,
+              ),
             );
           }
         };
         const limit = setTimeout(() => {
           done();
           reject(
-            new Error(`No ${waitedFor} in ${timeoutMs} ms:\n${stderr}`),
+            new Error(
+              `The script did not send ${waitedFor} within ${timeoutMs} ms:\n${stderr}`,
+            ),
           );
         }, timeoutMs);
         listeners.add(check);

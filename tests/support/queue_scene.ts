@@ -106,7 +106,9 @@ export async function served(
 ): Promise<DistributedLock> {
   let limit: ReturnType<typeof setTimeout> | undefined;
   const late = new Promise<never>((_, reject) => {
-    const error = new Error(`The waiter was not served in ${LIMIT_MS} ms`);
+    const error = new Error(
+      `The waiter did not get the lock within ${LIMIT_MS} ms`,
+    );
     limit = setTimeout(() => reject(error), LIMIT_MS);
   });
   try {
@@ -121,7 +123,7 @@ export async function served(
 /** Waits until the queue has `count` waiters, all of which can be notified. */
 export function untilQueued(server: RedisServer, key: string, count: number) {
   return until(
-    `${count} are queued`,
+    `the queue of ${key} has ${count} waiter(s)`,
     async () =>
       areInLine(await server.command("ZRANGE", `{${key}}:line`, 0, -1), count),
   );
@@ -130,7 +132,7 @@ export function untilQueued(server: RedisServer, key: string, count: number) {
 /** Waits until the lock has neither a holder nor a queue. */
 export function untilGone(server: RedisServer, key: string) {
   return until(
-    `nothing is left of ${key}`,
+    `${key} has neither a holder nor a queue`,
     async () => await server.command("EXISTS", key, `{${key}}:line`) === 0,
     LIMIT_MS,
   );
@@ -143,7 +145,7 @@ export function untilOwnerChanges(
   owner: unknown,
 ) {
   return until(
-    "the owner changes",
+    `the owner of ${key} has changed`,
     async () => await server.command("GET", key) !== owner,
   );
 }

@@ -56,7 +56,7 @@ export async function startCluster(): Promise<RedisCluster> {
       let master = masters[masterOf(await slotOf(key))];
       let reply: unknown;
       // Busy masters may name each other until they have heard whose slot it is.
-      await until("a master has the slot", async () => {
+      await until(`a master serves the slot of ${key}`, async () => {
         try {
           reply = await master.command(...args);
           return true;
@@ -82,7 +82,7 @@ export async function startCluster(): Promise<RedisCluster> {
       await set(to, "IMPORTING", fromId);
       // It may not have heard yet that a slot that was moved is its own again.
       await until(
-        "it can be moved",
+        `slot ${slot} can be migrated`,
         () => set(from, "MIGRATING", toId).then(() => true, () => false),
       );
       const migrate = async (...keys: string[]) => {

@@ -46,7 +46,7 @@ export async function startGroup(downAfterMs = 60_000): Promise<RedisGroup> {
       String(await server.command("INFO", "replication"));
     // The sentinel looks at once, and again only ten seconds later.
     await until(
-      "the replica is one",
+      "the replica is online",
       async () =>
         /state=online/.test(await info(primary)) &&
         /master_link_status:up/.test(await info(replica)),
@@ -80,13 +80,13 @@ export async function startGroup(downAfterMs = 60_000): Promise<RedisGroup> {
         // It waits for what came by the same connection, and what was before.
         await primary.command("SET", "replicated", "", "PX", 1);
         await until(
-          "the replica has it all",
+          "the replica has caught up",
           async () => await primary.command("WAIT", 1, 100) === 1,
         );
       },
       promoted: () =>
         until(
-          "the replica is the primary",
+          "the replica has become the primary",
           // It hangs up on everybody as it becomes one.
           () =>
             info(replica).then((it) => it.includes("role:master"), () => {}),

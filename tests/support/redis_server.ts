@@ -59,7 +59,7 @@ export interface RedisServer extends AsyncDisposable {
 
 /** Why no server can be started here, or undefined when one can. */
 export function redisMissing(): string | undefined {
-  return findServer() ? undefined : "no Redis-compatible server on PATH " +
+  return findServer() ? undefined : "PATH has no Redis-compatible server " +
     "(redis-server, valkey-server or redis-check-rdb)";
 }
 
@@ -79,7 +79,9 @@ export async function startRedis(
   options: RedisOptions = {},
 ): Promise<RedisServer> {
   const program = findServer();
-  if (!program) throw new Error(`Cannot start a server: ${redisMissing()}`);
+  if (!program) {
+    throw new Error(`Cannot start Redis, because ${redisMissing()}`);
+  }
   const { args = [], password, sentinel, hasBusPort } = options;
   const dir = mkdtempSync(join(tmpdir(), "lock-redis-"));
   dirs.add(dir);
@@ -119,7 +121,12 @@ export async function startRedis(
           if (port) await new Promise((done) => setTimeout(done, 50));
           continue;
         }
-        throw new Error(`No server on port ${at}:\n${logOf(dir)}`, { cause });
+        throw new Error(
+          `Redis did not start on port ${at}. Its log ends with:\n${
+            logOf(dir)
+          }`,
+          { cause },
+        );
       }
     }
   }
@@ -205,11 +212,13 @@ async function untilReady(
 ): Promise<void> {
   const deadline = performance.now() + 10_000;
   for (let pause = 5;; pause = Math.min(2 * pause, 100)) {
-    if (!running.has(child)) throw new Error("The server ended by itself");
+    if (!running.has(child)) {
+      throw new Error("The server exited during startup");
+    }
     try {
       const info = await server.send("INFO", "server");
       if (!String(info).includes(`process_id:${child.pid}\r\n`)) {
-        throw new Error("Somebody else answers at this port");
+        throw new Error("Another server is listening on this port");
       }
       // INFO is answered while it still reads its data; PING says LOADING.
       await server.send("PING");
@@ -243,6 +252,6 @@ function logOf(dir: string): string {
   try {
     return readFileSync(join(dir, "server.log"), "utf8").slice(-2_000);
   } catch {
-    return "(it wrote no log)";
+    return "(the server wrote no log)";
   }
 }

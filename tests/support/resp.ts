@@ -28,7 +28,11 @@ export function parseReply(bytes: Buffer, at = 0): Parsed<Reply> | undefined {
     const value = bytes.toString("utf8", next, next + size);
     return { value, end: next + size + 2 };
   }
-  if (kind !== "*") throw new Error(`Not RESP2: ${JSON.stringify(kind)}`);
+  if (kind !== "*") {
+    throw new Error(
+      `Expected a RESP2 reply, but got one of type ${JSON.stringify(kind)}`,
+    );
+  }
   const value: Reply[] = [];
   let end = next;
   for (let i = 0; i < size; i++) {

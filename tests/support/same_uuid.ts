@@ -24,7 +24,7 @@ export async function assertUuidIsReusable(
   const lock = new Lock({ id, redis: on, lease: 60_000 });
   await assertRejects(() => lock.acquire({ uuid }));
   fails = "clean-ups";
-  await until("it is acquired", () => lock.acquire({ uuid }));
+  await until("the lock is acquired", () => lock.acquire({ uuid }));
   fails = "none";
   await on.discarded!();
   assertEquals(await lock.release(), true);

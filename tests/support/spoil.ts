@@ -15,7 +15,10 @@ export function often(name: string, check: (random: Random) => unknown): void {
       try {
         await check(seededRandom(seed));
       } catch (cause) {
-        throw new Error(`With seededRandom(${seed}): ${cause}`, { cause });
+        throw new Error(
+          `The test failed with seededRandom(${seed}): ${cause}`,
+          { cause },
+        );
       }
     }
   });

@@ -42,5 +42,5 @@ function describe(errors: unknown[]): string {
   const texts = errors.map((it) =>
     it instanceof Error && it.stack || String(it)
   );
-  return `Nobody caught: ${texts.join("\n")}`;
+  return `These errors were never caught:\n${texts.join("\n")}`;
 }

@@ -14,7 +14,9 @@ export async function until(
     pauseMs = Math.min(pauseMs * 1.3, 20)
   ) {
     if (performance.now() > deadline) {
-      throw new Error(`Not in ${limitMs} ms: ${condition}`);
+      throw new Error(
+        `Timed out after ${limitMs} ms while waiting until ${condition}`,
+      );
     }
     await new Promise((done) => setTimeout(done, pauseMs));
   }

@@ -44,7 +44,7 @@ export async function startWorker(
   const child = spawn(program, ["serve", settings], { stdio: "ignore" });
   const exited = new Promise((done) => child.on("exit", done));
   const url = `http://127.0.0.1:${port}/`;
-  await until("the Worker answers", async () => {
+  await until("the Worker responds", async () => {
     const response = await fetch(url).catch(() => undefined);
     await response?.body?.cancel();
     return response !== undefined;

@@ -29,17 +29,20 @@ export async function worksAgain(
   // Of a pool one connection may work and the next not. What could not be
   // released yet is so first: the next attempt would meet it.
   let held: DistributedLock | undefined;
-  await until("the client works again, and nobody cleans up", async () => {
-    try {
-      held ??= await acquireLock(on, key, { ttl: 1 });
-      const isReleased = await held.release();
-      held = undefined;
-      const isDone = isReleased && timersLeft() === 0;
-      inARow = isDone ? inARow + 1 : 0;
-    } catch (error) {
-      inARow = 0;
-      onError(error);
-    }
-    return inARow >= TIMES;
-  });
+  await until(
+    "the client works again and has finished its clean-ups",
+    async () => {
+      try {
+        held ??= await acquireLock(on, key, { ttl: 1 });
+        const isReleased = await held.release();
+        held = undefined;
+        const isDone = isReleased && timersLeft() === 0;
+        inARow = isDone ? inARow + 1 : 0;
+      } catch (error) {
+        inARow = 0;
+        onError(error);
+      }
+      return inARow >= TIMES;
+    },
+  );
 }

@@ -65,15 +65,23 @@ process.exitCode = sum.failed > 0 ? 1 : 0;
 /** Refuses a misspelled argument, which would otherwise run nothing and pass. */
 function checkArguments() {
   if (!["quick", "slow", "full"].includes(flags.tier)) {
-    throw new Error("--tier must be quick, slow or full");
+    throw new Error(
+      `--tier must be quick, slow or full, but got "${flags.tier}"`,
+    );
   }
   if (flags.runtime !== undefined && !RUNTIMES.includes(flags.runtime)) {
-    throw new Error(`--runtime must be one of ${RUNTIMES.join(", ")}`);
+    const valid = RUNTIMES.join(", ");
+    throw new Error(
+      `--runtime must be one of ${valid}, but got "${flags.runtime}"`,
+    );
   }
   for (const name of names) {
     const isCheck = CHECKS.some((check) => check.name === name);
     if (isCheck || testFiles.some((file) => isIn(file, name))) continue;
-    throw new Error(`"${name}" is neither a check nor a path with tests`);
+    throw new Error(
+      `"${name}" is neither a check nor a path that contains tests. ` +
+        "Pass a path relative to the project's root, or a check from tools/test/tiers.mjs",
+    );
   }
 }
 
@@ -112,7 +120,9 @@ function folderOf(file) {
   const deepest = Object.keys(FOLDERS).filter((path) => isIn(file, path)).sort()
     .at(-1);
   if (deepest !== undefined) return deepest;
-  throw new Error(`${file} is in no folder of tools/test/tiers.mjs`);
+  throw new Error(
+    `${file} belongs to no tier. Add its folder to FOLDERS in tools/test/tiers.mjs`,
+  );
 }
 
 function runtimesOf({ runtimes, isPinned }) {
@@ -130,9 +140,9 @@ async function runJob({ name, run }) {
   // Leave out the lines of passing tests, but never hide a test that could not run.
   if (failed > 0) {
     console.log(output.replace(/^(✔ |.* \.\.\. ok \().*\n/gm, "").trimEnd());
-  } else {for (const [line] of output.matchAll(/^SKIPPED .*/gm)) {
-      console.log(line);
-    }}
+  } else {
+    for (const [line] of output.matchAll(/^SKIPPED .*/gm)) console.log(line);
+  }
   const seconds = ((performance.now() - startedAt) / 1000).toFixed(1);
   const status = failed > 0 ? "FAIL" : "ok  ";
   console.log(

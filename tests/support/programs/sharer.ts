@@ -55,7 +55,11 @@ async function hold(kind: string, lock: DistributedLock): Promise<void> {
   const [exclusive, shared, counted] = counts;
   const isCrowded = exclusive > 1 || exclusive === 1 && shared + counted > 0 ||
     counted > PERMITS;
-  if (isCrowded && lock.isAcquired()) problems.push(`inside: ${counts}`);
+  if (isCrowded && lock.isAcquired()) {
+    problems.push(
+      `The lock had ${exclusive} exclusive, ${shared} shared and ${counted} counted holders`,
+    );
+  }
   await new Promise((done) => setTimeout(done, random() * 8));
   await ledger.zrem(kind, lock.owner);
 }
@@ -85,7 +89,7 @@ async function runClient(): Promise<void> {
       if (error === "enough") continue;
       problems.push(
         error instanceof LockNotAcquiredError
-          ? `${kind}: not served in 30 s`
+          ? `A caller waited 30 s for the ${kind} lock, and did not get it`
           : String(error),
       );
       return;

@@ -65,7 +65,7 @@ async function watch(lock: DistributedLock, check: string): Promise<void> {
 async function block(lock: DistributedLock, check: string): Promise<void> {
   const checks = checksOf(lock);
   // The first lease is over then, and no renewal is under way.
-  await until("it was renewed", () => renewals >= 4);
+  await until("the lease has been renewed four times", () => renewals >= 4);
   say({ type: "blocked", isAcquired: lock.isAcquired() });
   // Said and sent, long before the next renewal is due.
   await pause(20);

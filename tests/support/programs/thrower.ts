@@ -36,8 +36,15 @@ const result = await withLock(on, "report", async (lock) => {
 const lock = await acquireLock(on, "report", { ttl: 0.05 });
 await acquireLock(on, "report", { throwOnFail: false });
 await until("the lock is lost", () => lock.signal.aborted);
-if (lock.isAcquired()) throw new Error("not lost");
+if (lock.isAcquired()) {
+  throw new Error(
+    "The lock's signal has aborted, but isAcquired() is still true",
+  );
+}
 if (mode === "catch") {
-  await until("the last is caught", () => uncaught.length === types.length);
+  await until(
+    "all the observer's errors have been reported",
+    () => uncaught.length === types.length,
+  );
 }
 say({ type: "done", types, uncaught, result });
