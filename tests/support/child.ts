@@ -1,13 +1,13 @@
-/** The far side of `process.ts`: what a spawned script talks with. */
+/** Lets a script that `process.ts` has started exchange messages with its parent. */
 import { createInterface } from "node:readline";
 import process from "node:process";
 
-/** Sends a message: one line of JSON on stdout. */
+/** Sends a message to the parent, as one line of JSON on stdout. */
 export function say(message: unknown): void {
   process.stdout.write(JSON.stringify(message) + "\n");
 }
 
-/** The messages of the parent, one by one, until it closes stdin. */
+/** Yields the parent's messages until the parent closes stdin. */
 export async function* lines<T = unknown>(): AsyncGenerator<T, void, void> {
   for await (const line of createInterface({ input: process.stdin })) {
     if (line.trim() !== "") yield JSON.parse(line) as T;

@@ -1,7 +1,7 @@
 /**
- * Every supported client, opened over a real server: what the suites run
- * through. The packages are the real ones, each of its versions by its own name,
- * and loaded by who opens one: a second process needs no more than its own.
+ * Opens each supported Redis client against a real server. Each major version of a package is
+ * installed under its own name. A package is loaded when its client is first opened, so that a
+ * child process loads only the one that it needs.
  */
 import type { Redis } from "ioredis";
 import { setMaxListeners } from "node:events";
@@ -32,61 +32,63 @@ import { isFull } from "./test.ts";
 /** How a client is opened. */
 export interface OpenOptions {
   /**
-   * What a command does while the server is away: `queue`, the default of every
-   * client, waits for it to come back; `fail` rejects at once.
+   * What a command does while the server is unreachable. With `queue`, which is every client's
+   * default, it waits for the server. With `fail`, it rejects immediately.
    */
   offline?: "queue" | "fail";
-  /** After how many milliseconds ioredis rejects a command, which it still sends. */
+  /** After how many milliseconds ioredis rejects a command. It may still send that command. */
   commandTimeout?: number;
-  /** Whether ioredis rejects at once what can't be written; it still sends again
-   * what was written, and had no answer. */
+  /**
+   * Whether ioredis immediately rejects a command that it can't write. It still resends a command
+   * that was written but got no reply.
+   */
   isOfflineQueueOff?: boolean;
   /**
-   * Whether to connect, and wait until it has; true unless given. Without, it
-   * is as it came from its constructor.
+   * Whether to connect and wait for the connection. The default is true. If it is false, the client
+   * is returned as its constructor left it.
    */
   connect?: boolean;
   /**
-   * Duplicates as they come. Otherwise each is given an 'error' listener, so
-   * that a cut ends no process; whoever makes one ought to do that himself.
+   * Leaves the client's duplicates unchanged. By default, each gets an 'error' listener so that a
+   * broken connection doesn't end the process, although the code that creates it should add one.
    */
   bareDuplicates?: boolean;
 }
 
 /** An open client. */
 export interface OpenClient extends AsyncDisposable {
-  /** What the library is given. */
+  /** The object to pass to the library. */
   readonly client: LockTarget;
-  /** Ends it at once; harmless the second time. */
+  /** Closes the client immediately. A second call does nothing. */
   close(): Promise<void>;
 }
 
 /** One kind of client. */
 export interface ClientKind {
-  /** What it is called in the names of tests. */
+  /** The client's name in the names of tests. */
   readonly name: string;
-  /** Whether it can be called when a turn comes; else it has to ask. */
+  /** Whether its waiters can be notified. Otherwise they poll. */
   readonly isCalled?: boolean;
   /**
-   * Whether it sends again, by itself, what was left without an answer; and,
-   * where it does, whether anybody can see that.
+   * Set if the client automatically resends a command that got no reply. The value says whether the
+   * library can detect that.
    */
   readonly resends?: "seen" | "unseen";
-  /** Whether nobody can see that it was closed, if that can be done at all. */
+  /** Whether the library can't detect that the client was closed. */
   readonly hidesEnd?: boolean;
   /**
-   * Whether it stays closed once it has tried often enough: then one that fails
-   * at once (`offline`) never works again by itself.
+   * Whether the client stays closed after too many attempts to reconnect. With `offline: "fail"`,
+   * such a client never recovers by itself.
    */
   readonly givesUp?: boolean;
-  /** Opens one; rejects where it can't connect, having closed it again. */
+  /** Opens a client. If it can't connect, this closes the client and rejects. */
   open(url: string, options?: OpenOptions): Promise<OpenClient>;
 }
 
-/** Between two tries to connect: a test has no time for the usual seconds. */
+/** The pause between attempts to connect. The usual seconds would be too slow for a test. */
 const RETRY_MS = 20;
 
-/** All kinds of clients: for the suites that are about clients. */
+/** Every kind of client, for the suites that test the clients themselves. */
 export const allClients: readonly ClientKind[] = [
   {
     name: "ioredis",
@@ -191,8 +193,8 @@ export const allClients: readonly ClientKind[] = [
       const { Redis } = await import("@upstash/redis");
       const { startUpstash } = await import("./upstash_server.ts");
       const server = await startUpstash(url);
-      // Its only way to be closed. Left open, it would go on with clean-ups for a
-      // whole lease: during later tests, at a port that one of them may have by then.
+      // A signal is the only way to close this client. An open client would retry its clean-ups for
+      // a whole lease, on a port that a later test may be using by then.
       const closing = new AbortController();
       setMaxListeners(Infinity, closing.signal);
       const client = new Redis({
@@ -217,7 +219,7 @@ export const allClients: readonly ClientKind[] = [
     name: "glide",
     async open(url, { offline } = {}) {
       const { GlideClient, Logger } = await import("@valkey/valkey-glide");
-      // It writes a line for each error reply.
+      // GLIDE would otherwise log every error reply.
       Logger.setLoggerConfig("off");
       const { hostname, port, password } = new URL(url);
       const client = await GlideClient.createClient({
@@ -248,7 +250,7 @@ export const allClients: readonly ClientKind[] = [
       );
     },
   },
-  // Nowhere else is there such a client.
+  // Only Bun has this client.
   ...process.versions.bun === undefined ? [] : [{
     name: "bun",
     isCalled: true,
@@ -263,7 +265,7 @@ export const allClients: readonly ClientKind[] = [
       return it;
     },
   }],
-  // What this stands in for runs under Deno only.
+  // The client that these imitate runs only under Deno.
   ...process.versions.deno === undefined ? [] : [
     {
       name: "deno-redis",
@@ -290,7 +292,7 @@ export const allClients: readonly ClientKind[] = [
           connection: denoSettings(url, options),
         });
         const it = opened(client, () => client.close());
-        // It connects at the first command.
+        // The pool connects when it gets its first command.
         const { connect = true } = options ?? {};
         if (connect) await closeOnFailure(client.sendCommand("PING"), it);
         return it;
@@ -300,8 +302,8 @@ export const allClients: readonly ClientKind[] = [
 ];
 
 /**
- * Clients for all other suites: both ways to send a command, a second major
- * version, and one that cannot subscribe. Where TEST_FULL is set, all of them.
+ * The clients for all other suites. They cover both ways to send a command, a second major version,
+ * and a client that can't subscribe. The full tier uses every client.
  */
 export const clients: readonly ClientKind[] = isFull
   ? allClients
@@ -316,7 +318,7 @@ export const runtimeClients: readonly ClientKind[] = isFull
   ? allClients
   : allClients.filter(({ name }) => name === CLIENT_OF[runtime]);
 
-/** ioredis clients of both versions, as far as they are alike. */
+/** The members that both versions of ioredis have. */
 type AnyIoredis = IoredisClient & {
   readonly options: { commandTimeout?: number | undefined };
   connect(): Promise<unknown>;
@@ -324,10 +326,10 @@ type AnyIoredis = IoredisClient & {
   on(event: "error", listener: () => void): unknown;
 };
 
-/** node-redis clients and pools of all versions, as far as they are alike. */
+/** The members that the clients and pools of all node-redis versions have. */
 type AnyNodeRedis = NodeRedisClient & {
   connect(): Promise<unknown>;
-  /** The one is the other's old name. */
+  /** Older versions call this method `disconnect`. */
   destroy?(): unknown;
   disconnect?(): unknown;
   on(event: "error", listener: () => void): unknown;
@@ -340,19 +342,19 @@ function ioredisSettings(
     enableOfflineQueue: !isOfflineQueueOff,
     lazyConnect: true,
     retryStrategy: () => RETRY_MS,
-    // A frozen server does not answer a goodbye either.
+    // A frozen server never confirms the disconnect, so don't wait long for that.
     disconnectTimeout: 100,
     ...offline === "fail"
       ? { enableOfflineQueue: false, maxRetriesPerRequest: 0 }
-      // By default it gives up after 20 tries: 73 s, but not if they are quick.
+      // By default, ioredis gives up after 20 retries. They usually take 73 s, but ours are quick.
       : { maxRetriesPerRequest: null },
   };
 }
 
 /**
- * For settings of node-redis: it builds a class of all the server's commands for
- * every client, which takes longer than most of our tests, unless the settings
- * of the last one were the same, as JSON.
+ * Spread this into the settings of node-redis to make them all look the same as JSON. Unless a
+ * client's settings equal those of the previous client, node-redis builds a new class with every
+ * Redis command, which takes longer than most of our tests.
  */
 export const sameAsTheLast = { toJSON: () => "the same" } as const;
 
@@ -379,7 +381,7 @@ function denoSettings(
   };
 }
 
-/** What somebody's wrapper of an ioredis client may have, and no more. */
+/** Wraps an ioredis client in an object with only the four methods of a minimal client. */
 export function fourMethods(
   inner: Pick<Redis, "call" | "get" | "del" | "eval">,
 ): MinimalClient {
@@ -400,7 +402,7 @@ async function openIoredis(
   ignoreErrors(client, bareDuplicates);
   const it = opened(client, () => client.disconnect());
   if (connect) await closeOnFailure(client.connect(), it);
-  // Once connected: on a busy machine that may take longer.
+  // Set the timeout only now, because connecting may take longer than that on a busy machine.
   if (commandTimeout !== undefined) {
     client.options.commandTimeout = commandTimeout;
   }
@@ -413,7 +415,7 @@ async function openNodeRedis(
 ): Promise<OpenClient> {
   ignoreErrors(client, bareDuplicates);
   const it = opened(client, () => {
-    // Closed twice, it throws.
+    // node-redis throws if it is closed twice.
     if (client.isOpen) {
       return (client.destroy ?? client.disconnect)?.call(client);
     }
@@ -422,7 +424,7 @@ async function openNodeRedis(
   return it;
 }
 
-/** Without a listener for 'error' a cut ends the process. */
+/** Adds an 'error' listener, without which a broken connection would end the process. */
 function ignoreErrors(
   client: {
     on(event: "error", listener: () => void): unknown;
@@ -446,8 +448,8 @@ function opened(client: LockTarget, end: () => unknown): OpenClient {
 }
 
 /**
- * The same once it has proven itself, if it can: later that would be among what
- * the wires of many tests count.
+ * Runs the library's NX check on the client now, if it is connected. Otherwise, the commands of
+ * that check would show up in the many tests that count requests.
  */
 async function withNxChecked(
   it: OpenClient,

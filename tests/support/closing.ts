@@ -1,10 +1,10 @@
-/** What a test has opened by and by. Node 20 has no AsyncDisposableStack. */
+/** Replaces AsyncDisposableStack, which Node 20 doesn't have. */
 
-/** Closes at its end all that it was given, the last one first. */
+/** Collects the resources that a test opens, and disposes of them in reverse order. */
 export class Closing implements AsyncDisposable {
   readonly #opened: AsyncDisposable[] = [];
 
-  /** Takes something to close, and gives it back. */
+  /** Adds a resource, and returns it. */
   use<T extends AsyncDisposable>(opened: T): T {
     this.#opened.push(opened);
     return opened;

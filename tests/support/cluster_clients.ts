@@ -1,4 +1,4 @@
-/** Clients of a Cluster, as `clients.ts` has them of a server. */
+/** Opens each supported Cluster client, like `clients.ts` does for a single server. */
 import process from "node:process";
 
 import type { LockTarget } from "@dreamer/utils/lock";
@@ -10,12 +10,12 @@ import { isFull } from "./test.ts";
 /** One kind of client. */
 export interface ClusterClientKind {
   readonly name: string;
-  /** Whether it can be called when a turn comes; else it has to ask. */
+  /** Whether its waiters can be notified. Otherwise they poll. */
   readonly isCalled: boolean;
   open(urls: readonly string[]): Promise<OpenClient>;
 }
 
-/** All kinds of them: for the suites that are about clients. */
+/** Every kind of Cluster client, for the suites that test the clients themselves. */
 export const allClusterClients: readonly ClusterClientKind[] = [
   {
     name: "ioredis Cluster",
@@ -35,7 +35,7 @@ export const allClusterClients: readonly ClusterClientKind[] = [
       const { GlideClusterClient, Logger } = await import(
         "@valkey/valkey-glide"
       );
-      // It writes a line for each error reply.
+      // GLIDE would otherwise log every error reply.
       Logger.setLoggerConfig("off");
       const client = await GlideClusterClient.createClient({
         addresses: urls.map((url) => {
@@ -62,7 +62,7 @@ export const allClusterClients: readonly ClusterClientKind[] = [
       return opened(client as unknown as LockTarget, () => client.destroy());
     },
   },
-  // What this stands in for runs under Deno only.
+  // The client that this imitates runs only under Deno.
   ...process.versions.deno === undefined ? [] : [
     {
       name: "deno-redis cluster",
@@ -80,7 +80,7 @@ export const allClusterClients: readonly ClusterClientKind[] = [
   ],
 ];
 
-/** Clients for all other suites; where there is time, all of them. */
+/** The clients for all other suites. The full tier uses every client. */
 export const clusterClients: readonly ClusterClientKind[] = isFull
   ? allClusterClients
   : allClusterClients.filter(({ isCalled }) => isCalled);

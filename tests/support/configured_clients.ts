@@ -29,7 +29,7 @@ export async function openNodeRedis(
   const client = createClient({ ...sameAsTheLast, url, ...settings });
   client.on("error", () => {});
   await client.connect();
-  // Version 4 has the old name only, and throws if it is closed.
+  // Version 4 has only `disconnect()`, and throws if the client is already closed.
   const close = () =>
     client.isOpen && (client.destroy ?? client.disconnect).call(client);
   return { client: client as unknown as LockTarget, close };

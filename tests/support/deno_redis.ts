@@ -1,16 +1,16 @@
 /**
- * Stands in for `@db/redis` of JSR, which runs under Deno only and is out of
- * reach where npm is all there is. It has the members that tell it from other
- * clients, and does as that one does (0.33 to 0.41) where a lock could notice:
+ * Imitates `@db/redis`, which runs only under Deno, and can't be installed without access to JSR.
+ * It has the members by which the library recognizes that client. Wherever it matters to a lock, it
+ * behaves like versions 0.33 to 0.41:
  *
- * - one command at a time, the next one after the reply;
- * - after a cut it connects again and sends the same command again, and calls
- *   itself closed meanwhile; having tried often enough, it stays closed;
- * - it calls itself connected before it logs in, and holds no command back then;
- * - an error reply is the line as it was sent, `-NOSCRIPT …`;
- * - a lazy client fails what is sent while its first command connects it;
- * - a pool and a cluster throw where they are asked for their connection;
- * - a cluster takes the first argument of any command for its key.
+ * - It sends one command at a time, and waits for the reply before it sends the next.
+ * - If the connection breaks, it reconnects and resends the command, and reports itself as closed
+ *   in the meantime. After too many attempts, it stays closed.
+ * - It reports itself as connected before it has logged in, and holds no command back until then.
+ * - The message of an error reply is the raw line, such as `-NOSCRIPT …`.
+ * - A lazy client rejects commands that are sent while its first command is connecting it.
+ * - A pool and a cluster throw if their `connection` is read.
+ * - A cluster treats the first argument of every command as its key.
  */
 import { Buffer } from "node:buffer";
 import { createConnection, type Socket } from "node:net";
@@ -24,15 +24,15 @@ export interface ConnectOptions {
   port: number;
   password?: string;
   db?: number;
-  /** 10 unless given: for each command, and for each of its connections. */
+  /** The limit on resending a command, and on attempts to connect each time. The default is 10. */
   maxRetryCount?: number;
-  /** Milliseconds before the nth try. */
+  /** Returns the pause in milliseconds after a failed attempt. */
   backoff?: (attempt: number) => number;
 }
 
 type Value = string | number | Uint8Array;
 
-/** What the server said, as opposed to a connection that broke. */
+/** An error reply from the server, as opposed to a broken connection. */
 class ErrorReplyError extends Error {}
 
 class Connection {
@@ -166,14 +166,14 @@ class Connection {
   }
 }
 
-/** What commands go through: a connection, or something in front of several. */
+/** Sends commands, either over one connection or over several. */
 interface Executor {
   readonly connection: Connection;
   sendCommand(command: string, args?: Value[]): Promise<unknown>;
   close(): void;
 }
 
-/** The client that its users see. */
+/** The public client. */
 export class DenoRedis {
   readonly #executor: Executor;
 
@@ -201,7 +201,7 @@ export class DenoRedis {
     return this.#executor.sendCommand(command, args);
   }
 
-  /** No options but those of its own form count: the others are passed over. */
+  /** Like the real client, this takes options only as an object, and ignores any other form. */
   set(
     key: string,
     value: Value,
@@ -235,7 +235,7 @@ export class DenoRedis {
     return this.sendCommand("EXEC");
   }
 
-  /** A pipeline is a client, too, that says "OK" and sends nothing yet. */
+  /** A pipeline looks like a client, but replies "OK" to every command without sending it. */
   pipeline(): DenoRedis & { flush(): Promise<unknown[]> } {
     const client = new DenoRedis({
       connection: this.#executor.connection,
@@ -254,7 +254,7 @@ export class DenoRedis {
   }
 }
 
-/** A connected client. */
+/** Returns a connected client. */
 export async function connect(options: ConnectOptions): Promise<DenoRedis> {
   const connection = new Connection(options);
   await connection.connect();
@@ -265,7 +265,7 @@ export async function connect(options: ConnectOptions): Promise<DenoRedis> {
   });
 }
 
-/** One that connects at its first command. */
+/** Returns a client that connects when it gets its first command. */
 export function createLazyClient(options: ConnectOptions): DenoRedis {
   const connection = new Connection(options);
   let isUsed = false;
@@ -284,7 +284,7 @@ export function createLazyClient(options: ConnectOptions): DenoRedis {
   });
 }
 
-/** A pool: each command goes by whichever connection is free. */
+/** Returns a pool, which sends each command over any free connection. */
 export function createPoolClient(
   options: { connection: ConnectOptions; maxConnections?: number },
 ): Promise<DenoRedis> {
@@ -331,7 +331,7 @@ export function createPoolClient(
 
 type Range = [from: number, to: number, master: [host: string, port: number]];
 
-/** A cluster: the master is that of the slot of the first argument. */
+/** Returns a Cluster client, which routes each command by the slot of its first argument. */
 export async function connectToCluster(
   { nodes }: { nodes: readonly { hostname: string; port: number }[] },
 ): Promise<DenoRedis> {
@@ -374,8 +374,8 @@ export async function connectToCluster(
           const port = Number(to.split(":").at(-1));
           redirectPort = code === "-ASK" ? port : undefined;
           if (redirectPort !== undefined) continue;
-          // It learns where the slot is that was asked for, and asks again by
-          // that of the first argument. All others it reads before the next command.
+          // Like the real client, update the slot that the reply names, but route the retry by the
+          // first argument again. The other slots are refreshed before the next command.
           portBySlot.set(Number(moved), port);
           hasMoved = true;
         }

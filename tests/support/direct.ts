@@ -1,4 +1,4 @@
-/** A backend without a client: each command goes straight to a server. */
+/** Creates a backend that sends its commands straight to a server, without a client library. */
 import { RedisBackend } from "../../src/backends/redis/backend.ts";
 import type { RedisAdapter } from "../../src/backends/redis/clients/adapter.ts";
 import { everything } from "../../src/connect.ts";
@@ -6,10 +6,10 @@ import type { Backend, Claim } from "../../src/core/backend/backend.ts";
 import { generateOwner } from "../../src/core/common/owners.ts";
 import type { RedisServer } from "./redis_server.ts";
 
-/** All members, of which each is there. */
+/** A backend in which every optional member is present. */
 export type Whole = { [Name in keyof Backend]-?: NonNullable<Backend[Name]> };
 
-/** The locks at `server`, with `changes` to the port. */
+/** Returns a backend for `server`. `changes` overrides members of its adapter. */
 export function direct(
   server: RedisServer,
   changes: Partial<RedisAdapter> = {},
@@ -25,7 +25,7 @@ export function direct(
   return backend as unknown as Whole;
 }
 
-/** A claim of a new owner: of one of several holders with `permits`. */
+/** Returns a claim with a new owner. With `permits`, that owner can share the lock. */
 export function claimOf(key: string, permits = 0, inbox?: string): Claim {
   const owner = generateOwner(undefined, inbox, false, permits);
   return { key, owner, ttlMs: 60_000 };

@@ -1,4 +1,4 @@
-/** A script for the tests of `process.ts`: gives back what it is sent. */
+/** Echoes every message that it receives, for the tests of `process.ts`. */
 import process from "node:process";
 
 import { args, lines, say } from "./child.ts";

@@ -9,7 +9,7 @@ import { inspect } from "node:util";
 
 import { LockBackendError } from "@dreamer/utils/lock";
 
-/** A value of a type that the compiler would not let pass. */
+/** Lets a test pass a value that the compiler would reject. */
 export const wrong = (value: unknown) => value as never;
 
 /** A callback that must not run. */

@@ -1,22 +1,22 @@
 /**
- * A server that only shakes hands and otherwise says what it is told to: for
- * the replies that a real one can hardly be brought to give.
+ * A fake Redis server that completes the handshake, and lets the test choose every other reply. It
+ * is for replies that are hard to provoke from a real server.
  */
 import { Buffer } from "node:buffer";
 import { createServer, type Socket } from "node:net";
 
 import { parseReply } from "./resp.ts";
 
-/** A running fake. */
+/** A running fake server. */
 export interface FakeRedis extends AsyncDisposable {
   readonly url: string;
-  /** What clients have asked besides shaking hands, one list of words each. */
+  /** The requests that clients have sent, except for the handshake. Each is a list of words. */
   readonly requests: readonly (readonly string[])[];
-  /** Hangs up on everybody and frees the port. */
+  /** Closes every connection and frees the port. */
   stop(): Promise<void>;
 }
 
-/** What clients say before they are ready, and what they want to hear. */
+/** The commands that clients send before they are ready, and the replies that they expect. */
 const HANDSHAKE: Record<string, (words: string[]) => string> = {
   HELLO: (words) =>
     `${words[1] === "3" ? "%1" : "*2"}\r\n$5\r\nproto\r\n:${words[1]}\r\n`,
@@ -30,10 +30,10 @@ const HANDSHAKE: Record<string, (words: string[]) => string> = {
 };
 
 /**
- * Starts one.
+ * Starts a fake server.
  *
- * @param answer What it says to a request, as it goes over the wire, without
- * the last line's end: `-LOADING …`, `+OK`, `$-1`.
+ * @param replyTo Returns the reply to a request in RESP without the final line break, such as
+ * `-LOADING …`, `+OK` or `$-1`.
  */
 export async function startFakeRedis(
   replyTo: (words: string[]) => string,
@@ -49,7 +49,7 @@ export async function startFakeRedis(
     let pending: Buffer = Buffer.alloc(0);
     socket.on("data", (chunk: Buffer) => {
       pending = Buffer.concat([pending, chunk]);
-      // As from an HTTP client of another test, whose server had this port before.
+      // This is not RESP. It may come from an HTTP client whose server had this port earlier.
       if (pending[0] !== "*".charCodeAt(0)) return void socket.destroy();
       for (let next; (next = parseReply(pending));) {
         pending = pending.subarray(next.end);

@@ -6,7 +6,7 @@ import { test, timersEnd } from "./test.ts";
 
 type InstalledClock = ReturnType<typeof FakeTimers.install>;
 
-/** A test that is still running after this much fake time hangs. */
+/** A test counts as hanging if it is still running after this much fake time. */
 const LIMIT_MS = 60_000;
 /** How long a timer may outlive its test. This allows the same short timers as `test()` does. */
 const LINGER_MS = 1_100;

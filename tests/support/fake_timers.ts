@@ -1,2 +1,2 @@
-/** For the tests of other packages, from whose folders this one is not found. */
+/** Re-exports the fake timers for the tests of other packages, which can't resolve that import. */
 export { default as FakeTimers } from "@sinonjs/fake-timers";

@@ -1,24 +1,27 @@
-/** A server in memory that can be away, frozen, or lose what it has to say. */
+/** An in-memory server that can be down or frozen, and can delay or lose its replies. */
 import { type Backend, LockBackendError } from "@dreamer/utils/lock";
 import { memory, type MemoryOptions } from "@dreamer/utils/lock/memory";
 
 /**
- * How a server fares: `well`; `down`, so that each command fails at once and
- * nothing is done; `frozen`, so that commands are done, in their order, once it
- * thaws; `late`, so that they are done and their answers come once it thaws; or
- * `lost`, so that they are done and the answer is an error.
+ * How a server treats commands:
+ *
+ * - `well`: It executes them and replies.
+ * - `down`: They fail immediately, and are not executed.
+ * - `frozen`: It executes them in order once it is `well` again.
+ * - `late`: It executes them immediately, but replies only once it is `well` again.
+ * - `lost`: It executes them, but the caller gets an error instead of the reply.
  */
 export type State = "well" | "down" | "frozen" | "late" | "lost";
 
-/** One such server. */
+/** A server whose faults a test controls through `state`. */
 export class FlakyServer {
-  /** What is asked; see `state`. */
+  /** The backend to pass to the library. Its behavior depends on `state`. */
   readonly on: Backend;
-  /** The server itself, always well. */
+  /** The underlying backend, which never fails. */
   inner: Backend;
-  /** What it was asked, by the names of methods. */
+  /** The names of the methods that were called, in order. */
   readonly calls: string[] = [];
-  /** Whether its word of a release gets lost. */
+  /** Whether its notifications of releases are lost. */
   isMute = false;
   readonly #options: MemoryOptions;
   #state: State = "well";
@@ -80,7 +83,7 @@ export class FlakyServer {
           send("release", hold.key, () => this.inner.notices!.release(hold)),
         forget: (key, watcher) => this.inner.notices!.forget(key, watcher),
       },
-      // Tried again until it succeeds, as a real one's.
+      // Like a real backend, this one retries a clean-up until it succeeds.
       discard: (claim) => {
         this.calls.push("discard");
         if (this.#state === "well" || this.#state === "lost") {
@@ -90,7 +93,7 @@ export class FlakyServer {
     };
   }
 
-  /** How it fares. Once it is well, what waits is done. */
+  /** Changes the state. Setting `well` resumes the commands and replies that were held back. */
   set state(state: State) {
     this.#state = state;
     if (state !== "well") return;
@@ -99,12 +102,12 @@ export class FlakyServer {
     for (const resume of waiting) resume();
   }
 
-  /** It comes back empty. */
+  /** Deletes all data, like a restart without persistence. */
   wipe(): void {
     this.inner = memory(this.#options);
   }
 
-  /** Who has `key` here. */
+  /** Returns the owner of `key` on this server. */
   async ownerOf(key: string): Promise<string | undefined> {
     return (await this.inner.inspect!(key)).owner;
   }

@@ -1,10 +1,10 @@
-/** The random pauses of the library, from a seed. */
+/** Makes the library's random pauses repeatable. */
 import process from "node:process";
 
 import { test } from "./test.ts";
 import { seededRandom } from "./random.ts";
 
-/** A test during which `Math.random` is seeded. A failure names the seed. */
+/** Registers a test during which `Math.random` is seeded. A failure reports the seed. */
 export function withJitter(name: string, fn: () => unknown): void {
   test(name, async () => {
     const { random } = Math;

@@ -1,10 +1,9 @@
-/** What tests have left on a server. */
+/** Counts the keys that tests have left behind on a server. */
 
 /**
- * One command, however many fences there are by then: after hundreds of tests
- * to ask for each of them would be most of what the suite does. A fence, and
- * who was seen in a line, may stay for a day, and no longer; the index of queues
- * is one key, and stays for half a minute.
+ * Counts in a script, because hundreds of tests leave so many fencing counters that one command for
+ * each would dominate the suite. The keys of fencing tokens and the index of queues may stay, as
+ * long as they expire within a day.
  */
 const COUNT = `
 local left = 0
@@ -16,11 +15,11 @@ for _, key in ipairs(redis.call("KEYS", "*")) do
 end
 return left`;
 
-/** How many keys are left there that should not be. */
+/** Returns how many keys on the server should have been deleted. */
 export async function keysLeft(
   server: { command(...args: (string | number)[]): Promise<unknown> },
 ): Promise<number> {
-  // Each of a Cluster's masters counts its own.
+  // A Cluster returns one count for each master.
   const counts = [await server.command("EVAL", COUNT, 0)].flat();
   return counts.reduce<number>((sum, count) => sum + Number(count), 0);
 }

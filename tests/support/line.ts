@@ -1,8 +1,8 @@
-/** A line as a server has it written down. */
+/** Checks the members of a queue as Redis stores them. */
 
 /**
- * Whether `members` are so many, and the process of each can be called: who is
- * slow to listen stands there by another name first, and asks.
+ * Whether there are `count` members, all of which can be notified. A process that is slow to
+ * subscribe first queues with an owner that has no inbox, and polls.
  */
 export function areInLine(members: unknown, count: number): boolean {
   const all = members as string[];

@@ -8,7 +8,7 @@ import { acquireLock, type DistributedLock } from "@dreamer/utils/lock";
 import type { OpenClient } from "./clients.ts";
 import { until } from "./until.ts";
 
-/** One lock of each kind for each client. The leases are far longer than the test. */
+/** Acquires one lock of each kind with each client. The leases are far longer than the test. */
 export async function acquireSome(
   all: readonly OpenClient[],
 ): Promise<DistributedLock[]> {

@@ -1,7 +1,7 @@
-/** The least that a backend has to be: six members, and no wait queue. */
+/** The smallest possible backend, which has six members and no wait queue. */
 import type { Backend, Claim, Clock, Hold } from "@dreamer/utils/lock";
 
-/** Locks in a map, by the time of `clock`. */
+/** Returns a backend that stores its locks in a map, and expires them by `clock`. */
 export function minimalBackend(
   clock: Clock,
 ): Backend & { remove(key: string): void } {

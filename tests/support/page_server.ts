@@ -8,13 +8,13 @@ import type { AddressInfo } from "node:net";
 
 type Page = (request: Request) => Promise<Response>;
 
-/** A page that somebody can open. */
+/** A running server for the status page. */
 export interface PageServer {
   readonly url: string;
   close(): void;
 }
 
-/** A listener for Express and `node:http`, for requests without a body. */
+/** Adapts the page to Express and `node:http`, for requests without a body. */
 export function toNode(page: Page): RequestListener {
   return async (req: IncomingMessage & { originalUrl?: string }, res) => {
     const { originalUrl = req.url! } = req;
@@ -32,7 +32,7 @@ export function toNode(page: Page): RequestListener {
   };
 }
 
-/** Serves `page` on this machine; on a free port unless told otherwise. */
+/** Serves `page` on 127.0.0.1, by default on a free port. */
 export async function servePage(page: Page, port = 0): Promise<PageServer> {
   const server = createServer(toNode(page));
   await new Promise<void>((done) => server.listen(port, "127.0.0.1", done));

@@ -44,7 +44,7 @@ default_pool_size = ${poolSize}
 server_round_robin = 1
 `,
   );
-  // Like PostgreSQL, it refuses to run as root.
+  // Like PostgreSQL, PgBouncer refuses to run as root.
   const asUser = serverUser() ? ["--user", "nobody"] : [];
   const child = spawn(program, [...asUser, settings], {
     stdio: ["ignore", "ignore", "pipe"],

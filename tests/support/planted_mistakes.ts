@@ -1,10 +1,10 @@
 /**
- * Mistakes in the scripts of locks with several holders, each of which the random
- * schedules have to find: what shows that they would find another one.
+ * Plants mistakes in the scripts for locks with several holders. The random schedules must find
+ * each of them, which shows that they would also find a real one.
  */
 import { SCRIPTS, type Scripts } from "./permits_world.ts";
 
-/** What is replaced, by what, in every script that has it. */
+/** For each mistake, the correct text and its replacement in every script that contains it. */
 const MISTAKES: Readonly<Record<string, readonly [string, string]>> = {
   "one holder too many is admitted": [
     "if inside >= permits",
@@ -56,7 +56,7 @@ const MISTAKES: Readonly<Record<string, readonly [string, string]>> = {
   ],
 };
 
-/** The scripts with each of the mistakes. */
+/** Returns one set of scripts for each mistake. */
 export function planted(): [name: string, scripts: Scripts][] {
   return Object.entries(MISTAKES).map(([name, [right, wrong]]) => {
     const scripts = { ...SCRIPTS };

@@ -1,12 +1,12 @@
 /**
- * Ports of 127.0.0.1 that no other test gets, not even while nothing listens there. The
- * clients of a killed server keep reconnecting, and must not reach that of another test.
+ * Hands out ports of 127.0.0.1 that no other test gets, even while nothing listens on them. The
+ * clients of a killed server keep reconnecting, and must not reach another test's server.
  *
- * A process reserves a block of ports until it ends, by listening on the first of them.
+ * A process reserves a block of ports until it exits, by listening on the block's first port.
  */
 import { createServer, type Server } from "node:net";
 
-/** All are below the ports that a system chooses for outgoing connections. */
+/** All our ports are below the range that the system uses for outgoing connections. */
 const FIRST = 15_000;
 const BLOCKS = 340;
 const BLOCK_SIZE = 50;
@@ -14,7 +14,7 @@ const BLOCK_SIZE = 50;
 const unused: number[] = [];
 let reserving: Promise<void> | undefined;
 
-/** A port that is free, and that no running process has got from here. */
+/** Returns a free port that has not been handed out to any running process. */
 export async function freePort(): Promise<number> {
   for (;;) {
     const port = unused.pop();
@@ -25,7 +25,7 @@ export async function freePort(): Promise<number> {
 }
 
 async function reserve(): Promise<void> {
-  // Not always the first block: what an ended process has started may outlive it a little.
+  // Start at a random block, because servers may briefly outlive the process that started them.
   const offset = Math.floor(Math.random() * BLOCKS);
   for (let block = 0; block < BLOCKS; block++) {
     const first = FIRST + (offset + block) % BLOCKS * BLOCK_SIZE;
@@ -47,7 +47,7 @@ async function isFree(port: number): Promise<boolean> {
   return true;
 }
 
-/** `undefined` if the port is in use. */
+/** Listens on `port`, or resolves to `undefined` if the port is in use. */
 function listen(port: number): Promise<Server | undefined> {
   return new Promise((resolve, reject) => {
     const server = createServer((socket) => socket.destroy());

@@ -1,15 +1,12 @@
-/**
- * Logs every change of the tables of the schema, and checks that log: what the server did,
- * transaction by transaction.
- */
+/** Logs every change to the library's tables, and then checks the log one transaction at a time. */
 import type pg from "pg";
 
-/** A hold as the server notes it: since, until, fencing token. */
+/** For each owner, the start and end of its lease and its fencing token. */
 type Holders = Record<string, [number, number, number | null]>;
 
-/** A change of a row: of a lock, or of a request that came or went. */
+/** A change to a lock's row, or a request that joined (`came`) or left (`went`) the queue. */
 interface Change {
-  /** The transaction. */
+  /** The ID of the transaction. */
   readonly x: string;
   readonly t: number;
   readonly id: string;
@@ -20,15 +17,15 @@ interface Change {
   readonly holders: Holders | null;
 }
 
-/** What the callers of the functions know. */
+/** What the test knows from calling the SQL functions, and the log doesn't show. */
 export interface Known {
   /** Owners that were released, withdrawn or replaced on purpose. */
   readonly gone: ReadonlySet<string>;
-  /** When a process died, by its inbox, in the time of the server. */
+  /** For each inbox, when its process died, by the server's clock. */
   readonly diedAt: ReadonlyMap<string, number>;
 }
 
-/** Begins to log. */
+/** Creates the log, and the triggers that write to it. */
 export async function audit(admin: pg.Client): Promise<void> {
   const now = "extract(epoch FROM clock_timestamp())::float8 * 1000";
   await admin.query(`
@@ -49,20 +46,20 @@ export async function audit(admin: pg.Client): Promise<void> {
     CREATE TRIGGER audit AFTER INSERT OR DELETE ON dreamer_lock.queue FOR EACH ROW EXECUTE FUNCTION audit.on_queue()`);
 }
 
-/** How many may hold the lock together with `owner`. */
+/** Returns how many holders `owner` allows, or 0 if it is exclusive. */
 export function permitsOf(owner: string): number {
   const [, permits] = /&(\d*)$/.exec(owner) ?? [];
   return permits === undefined ? 0 : permits === "" ? Infinity : +permits;
 }
 
-/** Whether so many owners may hold a lock at the same time. */
+/** Whether these owners may hold a lock at the same time. */
 export function mayShare(owners: readonly string[]): boolean {
   const permits = owners.map(permitsOf);
   return owners.length < 2 ||
     !permits.includes(0) && owners.length <= Math.max(...permits);
 }
 
-/** What the server did wrong, in sentences. */
+/** Returns a description of each violation in the log. */
 export async function faultsIn(
   admin: pg.Client,
   known: Known,
@@ -86,11 +83,11 @@ function grouped(
   return groups;
 }
 
-/** The history of one key. */
+/** Checks the history of one key. */
 class KeyAudit {
   readonly #known: Known;
   readonly #faults: string[] = [];
-  /** The tickets of the requests that wait. */
+  /** The ticket of each waiting request, by owner. */
   readonly #queue = new Map<string, number>();
   #rows = 0;
   #token = 0;
@@ -100,14 +97,13 @@ class KeyAudit {
   }
 
   check(changes: readonly Change[]): string[] {
-    // A lock on the row has them follow each other.
+    // The row lock makes the transactions of one key run one after another.
     for (const all of grouped(changes, "x").values()) {
       this.#checkTransaction(all);
     }
     return this.#faults;
   }
 
-  /** One transaction. */
   #checkTransaction(changes: readonly Change[]): void {
     const { gone, diedAt } = this.#known;
     const waited = new Map(this.#queue);
@@ -140,7 +136,7 @@ class KeyAudit {
       const isAccountedFor = this.#queue.has(owner) || granted.has(owner) ||
         gone.has(owner) || owner in (last?.holders ?? {});
       const inbox = /@([0-9a-f]*)/.exec(owner)![1];
-      // Of one without an inbox, its last question tells if it lives.
+      // Without an inbox, only the last poll shows whether a waiter is alive, so we can't check it.
       if (!isAccountedFor && inbox !== "" && !diedAt.has(inbox)) {
         this.#faults.push(
           `${owner} was dropped from the queue, although its process is alive`,
@@ -167,7 +163,7 @@ class KeyAudit {
     }
     for (const owner of granted) {
       const [since, , token] = holders[owner] ?? [];
-      // Who takes over the position of another gets its lock, if that was granted.
+      // A request that replaces another one also inherits a lock that was already granted to it.
       const isSuccessor = Object.entries(was ?? {})
         .some(([other, hold]) => gone.has(other) && hold[0] === since);
       if (isSuccessor) continue;
@@ -179,7 +175,7 @@ class KeyAudit {
         );
       }
       if (token == null) continue;
-      // Those that are granted together have no order here.
+      // The log doesn't show the order of owners that were granted in the same transaction.
       if (token <= this.#token && granted.size === 1) {
         this.#faults.push(
           `the token ${token} is not greater than the earlier token ${this.#token}`,

@@ -1,6 +1,6 @@
 /**
- * A PostgreSQL server on a free port of 127.0.0.1, with a temporary folder. `initdb` takes
- * seconds, so it runs once for each machine, and every server begins with a copy.
+ * Starts a PostgreSQL server on a free port of 127.0.0.1, in a temporary folder. `initdb` takes
+ * seconds, so it runs once for each machine, and every server starts with a copy of its result.
  */
 import {
   type ChildProcess,
@@ -28,21 +28,21 @@ import { promisify } from "node:util";
 import { postgresFolder } from "../../tools/postgres_folder.mjs";
 import { freePort } from "./ports.ts";
 
-/** A running server, with a database and a user `lock` that has no special rights. */
+/** A running server, with a database `lock` and a user `lock` that has no special permissions. */
 export interface PostgresServer extends AsyncDisposable {
   readonly host: string;
   readonly port: number;
-  /** For the user `lock`. */
+  /** The URL for the user `lock`. */
   readonly url: string;
-  /** Ends it, and removes its folder. */
+  /** Stops the server, and removes its folder. */
   stop(): Promise<void>;
-  /** Ends it at once, as a crash does; `restart()` brings it back. */
+  /** Stops the server immediately, like a crash. `restart()` starts it again. */
   kill(): Promise<void>;
-  /** Ends it in good order, once its standby has all data. */
+  /** Shuts the server down cleanly, after its standby has received all data. */
   shutDown(): Promise<void>;
-  /** Ends it if it runs, and starts it with the same data on the same port. */
+  /** Stops the server if it is running, and starts it with the same data on the same port. */
   restart(): Promise<void>;
-  /** Suspends it with all its processes: connections stay up, nothing is answered. */
+  /** Suspends all the server's processes. Connections stay open, but get no replies. */
   freeze(): void;
   /** Undoes `freeze()`. */
   thaw(): void;
@@ -52,7 +52,7 @@ export interface PostgresServer extends AsyncDisposable {
 export interface PostgresOptions {
   /** More settings, such as `{ idle_in_transaction_session_timeout: "1s" }`. */
   settings?: Record<string, string | number>;
-  /** Makes it a standby of that server, whose data it begins with. */
+  /** Starts a standby of that server, from a copy of its data. */
   standbyOf?: PostgresServer;
   /**
    * Leaves out the database `postgres` and the templates for `CREATE DATABASE`. They are most of
@@ -61,7 +61,7 @@ export interface PostgresOptions {
   hasOneDatabase?: boolean;
 }
 
-/** Without what makes a server survive the loss of power, which costs time. */
+/** These settings give up durability after a power failure, which would only cost time. */
 const SETTINGS = {
   autovacuum_naptime: "5s",
   fsync: "off",
@@ -74,14 +74,14 @@ const SETTINGS = {
   unix_socket_directories: "",
 };
 
-/** How to remove the folder of a server, whose last processes may still write. */
+/** Removing a server's folder needs retries, because its last processes may still be writing. */
 const REMOVE_OPTIONS = { recursive: true, force: true, maxRetries: 20 };
 
-/** For what takes seconds on a busy machine: the proxies of other tests go on meanwhile. */
+/** For commands that take seconds on a busy machine, and must not block other tests' proxies. */
 const runAsync = promisify(execFile);
 
 const running = new Set<ChildProcess>();
-/** The processes of suspended servers. */
+/** The child processes of each frozen server. */
 const frozen = new Map<ChildProcess, number[]>();
 const folders = new Set<string>();
 process.on("exit", () => {
@@ -92,7 +92,7 @@ process.on("exit", () => {
   folders.forEach(remove);
 });
 
-/** Starts a server; it answers when this resolves. */
+/** Starts a server, and resolves once it accepts connections. */
 export async function startPostgres(
   { settings = {}, standbyOf, hasOneDatabase }: PostgresOptions = {},
 ): Promise<PostgresServer> {
@@ -116,7 +116,7 @@ export async function startPostgres(
   let child: ChildProcess;
 
   async function start(): Promise<void> {
-    // Somebody else may take a port that was free a moment ago.
+    // Another process may take a port that was free a moment ago.
     for (let tries = port === 0 ? 5 : 20;; tries--) {
       const at = port || await freePort();
       const log = openSync(join(folder, "log"), "a");
@@ -161,8 +161,8 @@ export async function startPostgres(
       await start();
     },
     freeze() {
-      // First the one that starts the others.
-      // Under Deno, `child.kill()` would send no other signal after this one.
+      // Stop the main process first, so that it starts no more children. Under Deno, `child.kill()`
+      // would send no further signal after this one.
       process.kill(child.pid!, "SIGSTOP");
       const all = childrenOf(child);
       frozen.set(child, all);
@@ -184,13 +184,13 @@ export function prepareTemplates(): void {
   smallTemplate(postgresFolder()!);
 }
 
-/** The version of the servers that are started here, such as `15.18`. */
+/** Returns the version of the servers that this module starts, such as `15.18`. */
 export function postgresVersion(): string {
   const version = run(join(postgresFolder()!, "postgres"), "--version");
   return /\d+\.\d+/.exec(version)![0];
 }
 
-/** The last line of this file says how the server is. */
+/** Waits until the last line of `postmaster.pid` says that the server is ready. */
 async function isReady(child: ChildProcess, data: string): Promise<boolean> {
   const status = join(data, "postmaster.pid");
   for (const until = performance.now() + 30_000; performance.now() < until;) {
@@ -206,7 +206,7 @@ async function isReady(child: ChildProcess, data: string): Promise<boolean> {
   return false;
 }
 
-/** By default without a checkpoint, as nobody needs the data. */
+/** Stops a server. By default it skips the checkpoint, because no test needs the data. */
 async function end(
   child: ChildProcess,
   signal: NodeJS.Signals = "SIGQUIT",
@@ -225,7 +225,7 @@ function thaw(child: ChildProcess): void {
   }
 }
 
-/** The processes of a server; each is in a group of its own. */
+/** Returns a server's child processes. Each has its own process group, so each needs a signal. */
 function childrenOf({ pid }: ChildProcess): number[] {
   return run("ps", "-A", "-o", "pid=,ppid=").split("\n")
     .map((line) => line.trim().split(/\s+/).map(Number))
@@ -233,13 +233,13 @@ function childrenOf({ pid }: ChildProcess): number[] {
     .map(([child]) => child);
 }
 
-/** Copies the data of a running server, for a standby that goes on from there. */
+/** Copies the data of a running server, so that a standby can continue from there. */
 async function copy(
   programs: string,
   { host, port }: PostgresServer,
   data: string,
 ): Promise<void> {
-  // PATH may have links to some of them only.
+  // PATH may have links to only some of PostgreSQL's programs.
   const folder = dirname(realpathSync(join(programs, "postgres")));
   const [command, ...args] = asUser(join(folder, "pg_basebackup"), [
     ...["-D", data, "-d", `postgres://postgres@${host}:${port}`],
@@ -248,7 +248,7 @@ async function copy(
   await runAsync(command, args);
 }
 
-/** A data folder as `initdb` makes it, with a user and a database `lock`. */
+/** Returns a data folder from `initdb`, with a user and a database named `lock`. */
 function fullTemplate(programs: string): string {
   return cachedFolder(programs, "", (data) => {
     const [initdb, ...options] = asUser(join(programs, "initdb"), [
@@ -263,7 +263,7 @@ function fullTemplate(programs: string): string {
   });
 }
 
-/** The same without the other databases. */
+/** Like `fullTemplate()`, but without the other databases. */
 function smallTemplate(programs: string): string {
   return cachedFolder(programs, "-small", (data) => {
     run("cp", "-a", fullTemplate(programs), data);
@@ -319,7 +319,7 @@ function runSingleUser(
   }
 }
 
-/** Whom the server runs as if this is root, as it refuses that. */
+/** If we are root, returns another user for the server, because it refuses to run as root. */
 export function serverUser(): { uid: number; gid: number } | undefined {
   if (userId() !== 0) return undefined;
   const [, uid, gid] = /^nobody:[^:]*:(\d+):(\d+)/m

@@ -1,7 +1,6 @@
 /**
- * A second process, which can be stopped and killed: a script of this repo
- * under the runtime at hand, spoken with in lines of JSON. `child.ts` is its
- * side of the talk.
+ * Runs a script of this repository in a child process that a test can stop and kill. The child uses
+ * the same runtime, and exchanges lines of JSON with the test through `child.ts`.
  */
 import { spawn } from "node:child_process";
 import { createRequire } from "node:module";
@@ -15,14 +14,14 @@ const COMPILED: Record<string, string | undefined> = JSON.parse(
   process.env.COMPILED ?? "{}",
 );
 
-/** Under what this file runs. */
+/** The current runtime. */
 export const runtime: "deno" | "bun" | "node" = "Deno" in globalThis
   ? "deno"
   : "Bun" in globalThis
   ? "bun"
   : "node";
 
-/** What a script says: any JSON object, told apart by its `type`. */
+/** A message from a script. It can be any JSON object, and `type` identifies its kind. */
 export type Message = { type?: string } & Record<string, unknown>;
 
 /** How a process ended. */
@@ -35,17 +34,18 @@ export interface Exit {
 export interface Script extends AsyncDisposable {
   readonly pid: number;
   /**
-   * The next message (of that type: the others keep waiting). Rejects when the
-   * script ends before, or says nothing for `timeoutMs` (40 s)
+   * Returns the next message, or the next one of this `type`, in which case the others stay queued.
+   * Rejects if the script exits first, or sends no such message within `timeoutMs` (40 s by
+   * default).
    */
   next(type?: string, timeoutMs?: number): Promise<Message>;
-  /** Sends one message to it. */
+  /** Sends a message to the script. */
   send(message: unknown): void;
-  /** Sends a signal, SIGKILL unless given; SIGSTOP and SIGCONT work too. */
+  /** Sends a signal, by default SIGKILL. SIGSTOP and SIGCONT work too. */
   kill(signal?: NodeJS.Signals): void;
-  /** Resolves when it has ended. */
+  /** Resolves when the script has exited. */
   readonly exited: Promise<Exit>;
-  /** What it wrote to stderr so far. */
+  /** What the script has written to stderr so far, and any lines of stdout that aren't JSON. */
   readonly stderr: string;
 }
 
@@ -56,7 +56,7 @@ export function urlOf(path: string): string {
   return pathToFileURL(COMPILED[path] ?? join(ROOT, path)).href;
 }
 
-/** What makes Node take TypeScript, from whatever folder it is started in. */
+/** Returns the arguments that let Node run TypeScript from any working directory. */
 export function typescriptArgs(): string[] {
   const tsx = createRequire(import.meta.url).resolve("tsx");
   return ["--import", pathToFileURL(tsx).href];
@@ -67,7 +67,7 @@ process.on("exit", () => {
   for (const pid of running) process.kill(pid, "SIGKILL");
 });
 
-/** Starts the TypeScript file at `file` (an URL) with the current runtime. */
+/** Starts the TypeScript file at the URL `file` with the current runtime. */
 export function spawnScript(
   file: URL | string,
   args: readonly (string | number)[] = [],
@@ -85,13 +85,13 @@ export function spawnScript(
   const child = spawn(
     process.execPath,
     [...runtimeArgs, ...args.map(String)],
-    // The folder is where all three find their settings.
+    // All three runtimes look for their settings in the working directory.
     { cwd: ROOT, env: { ...process.env, NO_COLOR: "1", ...env } },
   );
   const pid = child.pid ?? 0;
   if (pid) running.add(pid);
   const { stdin, stdout } = child;
-  // Writing to one that has ended is no fault: `exited` tells.
+  // Writing to a script that has exited is not an error. `exited` reports the exit.
   stdin.on("error", () => {});
 
   let stderr = "";
@@ -107,7 +107,7 @@ export function spawnScript(
     try {
       messages.push(JSON.parse(line));
     } catch {
-      // Not for us: somebody's console.log.
+      // This is not a message, but ordinary output such as that of console.log().
       stderr += `${line}\n`;
     }
     notify();
@@ -124,7 +124,7 @@ export function spawnScript(
       stderr += String(error);
       ended(null, null);
     });
-    // "close" and not "exit": then its last words have been read.
+    // Unlike "exit", "close" fires only after all the script's output has been read.
     child.on("close", ended);
   });
 

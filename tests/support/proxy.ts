@@ -1,10 +1,10 @@
-/** A wire that can be cut: a TCP proxy on 127.0.0.1 that fails on command. */
+/** A TCP proxy on 127.0.0.1 that injects network faults on command. */
 import { Buffer } from "node:buffer";
 import { createConnection, createServer, type Socket } from "node:net";
 
 import { parseReply } from "./resp.ts";
 
-/** Picks a request: by text in it, by pattern, or by its words. */
+/** Selects a request by a substring, by a pattern, or by a function of its words. */
 export type RequestMatcher =
   | string
   | RegExp
@@ -15,44 +15,43 @@ export interface Proxy extends AsyncDisposable {
   readonly host: string;
   readonly port: number;
   readonly url: string;
-  /** All that clients have sent, as text. */
+  /** Everything that clients have sent, as text. */
   readonly seen: string;
-  /** The same, one list of words per request. */
+  /** The requests that clients have sent. Each is a list of words. */
   readonly requests: readonly (readonly string[])[];
-  /** How many connections are up. */
+  /** How many connections are open. */
   readonly connections: number;
-  /** How many were broken at once, by `refuse()`. */
+  /** How many connections were refused because of `refuse()`. */
   readonly refused: number;
   /**
-   * The reply lost after the write, once: the next request that matches reaches
-   * the server and is carried out there, its reply does not come back, the
-   * connection breaks. Resolves when it has happened.
+   * Loses one reply. The server executes the next matching request, but the connection breaks
+   * before the reply reaches the client. Resolves when that has happened.
    */
   dropRepliesAfter(matcher: RequestMatcher): Promise<void>;
-  /** Breaks each connection that sends such a request, which is not passed on. */
+  /** Breaks each connection that sends a matching request, without forwarding the request. */
   hangUpOn(matcher: RequestMatcher): void;
-  /** Sends `text` to every client, as if the server had said it. */
+  /** Sends `text` to every client, as if it came from the server. */
   say(text: string): void;
-  /** Breaks every connection that is up now. */
+  /** Breaks every connection that is currently open. */
   cut(): void;
-  /** Whether new connections are broken at once. */
+  /** Sets whether new connections are closed immediately. */
   refuse(on: boolean): void;
-  /** A half-open network: while on, nothing passes and nothing breaks. */
+  /** Simulates a half-open network: while this is on, no data passes and no connection breaks. */
   hold(on: boolean): void;
-  /** The same for the connections that are up now: only new ones work. */
+  /** Like `hold(true)`, but only for the connections that are already open. New ones work. */
   freeze(): void;
-  /** Throws away what a server says next; resolves when it has happened. */
+  /** Drops the next data that the server sends, and resolves when that has happened. */
   loseNext(): Promise<void>;
-  /** How long the server's bytes are kept back. */
+  /** Delays everything that the server sends by `ms`. */
   delayReplies(ms: number): void;
   /**
-   * Keeps back what the server says with `text` in it, and what follows on the
-   * same connection, until the function that it returns is called.
+   * Holds back data from the server that contains `text`, and everything after it on the same
+   * connection, until the returned function is called.
    */
   keepBack(text: string): () => void;
-  /** Leads new connections to another port, as after a failover. */
+  /** Forwards new connections to another port, as after a failover. */
   moveTo(port: number): void;
-  /** Breaks everything and frees the port. */
+  /** Breaks every connection and frees the port. */
   stop(): Promise<void>;
 }
 
@@ -99,8 +98,8 @@ export async function startProxy(
       seen += chunk.toString("utf8");
       if (dropping) return;
       pending = Buffer.concat([pending, chunk]);
-      // Whole requests only: half of one, passed on and then broken off, would
-      // be a request lost, not a reply.
+      // Forward only complete requests. Breaking the connection after half a request would lose the
+      // request instead of its reply.
       for (let next; (next = takeRequest(pending));) {
         if (unwanted !== undefined && matches(unwanted, next.words)) {
           requests.push(next.words);
@@ -112,8 +111,8 @@ export async function startProxy(
         requests.push(next.words);
         dropping = disarm(next.words);
         if (!dropping) continue;
-        // Half closed, the server still carries out what it has been sent and
-        // only then hangs up: that is when we know that it was done.
+        // After a half-close, the server executes what it has received and then closes its side.
+        // That tells us that the request was executed.
         server.end();
         return;
       }
@@ -131,7 +130,7 @@ export async function startProxy(
       const kept = keptBack && chunk.includes(keptBack.text)
         ? keptBack.until
         : undefined;
-      // In a row, or a shorter delay set later would overtake.
+      // Chain the writes, so that data with a shorter delay can't overtake earlier data.
       last = last.then(async () => {
         const ms = due - performance.now();
         if (ms > 0) await new Promise((done) => setTimeout(done, ms));
@@ -140,13 +139,13 @@ export async function startProxy(
       });
     });
 
-    // Either side's end is the other's, after what is still under way.
+    // When one side ends, end the other side after the data that is still in transit.
     client.on("end", () => server.end());
     client.on("close", () => {
       links.delete(link);
       server.destroy();
     });
-    // A client that is held does not see this end: `cut()` has to find it.
+    // A paused client doesn't notice this close, so the link stays in `links` for `cut()`.
     server.on("close", () => {
       if (!dropping) return void last.then(() => client.end());
       client.destroy();
@@ -154,7 +153,7 @@ export async function startProxy(
     });
   }
 
-  /** Whether this request is the one that was waited for: then what to call. */
+  /** If `dropRepliesAfter()` is waiting for this request, removes and returns its callback. */
   function disarm(words: readonly string[]): (() => void) | undefined {
     const index = armed.findIndex(({ matcher }) => matches(matcher, words));
     return index < 0 ? undefined : armed.splice(index, 1)[0].happened;
@@ -230,7 +229,7 @@ export async function startProxy(
   return proxy;
 }
 
-/** The first request of `bytes`; what is not RESP counts as one as it comes. */
+/** Parses the first request in `bytes`. Data that isn't RESP counts as one complete request. */
 function takeRequest(
   bytes: Buffer,
 ): { words: string[]; end: number } | undefined {

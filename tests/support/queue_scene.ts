@@ -15,7 +15,7 @@ import { until } from "./until.ts";
 
 const WAITER = new URL("./programs/waiter.ts", import.meta.url);
 const PATIENT: LockOptions = { ttl: 30, waitMs: 25_000, localTurns: 0 };
-/** Shorter than the lease, so that a test can't pass because the lease expired. */
+/** This is shorter than the lease, so that a test can't pass because the lease expired. */
 const LIMIT_MS = 20_000;
 
 /** The latest versions of the clients that can subscribe. */
@@ -86,7 +86,7 @@ export function startWaiting(
   return waiting;
 }
 
-/** Has another process wait for `key`. */
+/** Makes another process wait for `key`. */
 export function waitInProcess(
   script: Script,
   key: string,

@@ -1,4 +1,4 @@
-/** A Redis Cluster of one's own: three masters, and nobody to take over. */
+/** Starts a Redis Cluster for a test, with three masters and no replicas. */
 import { majorVersion, type RedisServer, startRedis } from "./redis_server.ts";
 import { until } from "./until.ts";
 
@@ -7,36 +7,36 @@ const SLOTS = 16_384;
 /** A running Cluster. */
 export interface RedisCluster extends AsyncDisposable {
   readonly masters: readonly RedisServer[];
-  /** The URL of each. */
+  /** The URL of each master. */
   readonly urls: readonly string[];
   stop(): Promise<void>;
-  /** Asks all of them, one after the other. */
+  /** Sends a command to each master in turn, and returns their replies. */
   command(...args: (string | number)[]): Promise<unknown[]>;
-  /** Asks whichever has `key`. */
+  /** Sends a command to the master that serves `key`. */
   commandFor(key: string, ...args: (string | number)[]): Promise<unknown>;
-  /** Opens the slot of `key`, on its way to the next master. */
+  /** Starts migrating the slot of `key` to the next master. */
   move(key: string): Promise<Move>;
 }
 
-/** A slot on its way from one master to another, as `redis-cli` moves them. */
+/** The migration of a slot between two masters, with the same steps as in `redis-cli`. */
 export interface Move {
   readonly from: RedisServer;
   readonly to: RedisServer;
-  /** Moves these keys; those that are not there are none. */
+  /** Moves these keys, and ignores those that don't exist. */
   keys(...keys: string[]): Promise<void>;
-  /** Moves what is left, and gives the slot to the other one. */
+  /** Moves the remaining keys, and assigns the slot to its new master. */
   finish(): Promise<void>;
 }
 
-/** Starts one; every slot is served when this resolves. */
+/** Starts a Cluster, and resolves once every slot is served. */
 export async function startCluster(): Promise<RedisCluster> {
   const masters = await Promise.all([0, 1, 2].map(startNode));
   const stop = async () => {
     await Promise.all(masters.map((master) => master.stop()));
   };
-  /** Where slots are that were moved. */
+  /** The index of the new master of each slot that was moved. */
   const moved = new Map<number, number>();
-  /** Done once no slot is being given to another. */
+  /** Resolves once no slot is being reassigned. */
   let reassigning: Promise<void> = Promise.resolve();
   const slotOf = async (key: string) =>
     Number(await masters[0].command("CLUSTER", "KEYSLOT", key));
@@ -55,7 +55,7 @@ export async function startCluster(): Promise<RedisCluster> {
     async commandFor(key, ...args) {
       let master = masters[masterOf(await slotOf(key))];
       let reply: unknown;
-      // Busy masters may name each other until they have heard whose slot it is.
+      // Busy masters may redirect to each other until they learn who owns the slot.
       await until(`a master serves the slot of ${key}`, async () => {
         try {
           reply = await master.command(...args);
@@ -80,7 +80,7 @@ export async function startCluster(): Promise<RedisCluster> {
       const set = (on: RedisServer, state: string, id: string) =>
         on.command("CLUSTER", "SETSLOT", slot, state, id);
       await set(to, "IMPORTING", fromId);
-      // It may not have heard yet that a slot that was moved is its own again.
+      // The source may not know yet that a slot which was moved earlier belongs to it again.
       await until(
         `slot ${slot} can be migrated`,
         () => set(from, "MIGRATING", toId).then(() => true, () => false),
@@ -103,8 +103,8 @@ export async function startCluster(): Promise<RedisCluster> {
             if (left.length === 0) break;
             await migrate(...left);
           }
-          // One after the other: each counts up what decides who has a slot, and
-          // of two who count at the same time one may lose what it was given.
+          // Reassign one slot at a time. Each reassignment increments the configuration epoch, and
+          // if two masters do that concurrently, one of them may lose its new slot.
           const before = reassigning;
           reassigning = (async () => {
             await before;
@@ -128,26 +128,26 @@ export async function startCluster(): Promise<RedisCluster> {
   return cluster;
 }
 
-/** Starts a node that knows no other, and has no slots. */
+/** Starts a node that has no peers and no slots. */
 export async function startNode(): Promise<RedisServer> {
   return await startRedis({
-    // Before Redis 7 it follows from the other port.
+    // Before Redis 7, the bus port is always the client port plus 10,000.
     hasBusPort: majorVersion() >= 7,
     args: [
       ...["--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf"],
-      // Without it ioredis would be sent to no address at all.
+      // Without this, the node would announce an empty address to ioredis.
       ...["--cluster-announce-ip", "127.0.0.1"],
       ...["--cluster-node-timeout", "15000"],
     ],
   });
 }
 
-/** The slots from `from` to before `to`. Commands take ranges only since Redis 7. */
+/** Lists the slots from `from` to `to - 1`, because commands accept ranges only since Redis 7. */
 export function slotRange(from = 0, to = SLOTS): number[] {
   return Array.from({ length: to - from }, (_, nth) => from + nth);
 }
 
-/** Tells `node` of `other`. */
+/** Introduces `other` to `node`. */
 export async function meet(
   node: RedisServer,
   other: RedisServer,
@@ -164,7 +164,7 @@ async function join(masters: readonly RedisServer[]): Promise<void> {
     const from = Math.ceil(i * SLOTS / 3);
     const to = Math.ceil((i + 1) * SLOTS / 3);
     await master.command("CLUSTER", "ADDSLOTS", ...slotRange(from, to));
-    // Epochs of their own, or they would have to agree on them first.
+    // Give each master a different epoch, so that they don't have to resolve a collision first.
     await master.command("CLUSTER", "SET-CONFIG-EPOCH", i + 1);
     if (master !== first) await meet(master, first);
   }

@@ -1,8 +1,8 @@
-/** A primary, a replica of it, and a sentinel that makes the one the other. */
+/** Starts a primary, its replica, and a sentinel that can promote the replica. */
 import { type RedisServer, startRedis } from "./redis_server.ts";
 import { until } from "./until.ts";
 
-/** By what the sentinel knows the two. */
+/** The name under which the sentinel monitors the primary. */
 export const GROUP = "locks";
 
 /** A running group. */
@@ -10,24 +10,24 @@ export interface RedisGroup extends AsyncDisposable {
   readonly primary: RedisServer;
   readonly replica: RedisServer;
   readonly sentinel: RedisServer;
-  /** Lets nothing of what the primary does from now on reach the replica. */
+  /** Stops replication, so that the primary's later writes don't reach the replica. */
   part(): Promise<void>;
-  /** Resolves once the replica has all that the primary has. */
+  /** Resolves once the replica has caught up with the primary. */
   replicated(): Promise<void>;
   /** Resolves once the replica is the primary. */
   promoted(): Promise<void>;
 }
 
 /**
- * Starts one; the sentinel knows of both when this resolves.
+ * Starts a group, and resolves once the sentinel knows both servers.
  *
- * @param downAfterMs After so long without an answer the primary counts as gone:
- * for whom that is not the story, longer than a machine may be busy.
+ * @param downAfterMs How long the primary may be unresponsive before it counts as down. The default
+ * is long enough that a busy machine causes no failover.
  */
 export async function startGroup(downAfterMs = 60_000): Promise<RedisGroup> {
   const started: RedisServer[] = [];
   const stop = async () => {
-    // The sentinel first, or it would see the others fail.
+    // Stop the sentinel first, so that it doesn't see the other servers fail.
     await started.at(-1)?.stop();
     await Promise.all(started.slice(0, -1).map((it) => it.stop()));
   };
@@ -44,7 +44,7 @@ export async function startGroup(downAfterMs = 60_000): Promise<RedisGroup> {
     );
     const info = async (server: RedisServer) =>
       String(await server.command("INFO", "replication"));
-    // The sentinel looks at once, and again only ten seconds later.
+    // The sentinel looks for replicas when it starts, and then only every ten seconds.
     await until(
       "the replica is online",
       async () =>
@@ -72,12 +72,12 @@ export async function startGroup(downAfterMs = 60_000): Promise<RedisGroup> {
       replica,
       sentinel,
       async part() {
-        // With a password that nobody asked for it is sent away.
+        // The primary has no password, so it rejects a replica that sends one.
         await replica.command("CONFIG", "SET", "masterauth", "nobody's");
         await primary.command("CLIENT", "KILL", "TYPE", "replica");
       },
       async replicated() {
-        // It waits for what came by the same connection, and what was before.
+        // WAIT covers only the writes up to this connection's last one, so write something first.
         await primary.command("SET", "replicated", "", "PX", 1);
         await until(
           "the replica has caught up",
@@ -87,7 +87,7 @@ export async function startGroup(downAfterMs = 60_000): Promise<RedisGroup> {
       promoted: () =>
         until(
           "the replica has become the primary",
-          // It hangs up on everybody as it becomes one.
+          // The replica closes all its connections when it is promoted.
           () =>
             info(replica).then((it) => it.includes("role:master"), () => {}),
         ),

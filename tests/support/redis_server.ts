@@ -1,9 +1,9 @@
 /**
- * A server of one's own: on a free port, with a temporary directory, to be
- * frozen, killed and brought back as the story wants it.
+ * Starts a Redis server on a free port, in a temporary directory. A test can freeze, kill and
+ * restart it.
  *
- * One limit: where the test process itself is ended by SIGKILL, nobody is left
- * to stop its servers. They listen on 127.0.0.1 only and keep nothing.
+ * If the test process itself gets SIGKILL, its servers keep running. They listen only on 127.0.0.1,
+ * and persist nothing.
  */
 import { type ChildProcess, spawn, spawnSync } from "node:child_process";
 import {
@@ -22,15 +22,15 @@ import { AdminConnection } from "./resp.ts";
 
 /** How to start a server. */
 export interface RedisOptions {
-  /** More of its command line, e.g. `["--appendonly", "yes"]`; it wins. */
+  /** Extra arguments that override the defaults, such as `["--appendonly", "yes"]`. */
   args?: string[];
-  /** A free one unless given. */
+  /** The default is a free port. */
   port?: number;
-  /** What clients must AUTH with. */
+  /** The password that clients must send with AUTH. */
   password?: string;
-  /** Gives it a second free port, by which the nodes of a Cluster talk. */
+  /** Gives the server a second free port, for the Cluster bus. */
   hasBusPort?: boolean;
-  /** Makes it a sentinel: the lines of its settings, where it writes more. */
+  /** Starts a sentinel whose configuration file has these lines. The sentinel appends to it. */
   sentinel?: readonly string[];
 }
 
@@ -40,30 +40,32 @@ export interface RedisServer extends AsyncDisposable {
   readonly port: number;
   readonly url: string;
   readonly password: string | undefined;
-  /** Another one after `restart()`. */
+  /** The process ID, which changes with `restart()`. */
   readonly pid: number;
-  /** Ends it in good order, and removes its directory. */
+  /** Stops the server, and removes its directory. */
   stop(): Promise<void>;
-  /** Ends it at once, by SIGKILL; `restart()` brings it back. */
+  /** Kills the server with SIGKILL. `restart()` starts it again. */
   kill(): Promise<void>;
-  /** Stops its clock, by SIGSTOP: connections stay up, nothing is answered. */
+  /** Suspends the server with SIGSTOP. Connections stay open, but get no replies. */
   freeze(): void;
   /** Undoes `freeze()`. */
   thaw(): void;
-  /** Ends it, if need be, and starts it anew: same port, same directory. It
-   * comes back empty, unless `args` made it write its data down. */
+  /**
+   * Stops the server if it is running, and starts it with the same port and directory. It comes
+   * back empty, unless `args` turns on persistence.
+   */
   restart(): Promise<void>;
-  /** Asks it on a connection of our own; error replies reject as they read. */
+  /** Sends a command over the admin connection. An error reply rejects with the server's text. */
   command(...args: (string | number)[]): Promise<unknown>;
 }
 
-/** Why no server can be started here, or undefined when one can. */
+/** Returns the reason why no server can be started here, or `undefined` if one can. */
 export function redisMissing(): string | undefined {
   return findServer() ? undefined : "PATH has no Redis-compatible server " +
     "(redis-server, valkey-server or redis-check-rdb)";
 }
 
-/** The major version of the servers that are started here; 0 if there are none. */
+/** Returns the major version of the installed server, or 0 if there is none. */
 export function majorVersion(): number {
   const program = findServer();
   if (program === undefined) return 0;
@@ -74,7 +76,7 @@ export function majorVersion(): number {
   return Number(/v=(\d+)/.exec(stdout)?.[1]);
 }
 
-/** Starts a server; it answers when this resolves. */
+/** Starts a server, and resolves once it replies to commands. */
 export async function startRedis(
   options: RedisOptions = {},
 ): Promise<RedisServer> {
@@ -93,8 +95,9 @@ export async function startRedis(
   let admin: AdminConnection;
 
   async function start(): Promise<void> {
-    // Between finding a port free and taking it, somebody else may take it; one
-    // that is to be had again is given back, as others only try it out.
+    // Another process may take a free port before the server binds it. A restart needs its old
+    // port, and retries longer, because other processes hold a port only briefly to see if it is
+    // free.
     for (let tries = options.port ? 1 : port ? 20 : 5;; tries--) {
       const at = port || await freePort();
       const busAt = busPort || (hasBusPort ? await freePort() : 0);
@@ -170,7 +173,7 @@ export async function startRedis(
   return server;
 }
 
-/** Debian's redis-check-rdb is the server by another name: it goes by argv0. */
+/** Debian's redis-check-rdb acts as the server when it is started as `redis-server`. */
 function findServer(): string | undefined {
   const names = ["redis-server", "valkey-server", "redis-check-rdb"];
   const folders = (process.env.PATH ?? "").split(delimiter).filter(Boolean);
@@ -181,7 +184,7 @@ function findServer(): string | undefined {
   }
 }
 
-// For the test that failed, or forgot, to stop its own.
+// Clean up after tests that failed, or that forgot to stop their servers.
 const running = new Set<ChildProcess>();
 const dirs = new Set<string>();
 process.on("exit", () => {
@@ -205,7 +208,7 @@ function launch(program: string, args: string[]): ChildProcess {
   return child;
 }
 
-/** Waits until it is this very child that answers at its port. */
+/** Waits until the server replies, and checks that the reply comes from this child process. */
 async function untilReady(
   child: ChildProcess,
   server: AdminConnection,
@@ -220,11 +223,11 @@ async function untilReady(
       if (!String(info).includes(`process_id:${child.pid}\r\n`)) {
         throw new Error("Another server is listening on this port");
       }
-      // INFO is answered while it still reads its data; PING says LOADING.
+      // The server replies to INFO while it is loading its data, but PING then fails with LOADING.
       await server.send("PING");
       return;
     } catch (error) {
-      // Not yet listening, or still loading.
+      // The server is not listening yet, or is still loading.
       if (performance.now() > deadline) throw error;
     }
     await new Promise((resolve) => setTimeout(resolve, pause));
@@ -232,9 +235,8 @@ async function untilReady(
 }
 
 /**
- * Ends the child and waits for it. By SIGKILL, as it has nothing to save: what
- * it was told to write down is written before it answers; and it looks for a
- * SIGTERM ten times a second only.
+ * Kills the child, and waits for it to exit. SIGTERM would be slower, because Redis checks for it
+ * only ten times a second. No data is lost, because a persistent server writes before it replies.
  */
 async function end(child: ChildProcess): Promise<void> {
   if (!running.has(child)) return;
@@ -244,7 +246,7 @@ async function end(child: ChildProcess): Promise<void> {
 }
 
 function signal(child: ChildProcess, name: NodeJS.Signals): void {
-  // Only a child that has not been waited for still owns its pid.
+  // After the child has exited, its process ID may belong to another process.
   if (running.has(child) && child.pid) process.kill(child.pid, name);
 }
 

@@ -1,17 +1,17 @@
-/** The RESP2 protocol, as much as an admin and a proxy need of it. */
+/** Implements as much of the RESP2 protocol as the admin connection and the proxy need. */
 import { Buffer } from "node:buffer";
 import { createConnection, type Socket } from "node:net";
 
-/** A reply: an error reply is an `Error` here, thrown only at the top. */
+/** A parsed reply. An error reply is an `Error`, which `send()` throws unless it is nested. */
 export type Reply = string | number | null | Error | Reply[];
 
 interface Parsed<T> {
   value: T;
-  /** Where the next one begins. */
+  /** The offset at which the next reply starts. */
   end: number;
 }
 
-/** Reads one reply at `at`; undefined when not all of it is there yet. */
+/** Parses the reply at the offset `at`, or returns `undefined` if it is still incomplete. */
 export function parseReply(bytes: Buffer, at = 0): Parsed<Reply> | undefined {
   const lineEnd = bytes.indexOf("\r\n", at);
   if (lineEnd < 0) return undefined;
@@ -44,7 +44,7 @@ export function parseReply(bytes: Buffer, at = 0): Parsed<Reply> | undefined {
   return { value, end };
 }
 
-/** A command as it goes over the wire. */
+/** Encodes a command in RESP. */
 export function encode(args: readonly (string | number)[]): string {
   const bulks = args.map((arg) => {
     const text = String(arg);
@@ -54,8 +54,8 @@ export function encode(args: readonly (string | number)[]): string {
 }
 
 /**
- * One connection that asks one thing after another. It stands beside the client
- * libraries, so that a test which uses it trusts none of them.
+ * A single connection that sends commands in order. It uses no client library, so a test can
+ * inspect the server without trusting one.
  */
 export class AdminConnection {
   #socket: Socket | undefined;
@@ -72,7 +72,7 @@ export class AdminConnection {
     this.#password = password;
   }
 
-  /** Sends a command; an error reply rejects with the server's own words. */
+  /** Sends a command. An error reply rejects with the server's text. */
   async send(...args: (string | number)[]): Promise<unknown> {
     const socket = this.#socket ??= this.#connect();
     const reply = await new Promise<Reply>((resolve, reject) => {
@@ -83,7 +83,7 @@ export class AdminConnection {
     return reply;
   }
 
-  /** Lets go of the connection; the next question opens another. */
+  /** Closes the connection. The next command opens a new one. */
   close(): void {
     this.#drop(new Error("The connection to the server was closed"));
   }
@@ -104,7 +104,7 @@ export class AdminConnection {
       }
     });
     if (this.#password !== undefined) {
-      // Its reply comes first. A refusal shows in the answer to the question.
+      // Skip the reply to AUTH. If the password is wrong, the next command fails too.
       this.#waiting.push({ resolve: () => {}, reject: () => {} });
       socket.write(encode(["AUTH", this.#password]));
     }

@@ -1,4 +1,4 @@
-/** A story for each kind of server: a `uuid` is used again after it could not be written. */
+/** A scenario for each kind of server, in which a `uuid` is reused after writing it failed. */
 import { assertEquals, assertRejects } from "@std/assert";
 
 import type { Backend } from "@dreamer/utils/lock";
@@ -6,9 +6,9 @@ import { Lock } from "@dreamer/utils/lock/upstash";
 import { until } from "./until.ts";
 
 /**
- * Checks that the clean-up of the first call leaves the lock of the second.
+ * Checks that the clean-up of the first call doesn't release the lock of the second call.
  *
- * @param open Makes a backend that calls `check` with the text of each command, before it is sent.
+ * @param open Creates a backend that calls `check` with the text of each command before sending it.
  */
 export async function assertUuidIsReusable(
   open: (check: (text: string) => void) => Backend,
@@ -16,7 +16,7 @@ export async function assertUuidIsReusable(
   const [id, uuid] = ["same uuid", "web-1"];
   let fails: "all" | "clean-ups" | "none" = "all";
   const on = open((text) => {
-    // Only the change of the owner has the drawn one, too.
+    // The command that changes the owner also contains the generated owner. A clean-up doesn't.
     const isCleanUp = !/[0-9a-f]{32}/.test(text);
     const isFailing = fails === "all" || fails === "clean-ups" && isCleanUp;
     if (isFailing && text.includes(uuid)) throw new Error("Connection lost");

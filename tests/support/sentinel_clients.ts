@@ -1,4 +1,4 @@
-/** Clients that ask a sentinel who is the primary, as `clients.ts` has them. */
+/** Opens each client that can find its primary through a sentinel. */
 import type { LockTarget } from "@dreamer/utils/lock";
 
 import type { OpenClient } from "./clients.ts";
@@ -11,7 +11,7 @@ export interface SentinelClientKind {
   open(group: RedisGroup): Promise<OpenClient>;
 }
 
-/** All kinds of them: for the suites that are about clients. */
+/** Every kind of Sentinel client, for the suites that test the clients themselves. */
 export const allSentinelClients: readonly SentinelClientKind[] = [
   {
     name: "ioredis by sentinel",
@@ -55,7 +55,7 @@ export const allSentinelClients: readonly SentinelClientKind[] = [
   },
 ];
 
-/** Clients for all other suites; where there is time, all of them. */
+/** The clients for all other suites. The full tier uses every client. */
 export const sentinelClients: readonly SentinelClientKind[] = isFull
   ? allSentinelClients
   : allSentinelClients.filter(({ name }) => !/5/.test(name));

@@ -5,7 +5,7 @@ import type { RedisServer } from "./redis_server.ts";
 
 const SLEEPER = new URL("./programs/sleeper.ts", import.meta.url);
 
-/** Starts a process that holds a lock for each of `looks`, and looks at it so. */
+/** Starts a process that holds one lock for each of `checks`, and watches it with that check. */
 export function spawnSleeper(
   mode: "watch" | "block" | "keep",
   kind: ClientKind,

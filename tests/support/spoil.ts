@@ -1,14 +1,14 @@
-/** Messages as they should never arrive: cut off, changed, or something else. */
+/** Corrupts messages at random, by truncating, changing or replacing them. */
 import { test } from "./test.ts";
 import { seededRandom } from "./random.ts";
 
-/** Numbers in [0, 1). */
+/** Returns a number in [0, 1). */
 export type Random = () => number;
 
 const TIMES = 200;
 const SEED = Math.floor(Math.random() * 2 ** 31);
 
-/** A test that looks at many random messages. A failure names the seed of its own. */
+/** Registers a test that runs `check` with many seeds. A failure reports its seed. */
 export function often(name: string, check: (random: Random) => unknown): void {
   test(name, async () => {
     for (let seed = SEED; seed < SEED + TIMES; seed++) {
@@ -24,14 +24,14 @@ export function often(name: string, check: (random: Random) => unknown): void {
   });
 }
 
-/** What clients, test doubles and other programs could answer instead. */
+/** Values that clients, test doubles and other programs could return instead of a valid reply. */
 const OTHERS: readonly unknown[] = [
   ...[null, undefined, true, false, 0, 1, 2, -1, -2, 0.5, 1e300, NaN],
   ...["", " ", "-", "OK", "QUEUED", "0x10", "1e3", "Infinity", "\n", "ü\ud800"],
   ...[[], [[]], [null], {}, new Uint8Array([49])],
 ];
 
-/** A changed `value`: half of it, more of it, or something else in its place. */
+/** Returns `value` with a part removed, added or changed, or returns a different value. */
 export function spoil(value: unknown, random: Random): unknown {
   if (random() < 0.1) return pick(OTHERS, random);
   if (typeof value === "string") return spoilText(value, random);
@@ -50,7 +50,7 @@ export function spoil(value: unknown, random: Random): unknown {
   }
 }
 
-/** The same for a text, which stays one. */
+/** Like `spoil()`, but the result is always a string. */
 export function spoilText(text: string, random: Random): string {
   const at = upTo(text.length + 1, random);
   const [before, after] = [text.slice(0, at), text.slice(at)];
@@ -68,12 +68,12 @@ export function spoilText(text: string, random: Random): string {
   }
 }
 
-/** One of them. */
+/** Returns a random element. */
 export function pick<T>(from: readonly T[], random: Random): T {
   return from[upTo(from.length, random)];
 }
 
-/** A whole number from 0, less than `end`. */
+/** Returns a random integer in [0, end). */
 function upTo(end: number, random: Random): number {
   return Math.floor(random() * end);
 }

@@ -2,14 +2,16 @@
 import process from "node:process";
 import { setImmediate } from "node:timers";
 
-// On globalThis, because Bun can load this module again for each file of one process.
+// The list is on globalThis, because Bun can load this module again for each file of one process.
 const SLOT = Symbol.for("dreamer.tests.uncaught");
 const globals = globalThis as unknown as { [SLOT]?: unknown[] };
 
 /** The errors that no test has reported yet. */
 export const uncaught: unknown[] = globals[SLOT] ??= listen();
 
-/** A runtime reports a rejection only once the microtasks have run out. */
+/**
+ * Waits until the runtime has reported unhandled rejections, which it does after all microtasks.
+ */
 export async function rejectionsReported(): Promise<void> {
   await new Promise<void>((resolve) => setImmediate(resolve));
   await new Promise<void>((resolve) => setImmediate(resolve));
@@ -30,7 +32,7 @@ function listen(): unknown[] {
   process.on("unhandledRejection", record);
   process.on("uncaughtException", record);
   process.on("exit", () => {
-    // What came after the last hook has no test left to fail.
+    // An error after the last hook can't fail a test any more, so it fails the process.
     if (errors.length === 0) return;
     process.stderr.write(`${describe(errors)}\n`);
     process.exitCode ||= 1;

@@ -1,13 +1,17 @@
-/** For what happens elsewhere, and nobody calls back about. */
+/** Polls for a condition that no event announces. */
 
-/** Resolves once `look` sees it; rejects where it doesn't for `limitMs`. */
+/**
+ * Resolves once `isDone` returns a truthy value, and rejects after `limitMs`.
+ *
+ * @param condition Completes the failure message "Timed out while waiting until …".
+ */
 export async function until(
   condition: string,
   isDone: () => unknown,
   limitMs = 40_000,
 ): Promise<void> {
   const deadline = performance.now() + limitMs;
-  // Less often by and by: many look at the same time, and tests have two cores.
+  // Back off gradually, because many tests poll concurrently and may share two cores.
   for (
     let pauseMs = 2;
     !await isDone();

@@ -1,7 +1,6 @@
 /**
- * Redis over HTTP as Upstash has it, in front of a real server: what its client
- * speaks to. One command as the body of a POST, several to `/pipeline` and
- * `/multi-exec`, all of them arrays of words.
+ * Imitates Upstash's HTTP API in front of a real Redis server. A POST to `/` has one command as its
+ * body, and a POST to `/pipeline` or `/multi-exec` has several. Each command is an array of words.
  */
 import { Buffer } from "node:buffer";
 import { createServer, type IncomingMessage } from "node:http";
@@ -12,9 +11,9 @@ import { AdminConnection, type Reply } from "./resp.ts";
 /** A running server. */
 export interface UpstashServer extends AsyncDisposable {
   readonly url: string;
-  /** What clients must send along. */
+  /** The token that clients must send. */
   readonly token: string;
-  /** Reaches the server behind it, or rejects. */
+  /** Connects to the Redis server, and rejects if that fails. */
   connect(): Promise<unknown>;
   /** Breaks every connection and frees the port. */
   stop(): Promise<void>;
@@ -23,17 +22,17 @@ export interface UpstashServer extends AsyncDisposable {
 /** The words of one command. */
 type Words = (string | number)[];
 
-/** What is answered: a result, or the words of an error. */
+/** The outcome of one command, which is a result or the text of an error reply. */
 type Outcome = { result: unknown } | { error: string };
 
 const TOKEN = "a-token";
 
-/** Starts one in front of the Redis server at `url`. */
+/** Starts an HTTP server in front of the Redis server at `url`. */
 export async function startUpstash(url: string): Promise<UpstashServer> {
   const { port, password } = new URL(url);
   const redis = new AdminConnection(Number(port), password || undefined);
 
-  /** Rejects only where there is no answer. */
+  /** Resolves to an `Error` for an error reply, and rejects only if there is no reply. */
   const send = (words: Words): Promise<Reply> =>
     redis.send(...words).catch((error) => {
       if (/^[A-Z]{2,} /.test(error.message)) return error;
@@ -70,7 +69,7 @@ export async function startUpstash(url: string): Promise<UpstashServer> {
         JSON.stringify(encoding === "base64" ? inBase64(outcome) : outcome),
       );
     } catch {
-      // No answer from there is none from here.
+      // If Redis doesn't reply, the client gets no response either.
       request.socket.destroy();
     }
   });
@@ -99,7 +98,7 @@ function toOutcome(reply: Reply): Outcome {
   return reply instanceof Error ? { error: reply.message } : { result: reply };
 }
 
-/** All text but errors and the plain "OK". */
+/** Encodes every string in base64, except for errors and the plain "OK". */
 function inBase64(outcome: unknown): unknown {
   if (Array.isArray(outcome)) return outcome.map(inBase64);
   const { result } = outcome as { result?: unknown };

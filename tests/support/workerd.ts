@@ -1,4 +1,4 @@
-/** Cloudflare's own runtime, which runs a script of ours as a Worker. */
+/** Runs one of our scripts as a Worker in workerd, Cloudflare's runtime. */
 import { execFileSync, spawn } from "node:child_process";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -14,13 +14,13 @@ const FOLDER = join(ROOT, "tools", "workerd");
 
 /** A running Worker. */
 export interface Worker extends AsyncDisposable {
-  /** Where it answers. */
+  /** The URL that the Worker serves. */
   readonly url: string;
 }
 
 /**
- * Starts the Worker in `script`, a path from the root. Each name in `constants` stands for
- * its value there.
+ * Starts the Worker in `script`, which is a path from the project's root. The bundler replaces each
+ * name in `constants` with its value.
  */
 export async function startWorker(
   script: string,
@@ -59,7 +59,7 @@ export async function startWorker(
   };
 }
 
-/** One Worker that may speak to servers on this machine. */
+/** Returns the configuration of one Worker that may connect to servers on this machine. */
 function settingsFor(port: number): string {
   return `using Workerd = import "/workerd/workerd.capnp";
 const config :Workerd.Config = (

@@ -1,4 +1,4 @@
-/** After a failure: until a client works, and nobody cleans up after it. */
+/** Waits until a client has recovered from a failure, and the library has finished cleaning up. */
 import {
   acquireLock,
   type DistributedLock,
@@ -8,17 +8,17 @@ import { timersLeft } from "./test.ts";
 import { until } from "./until.ts";
 
 /**
- * More than once in a row: who cleans up has a timer, or has asked; and over
- * HTTP, or by a pool, what was asked first need not be answered first.
+ * How many successes in a row are needed. One is not enough, because a clean-up has no timer while
+ * it waits for a reply, and replies over HTTP or from a pool can arrive out of order.
  */
 const TIMES = 5;
 
 /**
- * Resolves once `on` acquires and releases `key` again, and no timer of the
- * library is left. A client that does not show that it is closed has to be
- * waited for before that, or what it leaves undone is tried again for long.
+ * Resolves once `on` can acquire and release `key` again, and the library has no timers left. Call
+ * this before closing a client whose closing the library can't detect, because the library would
+ * otherwise retry its clean-ups for a long time.
  *
- * @param failed Looks at each error until then.
+ * @param onError Gets each error that occurs in the meantime.
  */
 export async function worksAgain(
   on: LockTarget,
@@ -26,8 +26,8 @@ export async function worksAgain(
   onError: (error: unknown) => void = () => {},
 ): Promise<void> {
   let inARow = 0;
-  // Of a pool one connection may work and the next not. What could not be
-  // released yet is so first: the next attempt would meet it.
+  // In a pool, one connection may work while the next one fails. If a release fails, retry it
+  // first, because the next attempt would find the lock taken.
   let held: DistributedLock | undefined;
   await until(
     "the client works again and has finished its clean-ups",

@@ -1,11 +1,11 @@
 /**
- * Runs the examples of the documentation, with servers at hand for those that
- * want one: Redis, one that speaks HTTP, and PostgreSQL:
+ * Runs the examples in the documentation. They can use a Redis server, an imitation of Upstash's
+ * HTTP API and a PostgreSQL server.
  *
  *     deno test -A tools/test/examples.ts -- README.md docs src
  *
- * They share a process. `deno test --doc` loads the library and its clients anew
- * for each, which takes ten times as long as all examples do.
+ * All examples share one process. `deno test --doc` would load the library and its clients again
+ * for each example, which takes ten times as long as running them all.
  */
 import { existsSync, readdirSync, readFileSync, statSync } from "node:fs";
 import { dirname, join } from "node:path";
@@ -16,7 +16,7 @@ import { startRedis } from "../../tests/support/redis_server.ts";
 import { after, test } from "../../tests/support/test.ts";
 import { startUpstash } from "../../tests/support/upstash_server.ts";
 
-/** A block of code in Markdown or in a doc comment, unless it is ignored. */
+/** Matches a code block in Markdown or in a doc comment, unless it is marked `ignore`. */
 const BLOCK = /^( *\* |)```[jt]s\n([^]*?)^\1```$/gm;
 
 const server = await startRedis();
@@ -31,7 +31,7 @@ Object.assign(process.env, {
   REDIS_URL: server.url,
   UPSTASH_REDIS_REST_URL: rest.url,
   UPSTASH_REDIS_REST_TOKEN: rest.token,
-  // Of an example that serves requests: a free one.
+  // An example that serves requests listens on a free port.
   PORT: "0",
 });
 
@@ -48,7 +48,7 @@ for (const path of Deno.args.flatMap(filesIn)) {
   }
 }
 
-/** The URL of a module with that code, whose imports are those of a package. */
+/** Returns a data URL for a module with this code, whose imports are resolved by `imports`. */
 function moduleOf(code: string, imports: Record<string, string>): string {
   const resolved = code.replace(
     /(?<= from ")[^"]+(?=";$)/gm,
@@ -57,7 +57,7 @@ function moduleOf(code: string, imports: Record<string, string>): string {
   return `data:application/typescript,${encodeURIComponent(resolved)}`;
 }
 
-/** What the nearest `deno.json` says that names stand for. */
+/** Returns the import map of the nearest `deno.json`. */
 function importsOf(path: string): Record<string, string> {
   const folder = dirname(path);
   const manifest = join(folder, "deno.json");

@@ -1,5 +1,5 @@
 /**
- * Installs what is missing, runs one tier of checks and tests, and prints the sum.
+ * Installs what is missing, runs one tier of checks and tests, and prints the totals.
  *
  *     npm test
  *     npm test -- lint tests/unit/core       # these checks and paths, of any tier
@@ -30,7 +30,7 @@ if (isFull) process.env.TEST_FULL = "1";
  */
 const CONCURRENT_JOBS = { quick: 4, slow: 3, full: 1 }[flags.tier];
 
-/** What only some folders need. */
+/** Prepares the things that only some folders need. */
 const EXTRAS = {
   browser: install.installBrowser,
   workerd: install.installWorkerd,

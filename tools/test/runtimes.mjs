@@ -10,7 +10,7 @@ const CONCURRENT_FILES = 3;
 /** How many processes share the files of a batched folder. */
 const BATCHES = 2;
 const BATCH = "tests/support/batch.ts";
-/** Ends a command that hangs. Each test also has its own limit: see tests/support/test.ts. */
+/** The time limit of a command. Each test also has its own limit: see tests/support/test.ts. */
 const LIMIT_MS = 1_200_000;
 
 const PROGRAMS = {
@@ -77,7 +77,7 @@ export async function runCommand(runtime, { args, env }) {
   return { passed: Number(code === 0), failed: Number(code !== 0), output };
 }
 
-/** Where each runtime's summary has the number of tests that passed, and that failed. */
+/** Patterns that find the numbers of passed and failed tests in each runtime's summary. */
 const SUMMARIES = {
   deno: [/\| (\d+) passed/g, /\| (\d+) failed/g],
   bun: [/^ (\d+) pass$/gm, /^ (\d+) fail$/gm],

@@ -1,4 +1,4 @@
-/** Says which checks and which folders of tests belong to each tier. */
+/** Defines which checks and which test folders belong to each tier. */
 import { existsSync } from "node:fs";
 import { join, posix } from "node:path";
 

@@ -1,4 +1,4 @@
-/** The second process of `debounce_test.ts`: calls when it is told to. */
+/** The second process of `debounce_test.ts`. It calls a debounced function on request. */
 import { Debounce } from "@dreamer/utils/lock/upstash";
 
 import { clients } from "../clients.ts";

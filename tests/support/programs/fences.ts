@@ -12,11 +12,11 @@ import { seededRandom } from "../random.ts";
 const [seed, holds, mode] = [Number(args[0]), Number(args[1]), args[2]];
 const SERVERS = 5;
 const TTL_MS = 20;
-/** By how much a wall clock may be off, either way: the model's limit. */
+/** The most that a server's wall clock may be off in either direction. */
 const SKEW_MS = 500;
 /**
- * How long a server stays away that comes back empty: until its clock, however
- * slow, is past all that was drawn, however fast, before it went.
+ * How long a wiped server stays down. By then, even the slowest clock has passed every token that
+ * the fastest clock issued before the wipe.
  */
 const DOWNTIME_MS = mode === "at once" ? 0 : 2 * SKEW_MS;
 
@@ -29,16 +29,16 @@ let time = 1_000_000;
 class Server {
   inner: Backend;
   skewMs = 0;
-  /** When it is back. */
+  /** The time at which the server is up again. */
   backAt = 0;
-  /** Whether it hears what it is asked, and is heard, in this attempt. */
+  /** Whether the server is reachable during the current attempt. */
   isReachable = true;
 
   constructor() {
     this.inner = this.#empty();
   }
 
-  /** It lost all that it had. */
+  /** Deletes all data, and takes the server down for a while. */
   wipe(): void {
     this.inner = this.#empty();
     this.backAt = time + DOWNTIME_MS;
@@ -53,7 +53,7 @@ class Server {
     return memory({ clock });
   }
 
-  /** Asks it, unless it can't be reached; it may answer before others or after. */
+  /** Sends a request, or rejects if the server is unreachable. Replies arrive in random order. */
   async send<T>(key: string, fn: () => Promise<T>): Promise<T> {
     if (!this.isReachable || time < this.backAt) {
       throw new LockBackendError(key, "away");
@@ -75,7 +75,7 @@ class Server {
       this.send(claim.key, () => this.inner.tryAcquireFenced!(claim)),
     raiseFence: (hold, token) => {
       if (mode === "forgetful") return Promise.resolve("done");
-      // Some go between the two.
+      // Some servers become unreachable between the grant and the write-back of the token.
       if (random() < 0.03) this.isReachable = false;
       return this.send(hold.key, () => this.inner.raiseFence!(hold, token));
     },
@@ -98,12 +98,12 @@ let wiped = 0;
 while (held < holds) {
   time += upTo(2);
   for (const server of servers) {
-    // Set at random within the limits: forward, and back.
+    // Set the clock forward or back at random, within the limits.
     if (random() < 0.2) server.skewMs = upTo(2 * SKEW_MS) - SKEW_MS;
     server.isReachable = random() < 0.8;
   }
   if (random() < 0.01) {
-    // A majority of them is there: more would be a model of nothing.
+    // Keep a majority up, because a quorum promises nothing without one.
     const down = servers.filter(({ backAt }) => backAt > time).length;
     if (down < 2) {
       servers[Math.floor(upTo(SERVERS))].wipe();
@@ -112,7 +112,7 @@ while (held < holds) {
   }
   const claim = { key: "k", owner: `${held} ${failed}`, ttlMs: TTL_MS };
   const reply = await quorum.tryAcquireFenced!(claim).catch(() => undefined);
-  // What is left over is over by the time of the next.
+  // Let the remaining requests finish before the next attempt.
   for (let steps = 0; steps < 12; steps++) await undefined;
   if (reply?.granted) {
     held++;

@@ -12,7 +12,7 @@ const lock = await acquireLock(client, key, options);
 const { signal, owner, fencingToken } = lock;
 say({ type: "held", owner, fencingToken });
 
-/** The code of what `assertHeld()` throws. */
+/** Returns the code of the error that `assertHeld()` throws, or "held". */
 function heldStatus(): string {
   try {
     lock.assertHeld();

@@ -1,6 +1,6 @@
 /**
- * A process that calls `once()` many times at the same moment. Says when it runs the
- * function, which ends when it is told to, and what its callers got.
+ * A process that makes many concurrent calls of `once()`. It reports when it runs the function, and
+ * what its callers got. The function finishes when the parent sends a message.
  */
 import { once } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";

@@ -1,6 +1,6 @@
 /**
- * One of the processes of `permits_soak_test.ts`, any of which may be killed: some
- * clients that take one lock in all ways that there are, again and again.
+ * A process of `permits_soak_test.ts`, which may kill it at any time. Its callers keep acquiring
+ * the same key as an exclusive, shared or counted lock.
  */
 import { Redis } from "ioredis";
 import process from "node:process";
@@ -23,8 +23,8 @@ const KINDS: Readonly<Record<string, LockOptions>> = {
 };
 
 /**
- * Writes down who is inside until when, by the clock of the machine, and tells how
- * many others there are of each kind.
+ * Records a holder until its lease expires by the machine's clock, and returns the number of
+ * holders of each kind.
  */
 const ENTER = `local counts = {}
 for i, kind in ipairs(KEYS) do
@@ -65,7 +65,7 @@ async function hold(kind: string, lock: DistributedLock): Promise<void> {
 }
 
 async function runClient(): Promise<void> {
-  // Twice at least, however slow the machine is.
+  // Hold the lock at least twice, however slow the machine is.
   for (let served = 0; served < 2 || performance.now() < endsAt;) {
     const kind = Object.keys(KINDS)[Math.floor(random() * 3)];
     const end = new AbortController();
@@ -83,7 +83,7 @@ async function runClient(): Promise<void> {
       });
       await hold(kind, lock);
       served++;
-      // Forgotten at times: then its lease has to end.
+      // Occasionally skip the release, so that the lease has to expire.
       if (random() > 0.001) await lock.release();
     } catch (error) {
       if (error === "enough") continue;

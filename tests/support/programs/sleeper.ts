@@ -26,9 +26,9 @@ const observed = redis(opened.client as IoredisClient, {
   },
 });
 
-/** Every way to ask a lock, and nobody else, whether it is held. */
+/** Returns every way to check whether a lock is held without contacting the server. */
 function checksOf(lock: DistributedLock): Record<string, () => boolean> {
-  // As handed out while it was held.
+  // Read the signal now, while the lock is still held.
   const { signal } = lock;
   const throws = (fn: () => void) => {
     try {
@@ -48,7 +48,7 @@ function checksOf(lock: DistributedLock): Record<string, () => boolean> {
   };
 }
 
-/** Looks again and again until it is lost, and tells when it last was not. */
+/** Repeats a check until the lock is lost, and reports when the check last passed. */
 async function watch(lock: DistributedLock, check: string): Promise<void> {
   const checks = checksOf(lock);
   const isHeld = checks[check];
@@ -61,19 +61,19 @@ async function watch(lock: DistributedLock, check: string): Promise<void> {
   reportLoss(lock, check, checks, lastHeld);
 }
 
-/** Does nothing but one thing until the other process says a word. */
+/** Blocks the event loop until the parent writes to stdin, and then checks the lock. */
 async function block(lock: DistributedLock, check: string): Promise<void> {
   const checks = checksOf(lock);
-  // The first lease is over then, and no renewal is under way.
+  // After four renewals, the first lease is over and no renewal is in progress.
   await until("the lease has been renewed four times", () => renewals >= 4);
   say({ type: "blocked", isAcquired: lock.isAcquired() });
-  // Said and sent, long before the next renewal is due.
+  // Let the message leave. The next renewal is due much later.
   await pause(20);
   for (const byte = Buffer.alloc(1);;) {
     try {
       if (readSync(0, byte) > 0) break;
     } catch {
-      // EAGAIN: nothing there yet.
+      // EAGAIN means that there is no input yet.
       stall(5);
     }
   }
@@ -97,7 +97,7 @@ function reportLoss(
   });
 }
 
-/** Holds a lock of its own for one way to look at it. */
+/** Holds a separate lock for one check. */
 async function hold(check: string): Promise<void> {
   const own = `${key}:${check}`;
   if (mode === "keep") {
@@ -113,5 +113,6 @@ async function hold(check: string): Promise<void> {
 }
 
 await Promise.all(checkList.split(",").map(hold));
-// With its client closed the process ends by itself: nothing of ours is left.
+// Once its client is closed, the process must exit by itself, because the library keeps nothing
+// open.
 await opened.close();

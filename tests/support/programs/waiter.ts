@@ -1,7 +1,4 @@
-/**
- * A process that waits for locks, holds and releases them as its parent says,
- * and reports when it loses one.
- */
+/** A process that acquires and releases locks at its parent's command, and reports lost locks. */
 import process from "node:process";
 
 import {
@@ -13,10 +10,10 @@ import { args, lines, say } from "../child.ts";
 import { allClients } from "../clients.ts";
 import { allClusterClients } from "../cluster_clients.ts";
 
-/** What it is told, with a name of the teller's for each lock. */
+/** A command from the parent, which chooses an `id` for each lock. */
 type Command =
   | { do: "acquire"; id: string; key: string; options: LockOptions }
-  /** All of them at once, each released as soon as it is held. */
+  /** Makes `count` concurrent calls, each of which releases the lock as soon as it has it. */
   | { do: "pass"; count: number; key: string; options: LockOptions }
   | { do: "release"; id: string }
   | { do: "close" };
@@ -29,10 +26,10 @@ const locks = new Map<string, DistributedLock>();
 const watching = setInterval(reportLosses, 2);
 const lastHeld = new Map<string, number>();
 
-/** Looks at all of them: also the first thing after a stall. */
+/** Checks all locks, and reports those that are lost. This also runs first after a stall. */
 function reportLosses(): void {
   for (const [id, lock] of locks) {
-    // Read before: the lock is held at that time or later.
+    // Read the time first, so that a successful check proves that the lock was held at that time.
     const at = Date.now();
     if (lock.isAcquired()) lastHeld.set(id, at);
     else {
@@ -86,5 +83,5 @@ for await (const command of lines<Command>()) {
   }
 }
 clearInterval(watching);
-// What is read from goes on keeping a process alive.
+// An open stdin would keep the process alive.
 process.stdin.destroy();
