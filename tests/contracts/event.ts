@@ -439,7 +439,10 @@ async function until(
   condition: () => boolean,
 ): Promise<void> {
   for (let pastMs = 0; !condition(); pastMs += 10) {
-    assert(pastMs < 10_000, `Not in ${pastMs} ms: ${condition}`);
+    assert(
+      pastMs < 10_000,
+      `Timed out after ${pastMs} ms while waiting until ${condition}`,
+    );
     await pass(10);
   }
 }

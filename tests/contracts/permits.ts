@@ -428,7 +428,7 @@ async function eventually(
 ): Promise<void> {
   if (!world.hasFakeClock) return await until(what, condition);
   for (let ms = 0; !await condition(); ms += 2) {
-    assert(ms < 2_000, `Not in ${ms} ms: ${what}`);
+    assert(ms < 2_000, `Timed out after ${ms} ms while waiting until ${what}`);
     await world.pass(2);
   }
 }

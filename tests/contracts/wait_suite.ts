@@ -117,7 +117,11 @@ export function waitSuite(
   ): Promise<void> {
     if (!isTimed) return await until(what, condition);
     for (let spentMs = 0; !await condition(); spentMs += 2) {
-      if (spentMs > SOON_MS) throw new Error(`Not in ${SOON_MS} ms: ${what}`);
+      if (spentMs > SOON_MS) {
+        throw new Error(
+          `Timed out after ${SOON_MS} ms while waiting until ${what}`,
+        );
+      }
       await pass(2);
     }
   }
