@@ -104,7 +104,11 @@ function headline(measured: RuntimeResults): Row[] {
         ({ lock }) => String(lock) in EQUIVALENTS,
       ],
     ),
-    row("CPU time to import the library, in ms", "cold", "import, CPU ms"),
+    row(
+      "CPU time to import the library, relative to redlock",
+      "cold",
+      "import, relative to redlock",
+    ),
     row(
       "Round trips for a new process to find a lock taken",
       "cold",
