@@ -277,6 +277,8 @@ concurrently(({ test }) => {
       const [a, b, k] = await tokens();
       // Somebody else has had the lock in between.
       await primary.command("INCRBY", "{k}:fence", 2);
+      // A confirmation that began before that could still succeed, if the replica came in time.
+      await until("it has noticed", async () => (await tokens())[2] > k + 2);
       await next.command("REPLICAOF", primary.host, primary.port);
       const locks = await Promise.all(waiting);
       const [first, second, third] = locks.map((lock) => lock.fencingToken!);

@@ -69,8 +69,9 @@ concurrently(({ test }) => {
       const owner = who === "the same" ? dead.owner : "next";
       await server.command("SET", "k", owner);
       await deliver();
-      const left = await server.command("GET", "k");
-      assertEquals(left, who === "the same" ? null : owner);
+      const holder = () => server.command("GET", "k");
+      if (who === "the next") assertEquals(await holder(), owner);
+      else await until("the vote is free", async () => await holder() === null);
     });
   }
 
