@@ -97,7 +97,9 @@ for (const { name, open, givesUp } of clients) {
 
   test(`${name}: a lock on a dead server is released once the server is back`, async () => {
     // What it wrote down it still has when it is back.
-    await using dead = await startRedis({ args: ["--appendonly", "yes"] });
+    await using dead = await startRedis({
+      args: ["--appendonly", "yes", "--appendfsync", "always"],
+    });
     await using it = await open(dead.url, { offline: "fail" });
     const lock = await acquireLock(it.client, "errors:k", { ttl: 60 });
 

@@ -87,8 +87,10 @@ for (const { name, isCalled, open } of clusterClients) {
       assert(second.fencingToken! > lock.fencingToken!);
       assertEquals(await second.release(), true);
     }));
-    assertEquals(await keysLeft(cluster), 0, "more than fences is left");
+    const left = await keysLeft(cluster);
+    // Otherwise one leftover key would also fail every test of the next client.
     await cluster.command("FLUSHALL");
+    assertEquals(left, 0, "more than fences is left");
   }, PATIENT);
 
   test(
