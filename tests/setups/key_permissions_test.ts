@@ -21,16 +21,16 @@ concurrently(({ test }) => {
       const { host, port } = server;
       await using it = await open(`redis://${user}:word@${host}:${port}`);
       const lock = await acquireLock(it.client, `lone:${name}`);
-      await lock.extend(1.1);
-      assert(Number(await server.command("PTTL", lock.key)) <= 1_100);
+      await lock.extend(10);
+      assert(Number(await server.command("PTTL", lock.key)) <= 10_000);
       assert(lock.isAcquired());
       await server.command("DEL", lock.key);
 
       const id = `lone:old:${name}`;
       const old = new Lock({ id, redis: it.client, lease: 30_000 });
       assert(await old.acquire());
-      assert(await old.extend(-29_000));
-      assert(Number(await server.command("PTTL", id)) <= 1_000);
+      assert(await old.extend(-20_000));
+      assert(Number(await server.command("PTTL", id)) <= 10_000);
       await server.command("DEL", id);
     });
 

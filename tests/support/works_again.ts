@@ -13,6 +13,9 @@ import { until } from "./until.ts";
  */
 const TIMES = 5;
 
+/** The timers of concurrent tests count too, so this may have to wait for the slowest of them. */
+const LIMIT_MS = 100_000;
+
 /**
  * Resolves once `on` can acquire and release `key` again, and the library has no timers left. Call
  * this before closing a client whose closing the library can't detect, because the library would
@@ -44,5 +47,6 @@ export async function worksAgain(
       }
       return inARow >= TIMES;
     },
+    LIMIT_MS,
   );
 }

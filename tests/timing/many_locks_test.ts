@@ -61,6 +61,10 @@ for (const kind of runtimeClients) {
     assertEquals(signals.filter(({ aborted }) => aborted).length, 0, "lost");
     // Each has a note besides, since when it is held.
     assertEquals(await server.command("DBSIZE"), 2 * LOCKS);
+    // Release between two renewals, because one that is in flight may leave a note to expire.
+    const renewals = await scriptsRun();
+    await until("some are renewed", async () => await scriptsRun() > renewals);
+    await locks[0].extend();
     const freed = await Promise.all(locks.map((lock) => lock.release()));
     assertEquals(freed.filter(Boolean).length, LOCKS);
     const isEmpty = async () => await server.command("DBSIZE") === 0;

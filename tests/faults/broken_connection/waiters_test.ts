@@ -80,7 +80,8 @@ concurrently(({ test }) => {
     async () => {
       await using server = await startRedis();
       const client = new Redis(server.url, {
-        commandTimeout: 500,
+        // The connection must break before the first request times out, even on a busy machine.
+        commandTimeout: 3_000,
         retryStrategy: () => 100,
       });
       client.on("error", () => {});
