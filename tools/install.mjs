@@ -228,7 +228,7 @@ function install(folder, what, extraArgs = []) {
 }
 
 /** Returns the path of a program on PATH. */
-function which(name) {
+export function which(name) {
   const names = isWindows ? [`${name}.exe`, `${name}.cmd`] : [name];
   for (const folder of (process.env.PATH ?? "").split(delimiter)) {
     for (const name of folder === "" ? [] : names) {
@@ -260,7 +260,8 @@ async function succeeds(command, args) {
   return (await capture(command, args)).code === 0;
 }
 
-async function run(command, args) {
+/** Runs a command, and throws with its output if it fails. */
+export async function run(command, args) {
   const { code, output } = await capture(command, args);
   if (code === 0) return;
   const line = [command, ...args].join(" ");
@@ -326,6 +327,7 @@ function kill(child) {
   }
 }
 
-function announce(what, installer) {
+/** Says what is being installed, because that can take a while. */
+export function announce(what, installer) {
   process.stderr.write(`Installing ${what} with ${installer}\n`);
 }

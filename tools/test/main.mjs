@@ -4,6 +4,7 @@
  *     npm test
  *     npm test -- lint tests/unit/core       # these checks and paths, of any tier
  *     npm test -- tests/faults --runtime bun
+ *     npm test -- tests/promises --servers newest
  */
 import { join } from "node:path";
 import process from "node:process";
@@ -11,7 +12,8 @@ import { parseArgs } from "node:util";
 
 import * as install from "../install.mjs";
 import { filesIn, isIn } from "./files.mjs";
-import { runBatches, runCommand, runTests } from "./runtimes.mjs";
+import { PROGRAMS, runBatches, runCommand, runTests } from "./runtimes.mjs";
+import { SERVER_VERSIONS, useServers } from "./server_versions.mjs";
 import { CHECKS, FOLDERS, RUNTIMES } from "./tiers.mjs";
 
 const { values: flags, positionals: names } = parseArgs({
@@ -19,6 +21,7 @@ const { values: flags, positionals: names } = parseArgs({
   options: {
     tier: { type: "string", default: "quick" },
     runtime: { type: "string" },
+    servers: { type: "string" },
   },
 });
 const isFull = flags.tier === "full";
@@ -44,6 +47,7 @@ checkArguments();
 // With an empty cache, the quick type check takes long on one core, so it must not come last.
 const jobs = [...checkJobs("quick"), ...testJobs(), ...checkJobs("slow")];
 
+if (flags.servers !== undefined) await useServers(flags.servers);
 await Promise.all([
   install.installPackages(),
   install.installBun(),
@@ -51,6 +55,7 @@ await Promise.all([
   install.installRedis(),
   install.installPostgres(),
 ]);
+console.log(await describeVersions());
 for (const name of new Set(jobs.flatMap(({ needs = [] }) => needs))) {
   await EXTRAS[name]();
 }
@@ -64,16 +69,15 @@ process.exitCode = sum.failed > 0 ? 1 : 0;
 
 /** Refuses a misspelled argument, which would otherwise run nothing and pass. */
 function checkArguments() {
-  if (!["quick", "slow", "full"].includes(flags.tier)) {
-    throw new Error(
-      `--tier must be quick, slow or full, but got "${flags.tier}"`,
-    );
-  }
-  if (flags.runtime !== undefined && !RUNTIMES.includes(flags.runtime)) {
-    const valid = RUNTIMES.join(", ");
-    throw new Error(
-      `--runtime must be one of ${valid}, but got "${flags.runtime}"`,
-    );
+  const choices = {
+    tier: ["quick", "slow", "full"],
+    runtime: RUNTIMES,
+    servers: Object.keys(SERVER_VERSIONS),
+  };
+  for (const [flag, value] of Object.entries(flags)) {
+    if (choices[flag].includes(value)) continue;
+    const valid = choices[flag].join(", ");
+    throw new Error(`--${flag} must be one of ${valid}, but got "${value}"`);
   }
   for (const name of names) {
     const isCheck = CHECKS.some((check) => check.name === name);
@@ -83,6 +87,23 @@ function checkArguments() {
         "Pass a path relative to the project's root, or a check from tools/test/tiers.mjs",
     );
   }
+}
+
+/** Names the versions of the servers and runtimes that the tests will start. */
+async function describeVersions() {
+  const redis = await install.installRedis();
+  const programs = {
+    [redis.endsWith("valkey-server") ? "Valkey" : "Redis"]: redis,
+    PostgreSQL: join(await install.installPostgres(), "postgres"),
+    Deno: await PROGRAMS.deno(),
+    Bun: await PROGRAMS.bun(),
+    Node: await PROGRAMS.node(),
+  };
+  const versions = Object.entries(programs).map(async ([name, program]) => {
+    const { output } = await install.capture(program, ["--version"]);
+    return `${name} ${/\d+(\.\d+)+/.exec(output)?.[0] ?? "(unknown version)"}`;
+  });
+  return `Testing with ${(await Promise.all(versions)).join(", ")}`;
 }
 
 function isSelected(checkOrFile, tier) {

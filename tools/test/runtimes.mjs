@@ -1,7 +1,7 @@
 /** Runs test files with a runtime's own test command, and counts the results. */
 import process from "node:process";
 
-import { capture, installBun, installDeno } from "../install.mjs";
+import { capture, installBun, installDeno, which } from "../install.mjs";
 import { compile } from "../compile.mjs";
 import { filesIn } from "./files.mjs";
 
@@ -13,10 +13,12 @@ const BATCH = "tests/support/batch.ts";
 /** The time limit of a command. Each test also has its own limit: see tests/support/test.ts. */
 const LIMIT_MS = 1_200_000;
 
-const PROGRAMS = {
+/** For each runtime, a function that returns the path of its program. */
+export const PROGRAMS = {
   deno: installDeno,
   bun: installBun,
-  node: () => process.execPath,
+  // `--servers` may have put another Node first on PATH.
+  node: () => which("node") ?? process.execPath,
 };
 
 /** The scripts that tests start as processes. Node needs them compiled, like the tests. */

@@ -231,7 +231,7 @@ test("a result of any text can be inspected in SQL_ASCII", async () => {
 
 test("a database that is not in UTF-8 keeps any result, and names what a key lacks", async () => {
   await root().query(
-    "CREATE DATABASE western OWNER lock ENCODING LATIN1 LOCALE 'C' TEMPLATE template0",
+    "CREATE DATABASE western OWNER lock ENCODING LATIN1 TEMPLATE template0",
   );
   await using app = await pgKind.open(urlOf("lock", "western"));
   const on = postgres(app.client);
