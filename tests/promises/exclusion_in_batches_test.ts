@@ -1,0 +1,48 @@
+/** Mutual exclusion in PostgreSQL's batches: no caller gets the grant of another. */
+import { assert, assertEquals } from "@std/assert";
+
+import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
+import { SETUP } from "@dreamer/utils/lock/postgres";
+import {
+  isBatch,
+  keysOf,
+  TERMS,
+  watched,
+} from "../support/postgres_batches.ts";
+import { pgKind, POOL_SIZE } from "../support/postgres_clients.ts";
+import { useDatabases } from "../support/postgres_databases.ts";
+import { FIRST_SETUP } from "../support/postgres_revision_1.ts";
+import { SECOND_SETUP } from "../support/postgres_revision_2.ts";
+import { test } from "../support/test.ts";
+
+const { urlOf, newDatabase } = useDatabases();
+
+const REVISIONS = { first: FIRST_SETUP, second: SECOND_SETUP, current: SETUP };
+
+for (const [name, setup] of Object.entries(REVISIONS)) {
+  test(`each member of a batch gets its own reply with the ${name} revision and only USAGE`, async () => {
+    const database = await newDatabase(`revision_${name}`);
+    await using owner = await pgKind.open(urlOf("lock", database));
+    await owner.query(
+      "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC",
+    );
+    await owner.query(setup);
+    await owner.query("GRANT USAGE ON SCHEMA dreamer_lock TO app");
+    await using app = await pgKind.open(urlOf("app", database));
+    const { on, sent } = await watched(app);
+    const keys = [...keysOf(POOL_SIZE), "z", "first", "it's \\0 ☃", "z", "a"];
+    const locks = (await Promise.all(keys.map((key) =>
+      acquireLock(on, key, TERMS)
+    ))).slice(POOL_SIZE);
+    assertEquals(
+      locks.map((lock) =>
+        lock?.key
+      ),
+      ["z", undefined, "it's \\0 ☃", undefined, "a"],
+    );
+    assertEquals(sent.length, POOL_SIZE + 1);
+    await releaseAll(on);
+    assertEquals(sent.filter(isBatch).length, 2, "releases are combined too");
+    for (const key of keys) assert(!(await inspectLock(on, key)).held);
+  });
+}
