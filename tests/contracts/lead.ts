@@ -1,13 +1,24 @@
 /** The contract of `lead()` on any backend: one candidate leads, and another takes over. */
-import { assertEquals } from "@std/assert";
+import { assertEquals, assertRejects } from "@std/assert";
 
-import { inspectLock, lead, type LockTarget } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  inspectLock,
+  lead,
+  LockBackendError,
+  type LockTarget,
+  releaseAll,
+} from "@dreamer/utils/lock";
 import { aborted } from "../support/aborted.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 import type { WaitWorld } from "./wait.ts";
 
-/** Registers the test, which calls `open` once. */
+const STAYS_SUBSCRIBED = {
+  allowTimers: "a waiter stays subscribed for a second",
+};
+
+/** Registers the tests, each of which calls `open` once. */
 export function leadContract(
   name: string,
   open: () => Promise<WaitWorld & AsyncDisposable>,
@@ -48,6 +59,46 @@ export function leadContract(
       assertEquals(terms, ["a", "b"]);
       assertEquals((await inspectLock(world.here.on, key)).held, false);
     },
-    { allowTimers: "a waiter stays subscribed for a second" },
+    STAYS_SUBSCRIBED,
   );
+
+  for (const hasWaited of [false, true]) {
+    const leader = hasWaited ? "a former standby" : "the first leader";
+    test(
+      `${name}: releaseAll() keeps the lock of ${leader} until its function has returned`,
+      async () => {
+        await using world = await open();
+        const { here, there } = world;
+        const key = `shutdown:${hasWaited}:${name}`;
+        const former = hasWaited &&
+          await acquireLock(there.on, key, { ttl: 60 });
+        let signal: AbortSignal | undefined;
+        let finish = () => {};
+        const leading = assertRejects(
+          () =>
+            lead(here.on, key, (lock) => {
+              signal = lock.signal;
+              return new Promise<void>((resolve) => finish = resolve);
+            }, { ttl: 60, label: "stopping" }),
+          LockBackendError,
+          "releaseAll() was called",
+        );
+        if (former) {
+          await world.inLine(key, 1);
+          await former.release();
+        }
+        await until("it leads", () => signal !== undefined);
+
+        const releasing = releaseAll(here.on);
+        await world.pass(100);
+        const { label } = await inspectLock(there.on, key);
+        const wasAborted = signal!.aborted;
+        finish();
+        await Promise.all([releasing, leading]);
+        assertEquals([wasAborted, label], [true, "stopping"]);
+        assertEquals((await inspectLock(there.on, key)).held, false);
+      },
+      STAYS_SUBSCRIBED,
+    );
+  }
 }
