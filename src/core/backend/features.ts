@@ -51,6 +51,8 @@ export interface ClientHooks {
    * time at the latest, and sooner if the server is unresponsive.
    */
   discarded?: ((limitMs?: number) => Promise<unknown>) | undefined;
+  /** Immediately sends any commands that the backend is holding back to combine them. */
+  sendWaiting?: (() => void) | undefined;
   /**
    * Returns a name that two keys share only if they are certain to be on the same server. Keys with
    * different names are renewed and enqueued by separate calls. Without this method, one call can
