@@ -10,7 +10,7 @@ import { FakeClock } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { assertFew, countReads } from "../../fixtures.ts";
 
-test("holders that enter together after an expiry have rising tokens", async () => {
+test("readers that are granted a lock together after an expiry get increasing tokens", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   await acquireLock(on, "k", { ttl: 1 });
@@ -24,7 +24,7 @@ test("holders that enter together after an expiry have rising tokens", async () 
 const MANY = 200;
 const keys = Array.from({ length: MANY }, (_, i) => `k${i}`);
 
-test("memory() looks at no other holder before a lease may be over", () => {
+test("memory() scans its holders only when a lease may have expired", () => {
   const holders = new Holders();
   const first = { since: 0, expiresAt: 500 };
   const reads = countReads(first, "expiresAt");
@@ -40,10 +40,10 @@ test("memory() looks at no other holder before a lease may be over", () => {
   assertEquals(holders.ends, { first: 500, last: 1_198 });
 });
 
-test("memory() finds a request without a look at the first", () => {
+test("memory() finds a request without scanning the queue", () => {
   const requests = new Requests();
   for (const [i, owner] of keys.entries()) {
-    // Two have each ticket.
+    // Each ticket is shared by two requests.
     requests.add({
       ...claimOf("k"),
       owner,

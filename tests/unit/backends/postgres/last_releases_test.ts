@@ -8,7 +8,7 @@ import { installFakeTime, testInFakeTime } from "../../../support/fake_time.ts";
 import { test } from "../../../support/test.ts";
 import { until } from "../../../support/until.ts";
 
-/** A drawn owner: the release of a chosen one is not repeated. */
+/** A generated owner, because the release of a custom owner is never repeated. */
 const owner = "5752d993abb0e548f211ea5e10007530@f39c4d5db88d1635";
 
 testInFakeTime(
@@ -36,7 +36,7 @@ testInFakeTime(
       await backend.tryAcquire(claim);
       await backend.release(claim);
     }
-    await until("the last is written", () => written.length > 0);
+    await until("the last releases are flushed", () => written.length > 0);
     assertEquals(written, [[
       { key: "k0", owner: "18" },
       { key: "k1", owner: "19" },
@@ -61,7 +61,7 @@ testInFakeTime(
       run: () => Promise.resolve(undefined),
     };
     await new PostgresBackend(port).release({ key: "k", owner });
-    await until("it is repeated", () => sent.length === 3);
+    await until("the release is repeated", () => sent.length === 3);
     assertEquals(sent, ["release", "emit_message", "withdraw"]);
   },
 );
@@ -69,7 +69,7 @@ testInFakeTime(
 testInFakeTime(
   "a release is repeated if a standby or a full server can't confirm that it is durable",
   async () => {
-    /** The owners whose releases are repeated if the server answers with `code`. */
+    /** Returns the owners whose releases are repeated if the flush fails with `code`. */
     async function repeatedAfter(code: string): Promise<string[]> {
       const repeated: string[] = [];
       const port: PostgresAdapter = {
@@ -120,7 +120,7 @@ for (const [client, text] of Object.entries(FULL)) {
         run: () => Promise.resolve(undefined),
       };
       await new PostgresBackend(port).release({ key: "k", owner });
-      await until("there is an answer", () => sent.length === 3);
+      await until("the flush is sent again", () => sent.length === 3);
       assertEquals(sent, ["release", "emit_message", "emit_message"]);
     },
   );
@@ -140,7 +140,7 @@ testInFakeTime(
 
     const backend = new PostgresBackend(port);
     await backend.release({ key: "first", owner: "o" });
-    await until("a statement is under way", () => flushes.length === 1);
+    await until("a flush is in flight", () => flushes.length === 1);
     await backend.release({ key: "last", owner: "o" });
     const ending = backend.discarded();
     for (const finish of flushes) {
@@ -171,7 +171,7 @@ test("a release is repeated if the server becomes unresponsive after it", async 
   assertEquals(sent, ["release", "emit_message", "emit_message", "withdraw"]);
 });
 
-test("one release takes two connections at most while the server waits for its standby", async () => {
+test("a release uses at most two connections while the server waits for its standby", async () => {
   let flushes = 0;
   const port: PostgresAdapter = {
     call: (sql) =>

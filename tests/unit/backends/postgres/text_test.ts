@@ -8,11 +8,11 @@ import {
 } from "../../../../src/backends/postgres/text.ts";
 import { test } from "../../../support/test.ts";
 
-test("any text reaches PostgreSQL, and comes back as it was", () => {
+test("any text can be encoded for PostgreSQL, and decoded unchanged", () => {
   for (const text of ["", "a", "\0", "\\0", "\\\\0\0", "it's", "ключ:🔑"]) {
     assertEquals(decode(encode(text)), text);
     assertEquals(encode(text).includes("\0"), false);
-    // No quote, question mark or dollar sign, which clients may take for more.
+    // Clients may interpret a quote, a question mark or a dollar sign, so none may be left.
     assertEquals(/^(?:'[^'?$\\]*'|[^?$\\]*)$/.test(literal(text)), true, text);
   }
 });

@@ -33,7 +33,7 @@ testQuorum(
     await q.taken(0, 1, 2);
     const error = await now(q.acquire().catch((error) => error));
     assertInstanceOf(error, LockNotAcquiredError);
-    // The third has not said how long, when two have: it may be free by then.
+    // The refusal comes before the third server's reply, and that server may be free by then.
     assertEquals(error.retryAfterMs, 1_000);
     assertEquals(await q.count(), 3, "others' keys are left alone");
   },
@@ -60,9 +60,9 @@ testQuorum(
   4,
 );
 
-/** What the answers of three servers come to, at the latest after the limit. */
+/** The outcome for each combination of three replies, by the server timeout at the latest. */
 const TABLE: [replies: string, outcome: string][] = [
-  // Granted, refused, failed at once, hanging.
+  // g: grants, r: refuses, f: fails immediately, h: hangs.
   ["ggg", "granted"],
   ["ggr", "granted"],
   ["ggf", "granted"],
@@ -71,10 +71,10 @@ const TABLE: [replies: string, outcome: string][] = [
   ["rrr", "refused"],
   ["rrf", "refused"],
   ["rrh", "refused"],
-  // A majority could be asked, and it is the one who said no that we lack.
+  // A majority replied, and only the refusal kept the attempt from succeeding.
   ["grf", "refused"],
   ["grh", "refused"],
-  // One alone can't say it: it may be an orphan that nobody holds.
+  // A single refusal proves nothing, because it may come from a leftover vote without a holder.
   ["rff", "failed"],
   ["rfh", "failed"],
   ["rhh", "failed"],
@@ -117,7 +117,7 @@ testQuorum(
     await q.taken(0, 1);
     await q.acquire().catch(() => {});
     await settle();
-    // The third had not answered yet: it is told before and after.
+    // The third server had not replied yet, so it gets a clean-up before and after its reply.
     assertEquals(q.takeCalls(), [
       "tryAcquire",
       "tryAcquire",
@@ -178,7 +178,7 @@ test("a refusal does not wait for the clean-up on a server that hangs", async ()
   assertEquals(result, null);
 });
 
-test("votes that are split are not kept for a server that was unresponsive before", async () => {
+test("an attempt with split votes doesn't wait for a server that was unresponsive before", async () => {
   const clock = new FakeClock();
   const servers = remoteServers(clock);
   const [first, second, third] = servers;
@@ -193,7 +193,7 @@ test("votes that are split are not kept for a server that was unresponsive befor
   assertEquals(await Promise.race([attempt(), settle()]), null);
   assertEquals((await inspectLock(first, "k")).held, false);
 
-  // Once it has answered, it is waited for again.
+  // Once the server has replied again, attempts wait for it again.
   third.tryAcquire = (claim) =>
     pause(clock, 50).then(() => tryAcquire.call(third, claim));
   await withLock(quorum, "other", () => {});
@@ -203,7 +203,7 @@ test("votes that are split are not kept for a server that was unresponsive befor
   assert(await (await decided)?.release());
 });
 
-test("a server that failed long ago is waited for again", async () => {
+test("an attempt with split votes waits for a server whose last failure was long ago", async () => {
   const clock = new FakeClock();
   const servers = remoteServers(clock);
   const [, second, third] = servers;
@@ -221,7 +221,7 @@ test("a server that failed long ago is waited for again", async () => {
   assert(await (await decided)?.release());
 });
 
-test("votes that are split are not kept for a server whose replies come too late", async () => {
+test("an attempt with split votes doesn't wait for a server whose replies come too late", async () => {
   const clock = new FakeClock();
   const servers = remoteServers(clock);
   const [, second, third] = servers;

@@ -62,7 +62,7 @@ for (const state of ["down", "frozen", "late", "lost"] as const) {
 
 testInFakeTime("competing processes never hold the lock together", async () => {
   const servers = Array.from({ length: 5 }, () => memory());
-  // As many ways to each server as processes, each with delays of its own.
+  // Each process has its own connection to each server, with a different delay.
   const far = (on: Backend, index: number): Backend => ({
     name: "far",
     tryAcquire: async (claim) => {
@@ -92,14 +92,14 @@ testInFakeTime("competing processes never hold the lock together", async () => {
 });
 
 testQuorum(
-  "a release that too few confirm is an error, and may be repeated",
+  "a release that too few servers confirm fails, and can be repeated",
   async (q) => {
     const lock = await q.acquire();
     q.are("well", "down", "down");
     const error = await assertRejects(() => lock.release(), LockBackendError);
     assertInstanceOf(error.cause, AggregateError);
     q.are("well", "well");
-    // The first did it then, and counts now.
+    // The first server confirmed the earlier release, which still counts.
     assertEquals(await lock.release(), true);
     await q.recover();
     assertEquals(await q.count(), 0);
@@ -107,7 +107,7 @@ testQuorum(
 );
 
 testQuorum(
-  "a hold of the same owner is released on all, though a release failed before",
+  "an owner's next hold is released on every server, even if its last release failed",
   async (q) => {
     const lock = new DistributedLock(q.on, "k", crypto.randomUUID(), TTL);
     await lock.acquire();
@@ -243,7 +243,7 @@ test("redlock() rejects invalid servers and options", () => {
     assertFalse((error as Error).message.includes("secret"));
   }
   assertStrictEquals(redlock([a, b, c]).name, "redlock");
-  // Two clients of one kind, each with a server of its own.
+  // Two clients of the same kind are accepted, because each can have its own server.
   redlock([client, { ...client }, a]);
 });
 
@@ -251,7 +251,7 @@ const HOLDS = isFull ? 100_000 : 10_000;
 const SEED = 20_260_000;
 const timeoutMs = 120_000;
 
-/** So many holds, one after the other; see `fences.ts`. */
+/** Runs `fences.ts`, which acquires and releases a lock `holds` times, and returns its totals. */
 async function live(holds: number, how: string) {
   const script = new URL(
     "../../../support/programs/fences.ts",
@@ -269,14 +269,14 @@ test(
     const { held, fallen, failed, wiped } = await live(HOLDS, "well");
     assertEquals(fallen, 0);
     assertEquals(held, HOLDS);
-    // Neither all in reach nor none, or the majorities would be no test.
+    // The test only means something if enough attempts failed and enough servers were wiped.
     assert(failed > HOLDS / 20 && wiped > HOLDS / 1_000, `${failed}, ${wiped}`);
   },
   { timeoutMs },
 );
 
 test(
-  "the random majorities detect falling tokens if the write-back is disabled",
+  "the test with random majorities finds decreasing tokens if the write-back is disabled",
   async () => {
     const { fallen } = await live(HOLDS / 20, "forgetful");
     assert(fallen > HOLDS / 1_000, `${fallen} fell`);
@@ -284,7 +284,7 @@ test(
   { timeoutMs },
 );
 
-/** Three servers whose clocks say 100, 50 and 40 µs, and which can be away. */
+/** Three servers whose clocks read 100, 50 and 40 µs. Those in `away` are unreachable. */
 function skewedServers() {
   const away = new Set<number>();
   const raised: string[] = [];
@@ -297,7 +297,7 @@ function skewedServers() {
       },
     });
     const { tryAcquireFenced, raiseFence, release } = on;
-    // Nobody waits here, and by `release` it can be away.
+    // No call waits on these servers, so they need no notices.
     Object.assign(on, { notices: undefined });
     const reach = <T>(fn: () => Promise<T>): Promise<T> =>
       away.has(i) ? Promise.reject(new LockBackendError("k", "away")) : fn();
@@ -315,8 +315,10 @@ function skewedServers() {
 }
 
 for (const isWrittenBack of [true, false]) {
-  const outcome = isWrittenBack ? "rises" : "falls without the write-back";
-  test(`A draws 100 and 50, then B 51 and 40: the token ${outcome}`, async () => {
+  const outcome = isWrittenBack
+    ? "increases"
+    : "decreases without the write-back";
+  test(`if one majority issues 100 and 50, and the next 51 and 40, the token ${outcome}`, async () => {
     const { members, away } = skewedServers();
     if (!isWrittenBack) {
       for (const on of members) on.raiseFence = () => Promise.resolve("done");
@@ -387,7 +389,7 @@ test("inspectLock() shows the holder's token, even if a slow server issued a hig
   };
   const on = redlock(members);
   const lock = await acquireLock(on, "k", { fencing: true });
-  // The first drew 100, and was not waited for.
+  // The first server issued 100, but the attempt didn't wait for its reply.
   assertEquals(lock.fencingToken, 50);
   assertEquals((await inspectLock(on, "k")).fencingToken, 50);
   sendReply();

@@ -28,7 +28,7 @@ testQuorum(
     await settle();
     assertEquals(await q.count(lock.owner), 3);
     assertEquals(lock.remainingMs, 20_000 - 202);
-    // Whoever comes second finds it lost, where a majority lost it.
+    // Once a majority has lost the lock, the next extension reports the loss.
     q.servers[0].wipe();
     q.servers[1].wipe();
     const error = await assertRejects(() => lock.extend(), LockLostError);
@@ -113,7 +113,7 @@ testQuorum(
 );
 
 testQuorum(
-  "several claims are extended together, each by its own majority",
+  "several locks are extended together, and each needs its own majority",
   async (q) => {
     const claims = ["a", "b", "c"].map((key) => ({
       key,
@@ -138,10 +138,10 @@ testQuorum(
 );
 
 for (const how of ["is slow", "has timed out"]) {
-  test(`a server whose shorter lease ${how} has no vote on a longer one`, async () => {
+  test(`a server doesn't count towards an extension if an earlier shortening ${how}`, async () => {
     const { clock, servers: [, b, c], on } = localQuorum();
     const lock = await acquireLock(on, "k", { ttl: 10 });
-    // By another connection of a pool, it comes after the next command.
+    // The shortening uses another connection of a pool, so it arrives after the next command.
     const extend = c.extend.bind(c);
     c.extend = (claims, atLeast) => {
       if (atLeast) return extend(claims, true);

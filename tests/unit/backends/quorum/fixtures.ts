@@ -15,10 +15,10 @@ import { test } from "../../../support/test.ts";
 
 export const TTL = 10;
 
-/** The limit for one server that follows from that. */
+/** The server timeout that applies to a lease of `TTL` seconds. */
 export const LIMIT_MS = 500;
 
-/** So many servers, and a quorum over them. */
+/** A quorum of `size` servers that can be made to fail. */
 export class Quorum {
   readonly clock = new FakeClock();
   readonly servers: FlakyServer[];
@@ -33,18 +33,20 @@ export class Quorum {
     this.on = redlock(this.servers.map(({ on }) => on), options);
   }
 
-  /** How each of the first servers fares from now on. */
+  /** Sets the states of the first servers, in order. */
   are(...states: State[]): void {
     for (const [i, state] of states.entries()) this.servers[i].state = state;
   }
 
-  /** All are well, and what they had to do is done. */
+  /** Makes every server healthy, and lets it finish its pending commands. */
   async recover(): Promise<void> {
     this.are(...this.servers.map(() => "well" as const));
     await settle();
   }
 
-  /** On how many servers `owner` has the key; anybody unless given. */
+  /**
+   * Counts the servers on which `owner` holds the key, or on which anyone does if it is omitted.
+   */
   async count(owner?: string): Promise<number> {
     const owners = await Promise.all(
       this.servers.map((server) => server.ownerOf("k")),
@@ -54,7 +56,7 @@ export class Quorum {
     ).length;
   }
 
-  /** Somebody else has the key on these servers. */
+  /** Locks the key on these servers, for a different owner on each. */
   async taken(...indexes: number[]): Promise<void> {
     for (const i of indexes) {
       const claim = { key: "k", owner: `other ${i}`, ttlMs: 1_000 * (i + 1) };
@@ -66,19 +68,19 @@ export class Quorum {
     return acquireLock(this.on, "k", { ttl: TTL });
   }
 
-  /** What was asked of each server since the last look. */
+  /** Returns the calls that each server has received, and clears the record. */
   takeCalls(): string[] {
     return this.servers.map(({ calls }) => calls.splice(0).join(" "));
   }
 }
 
-/** What became of `promise` by now. */
+/** Returns the result of `promise`, or "pending" if it doesn't settle without time passing. */
 export async function now<T>(promise: Promise<T>): Promise<T | "pending"> {
   await settle();
   return Promise.race([promise, Promise.resolve("pending" as const)]);
 }
 
-/** A quorum whose timers have all been called off in the end. */
+/** Defines a test that gets a new quorum, and fails if it leaves a timer behind. */
 export function testQuorum(
   sentence: string,
   fn: (quorum: Quorum) => Promise<void>,
@@ -107,6 +109,6 @@ export function localQuorum() {
 
 export const LONG = { ttl: 600, waitMs: 5_000 } as const;
 
-/** Servers that can be silent, as they are not taken to be in this process. */
+/** Three servers that count as remote, so that calls to them can time out. */
 export const remoteServers = (clock: FakeClock): Backend[] =>
   [0, 1, 2].map(() => Object.assign(memory({ clock }), { isLocal: false }));

@@ -98,13 +98,13 @@ test("a waiter gets the lock after maxHoldMs, even if the holder never checks it
   assertEquals(await held.release(), false);
 });
 
-test("the turn ends with several keys that are left to expire", async () => {
+test("the turn is freed when a lock on several keys expires", async () => {
   const { on, isServed } = localQuorum();
   await acquireLock(on, ["k", "l"], { ttl: 1, waitMs: 1_000 });
   assert(await isServed());
 });
 
-test("the turn ends with a lease that was made shorter", async () => {
+test("the turn is freed when a shortened lease expires", async () => {
   const { on, isServed } = localQuorum();
   await (await acquireLock(on, "k", { waitMs: 1_000 })).extend(0.3);
   assert(await isServed());
@@ -130,19 +130,19 @@ test("a waiter continues if the majority is down just when its turn comes", asyn
   assertEquals(await waiting, "held");
 });
 
-test("a turn that is not released delays the next by seconds, not by the ttl", async () => {
+test("a turn that is not released delays the next waiter by seconds, not by the ttl", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const lock = await acquireLock(redlock(servers), "k", LONG);
   const [first] = servers;
   const queue = first.queue!;
-  // The releases do not get to the first server.
+  // The releases don't reach the first server, which keeps the turn.
   const before = [first.release, queue.release] as const;
   first.release = () => Promise.resolve("done");
   queue.release = () => Promise.resolve({ verdict: "done" });
   assert(await lock.release());
   [first.release, queue.release] = before;
-  // Before the end of its `waitMs`, at which it would ask without the turn.
+  // Check before `waitMs` runs out, because the waiter then makes an attempt without the turn.
   const next = acquireLock(redlock(servers), "k", LONG);
   await clock.advance(4_500);
   assert((await Promise.race([next, settle()]))?.isAcquired());
@@ -181,7 +181,7 @@ testInFakeTime("releaseAll() waits until the turn is released", async () => {
   assertEquals((await inspectLock(servers[0], "k:turn")).held, false);
 });
 
-test("a waiter that reaches no majority gives the turn to the next", async () => {
+test("a waiter that can't reach a majority passes the turn on", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const holder = await acquireLock(redlock(servers), "k", { ttl: 600 });
@@ -220,7 +220,7 @@ test("the observers of the servers see no loss if only the turn has expired", as
   assertEquals(types, []);
 });
 
-test("after an outage, waiters ask one at a time again, and do not split the votes", async () => {
+test("after an outage, waiters take turns again, and don't split the votes", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const holder = await acquireLock(redlock(servers), "k", LONG);
@@ -245,7 +245,7 @@ test("after an outage, waiters ask one at a time again, and do not split the vot
   assertEquals(attempts, 10);
 });
 
-test("waiters that never reach a majority again end with the error, not as refused", async () => {
+test("waiters reject with LockBackendError if the majority never comes back", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const holder = await acquireLock(redlock(servers), "k", LONG);
@@ -279,7 +279,7 @@ test("a waiter that gets no turn makes a last attempt on the quorum", async () =
   assertEquals(await outcome(), "LOCK_BACKEND");
 });
 
-test("a release by the owner, in another process, gives the turn to the next", async () => {
+test("a release by the owner from another process passes the turn on", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const { owner } = await acquireLock(redlock(servers), "k", LONG);
@@ -360,7 +360,7 @@ for (
   });
 }
 
-test("a waiter outlasts split votes while one server is too full for its token", async () => {
+test("a waiter continues after split votes while one server is too full to store its token", async () => {
   const clock = new FakeClock();
   const servers = remoteServers(clock);
   const [, full, last] = servers;
@@ -375,7 +375,7 @@ test("a waiter outlasts split votes while one server is too full for its token",
   assertEquals(await waiting, "acquired");
 });
 
-test("a waiter outlasts transient errors with any reply code", async () => {
+test("a waiter continues after transient errors with any reply code", async () => {
   const clock = new FakeClock();
   const servers = remoteServers(clock);
   for (const server of servers) {

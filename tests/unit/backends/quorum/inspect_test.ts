@@ -37,7 +37,7 @@ testQuorum(
       autoExtend: false,
       remainingMs: 10_000,
     });
-    // One says nobody, one says me, and one nothing.
+    // One server has no holder, one has this holder, and the third doesn't reply.
     q.are("well", "well", "down");
     const unsure = await inspectLock(q.on, "k").catch((error) => error);
     assertInstanceOf(unsure, LockBackendError);
@@ -89,7 +89,7 @@ testQuorum(
 );
 
 testQuorum(
-  "listLocks() finds a lock behind many pages without any",
+  "listLocks() finds a lock after several slow, empty pages",
   async (q) => {
     const lock = await q.acquire();
     await settle();
@@ -117,7 +117,7 @@ testQuorum(
   },
 );
 
-testQuorum("listLocks() leaves out what one server alone knows", async (q) => {
+testQuorum("listLocks() omits a key that only one server has", async (q) => {
   const lock = await q.acquire();
   await settle();
   await acquireLock(q.servers[0].on, "k:turn");

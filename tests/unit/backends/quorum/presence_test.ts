@@ -10,7 +10,7 @@ import { LONG, remoteServers } from "./fixtures.ts";
 import { never } from "../../fixtures.ts";
 
 for (const isSubscribed of [false, true]) {
-  /** A quorum whose first server hangs, and a call that takes a free lock there. */
+  /** Sets up a quorum whose first server hangs, and a call that acquires a free lock on it. */
   const scene = (serverTimeoutMs?: number) => {
     const clock = new FakeClock();
     const servers = remoteServers(clock);
@@ -24,7 +24,7 @@ for (const isSubscribed of [false, true]) {
   };
   const whose = `a first server that hangs (subscribed: ${isSubscribed})`;
 
-  test(`${whose} fails no call with a short lease, or a long timeout`, async () => {
+  test(`${whose} doesn't fail a call with a short lease or a long server timeout`, async () => {
     for (const [ttl, serverTimeoutMs] of [[0.3], [30, 10_000]]) {
       const { clock, call } = scene(serverTimeoutMs);
       const delayed = call(ttl, 100);
@@ -41,7 +41,7 @@ for (const isSubscribed of [false, true]) {
     await clock.advance(10_000);
   });
 
-  test(`${whose} is not avoided for being too slow for one short lease`, async () => {
+  test(`${whose} doesn't count as unresponsive after one call with a short lease`, async () => {
     const { clock, first, call } = scene();
     const delayed = call(0.3, 100);
     await clock.advance(300);
@@ -62,7 +62,7 @@ test("a first server that only replies to other calls counts as unresponsive", a
   await clock.advance(10_000);
 });
 
-test("a far server that needs several replies for a short wait is not avoided", async () => {
+test("a distant server doesn't count as unresponsive if a short wait needs several replies", async () => {
   const clock = new FakeClock();
   const servers = remoteServers(clock);
   const [first] = servers;

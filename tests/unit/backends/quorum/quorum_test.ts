@@ -162,7 +162,7 @@ testQuorum(
     q.are("late", "late");
     const acquiring = q.acquire().catch((error) => error);
     await settle();
-    // Its timer is the first to run then, and the sockets come after.
+    // After the stall, the timeout's timer fires first, and the sockets are read afterwards.
     q.clock.setTimer(() => q.are("well", "well"), LIMIT_MS);
     q.clock.stall(5_000);
     await q.clock.advance(0);
@@ -173,7 +173,7 @@ testQuorum(
   },
 );
 
-/** Servers that make one attempt after the other, each in 100 ms. */
+/** Servers that execute attempts one at a time, and take 100 ms for each. */
 function backlogged(clock: FakeClock): Backend[] {
   const servers = remoteServers(clock);
   for (const server of servers) {
@@ -186,10 +186,10 @@ function backlogged(clock: FakeClock): Backend[] {
   return servers;
 }
 
-test("servers that work off a backlog of calls have not failed", async () => {
+test("attempts don't time out while the servers work through a backlog", async () => {
   const clock = new FakeClock();
   const quorum = redlock(backlogged(clock));
-  // The timeout of a short lease is over before any answer is slow for the others.
+  // One call has a short lease, so its timeout passes before the other calls see a slow reply.
   const ttlOf = (i: number) => i === 5 ? 1.3 : 30;
   const all = Promise.allSettled(
     Array.from(
@@ -201,7 +201,7 @@ test("servers that work off a backlog of calls have not failed", async () => {
   assertEquals((await all).filter(({ status }) => status === "rejected"), []);
 });
 
-test("replies that take no round trip do not hide a backlog", async () => {
+test("replies that need no round trip don't make attempts in a backlog time out", async () => {
   const clock = new FakeClock();
   const quorum = redlock(backlogged(clock));
   const all = Promise.allSettled(
@@ -214,7 +214,7 @@ test("replies that take no round trip do not hide a backlog", async () => {
   assertEquals((await all).filter(({ status }) => status === "rejected"), []);
 });
 
-test("a server that works off a backlog of turns has not failed", async () => {
+test("waiters don't time out while a server works through a backlog of turns", async () => {
   const clock = new FakeClock();
   const servers = backlogged(clock);
   servers[2].tryAcquire = never;

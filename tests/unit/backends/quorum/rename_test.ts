@@ -46,7 +46,7 @@ test("resume() releases its votes if it gets no majority", async () => {
 });
 
 for (const delayMs of [5, 20]) {
-  test(`no vote stays that arrives ${delayMs} ms after its lock got another owner`, async () => {
+  test(`a vote that arrives ${delayMs} ms after resume() has changed the owner is released`, async () => {
     const { clock, servers: [slow], on } = localQuorum();
     const { tryAcquire, rename } = slow;
     slow.tryAcquire = (claim) =>
@@ -69,7 +69,7 @@ test("the previous owner's vote is released on a server that missed resume()", a
   assertEquals((await inspectLock(servers[2], "k")).held, false);
 });
 
-test("resume() releases no vote of a custom owner, which may hold the lock again", async () => {
+test("resume() doesn't clean up the votes of a custom owner, which may hold the lock again", async () => {
   const servers = [memory(), memory(), memory()];
   const quorum = redlock(servers);
   const lock = new DistributedLock(quorum, "k", "me", 600);

@@ -18,7 +18,7 @@ for (const how of ["frozen", "late"] as const) {
   testQuorum(
     `the vote of a ${how} server is released if it arrives after the release`,
     async (q) => {
-      // Releases overtake it, as where a client has several connections.
+      // The release overtakes the attempt, which can happen if a client has several connections.
       q.are(how);
       const lock = await q.acquire();
       const [slow] = q.servers;
@@ -38,7 +38,7 @@ testQuorum(
     const lock = await q.acquire();
     const [slow] = q.servers;
     let sendReply = () => {};
-    // It overtakes the claim, frees nothing, and says so when that was granted.
+    // The release overtakes the attempt and frees nothing, but its reply arrives after the grant.
     slow.on.releaseAsMember = async (hold) => {
       const verdict = await slow.inner.release(hold);
       await new Promise<void>((resolve) => sendReply = resolve);
@@ -73,7 +73,7 @@ testQuorum(
     await lock.extend();
     await q.clock.advance(9_000);
     assert(lock.isAcquired());
-    // The extension was held back, too.
+    // The frozen server gets the extension late, too.
     await q.recover();
     assertEquals(await q.count(lock.owner), 3, "held, and wanted");
   },

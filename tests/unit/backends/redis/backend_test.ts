@@ -21,7 +21,7 @@ import { testInFakeTime } from "../../../support/fake_time.ts";
 import { often, pick, spoil, spoilText } from "../../../support/spoil.ts";
 import { test } from "../../../support/test.ts";
 
-/** A Cluster, which says of each key how many replicas have it, or fails. */
+/** Fakes a Cluster. `has` gives the number of replicas that confirm each key, or an error. */
 function clusterThat(has: Record<string, number | Error>) {
   const extended: string[] = [];
   const timeouts: number[] = [];
@@ -86,7 +86,7 @@ testInFakeTime(
       let resyncs = 0;
       const port: RedisAdapter = {
         setIfAbsent: () => Promise.resolve("OK"),
-        // Somebody waits; and then the answer to who is to have it.
+        // The release reports a waiter. The script that then picks the next holder gets `reply`.
         eval(lua) {
           if (!lua.includes("admit")) return Promise.resolve(2);
           return reply instanceof Error
@@ -185,7 +185,7 @@ testInFakeTime(
 
 const OWNER = "5752d993abb0e548f2112c3762a76749@f39c4d5db88d1635#&3:worker 7";
 
-/** Every number is one, and no text is missing. */
+/** Asserts that `value` contains no NaN, and that every owner in it is a string. */
 function assertSound(value: unknown, path = "it"): void {
   if (typeof value === "number") {
     assert(!Number.isNaN(value), `${path} is no number`);
@@ -200,7 +200,7 @@ function assertSound(value: unknown, path = "it"): void {
 }
 
 often(
-  "a malformed notification is ignored, or has all its numbers",
+  "a malformed notification is either ignored or parsed into valid values",
   (random) => {
     const token = pick(["-", "1797829945725772"], random);
     const grant = `turn 20000 1797829945 725772 ${token} ${OWNER}`;
@@ -224,7 +224,7 @@ const ID = "5752d993abb0e548f2112c3762a76749";
 
 type Operation = (backend: RedisBackend) => Promise<unknown>;
 
-/** What a server answers to what is asked of it. */
+/** The valid replies to each operation. */
 const REPLIES: readonly [
   name: string,
   operation: Operation,
@@ -310,7 +310,7 @@ const REPLIES: readonly [
   ],
 ];
 
-/** A backend whose server gives this reply, and is itself afterwards. */
+/** A backend whose server sends `reply` for the next script, and normal replies after that. */
 async function backendThat(reply: unknown): Promise<RedisBackend> {
   let isArmed = false;
   const port: RedisAdapter = {

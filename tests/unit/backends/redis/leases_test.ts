@@ -9,7 +9,7 @@ import { testInFakeTime } from "../../../support/fake_time.ts";
 import { test } from "../../../support/test.ts";
 
 testInFakeTime(
-  "the only holder of a permit renews it where a moving slot makes the client time out",
+  "the only holder of a permit can renew it while a migrating slot makes the client time out",
   async () => {
     const port = command(([, , count]) =>
       count === "1"

@@ -8,7 +8,7 @@ import { installFakeTime, testInFakeTime } from "../../../support/fake_time.ts";
 import { test } from "../../../support/test.ts";
 import { until } from "../../../support/until.ts";
 
-/** Things to undo, and how often each was tried, while nobody answers. */
+/** Sets up clean-ups that fail until `back()` is called, and counts the tries of each. */
 function away(count: number) {
   let isAway = true;
   const tries = new Map<string, number>();
@@ -21,7 +21,7 @@ function away(count: number) {
       void Promise.resolve().then(() => inOneGo = 0);
       return isAway ? Promise.reject(new Error("away")) : Promise.resolve();
     });
-  /** How many were tried in one go, at most, since the last look. */
+  /** `most` is the largest batch of tries since `busiest()` was last called. */
   let inOneGo = 0;
   let most = 0;
   const busiest = () => {
@@ -47,21 +47,21 @@ testInFakeTime(
     const { names, addCleanUp, sum, busiest, back, cleanUps } = away(50);
     for (const name of names) addCleanUp(name);
     assertEquals(busiest(), 50);
-    await until("it was asked again", () => sum() >= 53);
-    // Each in its turn, with a pause before the next.
+    await until("a clean-up is retried", () => sum() >= 53);
+    // The retries are sent one at a time, with a pause between them.
     assertEquals(busiest(), 1);
     back();
-    await until("all is done", () => cleanUps.isEmpty);
+    await until("all clean-ups are done", () => cleanUps.isEmpty);
   },
 );
 
 testInFakeTime("all clean-ups are sent as soon as one succeeds", async () => {
   const { names, tries, addCleanUp, sum, busiest, back, cleanUps } = away(20);
   for (const name of names) addCleanUp(name);
-  await until("it was asked again", () => sum() > 20);
+  await until("a clean-up is retried", () => sum() > 20);
   busiest();
   back();
-  await until("all is done", () => cleanUps.isEmpty);
+  await until("all clean-ups are done", () => cleanUps.isEmpty);
   assertEquals(busiest(), 19, "all but the one that was answered");
   for (const name of names) assert(tries.get(name)! <= 5);
 });
@@ -70,9 +70,9 @@ testInFakeTime("an expired clean-up is not retried", async () => {
   const { cleanUps, addCleanUp, tries } = away(2);
   addCleanUp("soon", 30);
   addCleanUp("later");
-  await until("the first is over", () => tries.get("later")! > 6);
+  await until("the first clean-up has expired", () => tries.get("later")! > 6);
   const triesBefore = tries.get("soon")!;
-  await until("the other is asked for", () => tries.get("later")! > 8);
+  await until("the other clean-up is retried", () => tries.get("later")! > 8);
   assertEquals(tries.get("soon"), triesBefore);
   cleanUps.cancel("later");
   assert(cleanUps.isEmpty);
@@ -99,10 +99,10 @@ testInFakeTime("clean-ups stop when the client is closed", async () => {
     tries++;
     return Promise.reject(new Error("away"));
   });
-  await until("it was asked again", () => tries > 1);
+  await until("a clean-up is retried", () => tries > 1);
   isClosed = true;
   const triesBefore = tries;
-  await until("it is let go of", () => cleanUps.isEmpty);
+  await until("the clean-up is dropped", () => cleanUps.isEmpty);
   assertEquals(tries, triesBefore);
 });
 
@@ -122,7 +122,7 @@ testInFakeTime(
     isUnresponsive = true;
     addCleanUp("other");
     back();
-    await until("the other is done", () => tries.get("other")! >= 2);
+    await until("the other clean-up is done", () => tries.get("other")! >= 2);
     cleanUps.cancel("silent");
   },
 );
@@ -138,7 +138,7 @@ testInFakeTime(
       return new Promise<void>((resolve) => reply = resolve);
     });
     const first = reply;
-    await until("it is made again", () => times === 2);
+    await until("the try is repeated", () => times === 2);
     const cancelled = cleanUps.cancel("k");
     let isSettled = false;
     void cancelled!.then(() => isSettled = true);
@@ -163,7 +163,7 @@ testInFakeTime(
     await cleanUps.done(1);
     addCleanUp("k");
     await settle();
-    // It is known to be away, so there is nothing to wait for.
+    // The server is known to be down, so there is nothing to wait for.
     await cleanUps.done(2 ** 30);
     isUnresponsive = false;
     back();

@@ -22,7 +22,7 @@ function queueOf(port: RedisAdapter): RedisQueue {
   return new RedisQueue(port, new Probe(port));
 }
 
-/** A port that subscribes when it is told to, and what was asked of it. */
+/** An adapter that records its subscriptions, and leaves it to the test to confirm them. */
 function listening(reply = "") {
   const it = {
     listener: undefined as Listener | undefined,
@@ -41,7 +41,7 @@ function listening(reply = "") {
   return { it, port };
 }
 
-/** A listener that notes what it is told. */
+/** A listener that records its events. */
 function recording(events: string[]): QueueListener {
   return {
     onNotified: () => events.push("notified"),
@@ -52,7 +52,7 @@ function recording(events: string[]): QueueListener {
   };
 }
 
-/** One that is subscribed, and what its listener was told. */
+/** Returns a subscription that is ready, and the events that its listener gets. */
 async function subscribed(isCluster = false) {
   const { it, port } = listening();
   const events: string[] = [];
@@ -75,7 +75,7 @@ testInFakeTime(
     const { inbox } = subscription;
     it.listener!.onCut();
     assertEquals(subscription.inbox, inbox, "most are back at once");
-    await until("it is told", () => events.length > 0);
+    await until("the disconnect is reported", () => events.length > 0);
     assertEquals([subscription.inbox, events], [undefined, ["disconnected"]]);
     it.listener!.onReady();
     assertEquals(subscription.inbox, inbox);
@@ -91,11 +91,12 @@ testInFakeTime(
     const { inbox } = subscription;
     it.listener!.onCut();
     it.listener!.onReady();
-    // One that is cut off after it, and for long.
+    // A second subscription disconnects later and stays down. Its report shows that enough time has
+    // passed.
     const other = await subscribed();
     other.it.listener!.onCut();
     await until(
-      "the other is told",
+      "the second disconnect is reported",
       () => other.events.includes("disconnected"),
     );
     assertEquals([subscription.inbox, events], [inbox, ["resync"]]);
@@ -108,9 +109,9 @@ testInFakeTime(
   "a process that is disconnected repeatedly polls meanwhile",
   async () => {
     const { it, subscription, events } = await subscribed();
-    // Each time it is connected, but not subscribed yet.
+    // Each connection breaks before its subscription is ready.
     const cutting = setInterval(() => it.listener!.onCut(), 20);
-    await until("it is told", () => events.length > 0);
+    await until("the disconnect is reported", () => events.length > 0);
     clearInterval(cutting);
     assertEquals([subscription.inbox, events], [undefined, ["disconnected"]]);
     subscription.unsubscribe();
@@ -154,14 +155,17 @@ testInFakeTime(
   },
 );
 
-testInFakeTime("a client that can't subscribe says so", async () => {
-  const events: string[] = [];
-  const { port } = listening();
-  delete port.listen;
-  const subscription = new Subscription(port, () => undefined);
-  await subscription.subscribe(recording(events));
-  assertEquals([subscription.inbox, events], [undefined, ["disconnected"]]);
-});
+testInFakeTime(
+  "a client that can't subscribe is reported as disconnected",
+  async () => {
+    const events: string[] = [];
+    const { port } = listening();
+    delete port.listen;
+    const subscription = new Subscription(port, () => undefined);
+    await subscription.subscribe(recording(events));
+    assertEquals([subscription.inbox, events], [undefined, ["disconnected"]]);
+  },
+);
 
 testInFakeTime(
   "renew() opens a new connection on the same channel",
@@ -171,7 +175,7 @@ testInFakeTime(
     subscription.renew();
     assertEquals([it.closed, it.channels.length], [1, 2]);
     assertEquals(it.channels[0], it.channels[1]);
-    // Of the former nothing counts any more.
+    // Messages from the former connection are ignored.
     former.onMessage("late");
     it.listener!.onReady();
     assertEquals(events, ["resync"]);
@@ -183,7 +187,7 @@ testInFakeTime(
 testInFakeTime(
   "a process that gets no notifications subscribes again, and then polls",
   async () => {
-    // Each time it was in the queue no more, as nobody heard its notification.
+    // Each reply says that the request was dropped, because nobody received its notification.
     const { it, port } = listening("0 30000 1 0 5 1 2");
     const queue = queueOf(port);
     const events: string[] = [];
@@ -210,7 +214,7 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "a client that reconnects may be at another server, and subscribes there",
+  "a client subscribes again after a reconnect, because it may be at another server",
   async () => {
     const { it, port } = listening("0 30000 1 0 5 1 0");
     let connection = 1;
@@ -241,14 +245,14 @@ testInFakeTime(
     await queue.enqueue([request]);
     await queue.enqueue([request]);
     assertEquals(it.channels.length, 2);
-    // The first server is no primary any more, and does not know it.
+    // The first server is no longer the primary, but doesn't know that yet.
     onMessage(`turn 1000 1 0 - ${owner}`);
     assertEquals(notified, []);
     queue.unsubscribe();
   },
 );
 
-/** A queue that is subscribed, on a server that always answers the same. */
+/** Returns a subscribed queue whose server always sends `reply`. */
 async function queueReplying(reply: string) {
   const { it, port } = listening(reply);
   const queue = queueOf(port);
@@ -274,7 +278,7 @@ testInFakeTime(
       it.listener!.onReady();
       await queue.enqueue([{ ...request, owner: generateOwner() }]);
     }
-    // By the name that it has now that it is back, it is new to the server.
+    // A request that replaces another has a new owner, so the server can't know it yet.
     const replaces = { ...request, owner: generateOwner() };
     for (let times = 0; times < 6; times++) {
       await queue.enqueue([{ ...request, owner: generateOwner(), replaces }]);
@@ -290,7 +294,7 @@ const requestOf = (owner: string) => (
 );
 
 testInFakeTime(
-  "requests that were dropped together count as one loss",
+  "requests that were dropped together count as one missed notification",
   async () => {
     const { it, queue } = await queueReplying("0 30000 1 0 5 1 2");
     const poll = () => queue.enqueue([requestOf(generateOwner())]);
@@ -308,7 +312,10 @@ testInFakeTime(
     const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
     const poll = () => queue.enqueue([{ ...request, owner: generateOwner() }]);
     it.listener!.onCut();
-    await until("it polls", () => queue.inbox === undefined);
+    await until(
+      "the process falls back to polling",
+      () => queue.inbox === undefined,
+    );
     await poll();
     assertEquals(it.channels.length, 1, "most clients reconnect by themselves");
     await new Promise((done) => setTimeout(done, 5_000));
@@ -322,21 +329,21 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "a notification is not missing if it arrived, or was meant for a replaced request",
+  "a notification doesn't count as missed if it arrived, or was meant for a replaced request",
   async () => {
-    // It was granted before, and a notification should have come.
+    // The reply says that the lock was granted earlier, so a notification should have arrived.
     const { it, queue } = await queueReplying("2 30000 -");
     const request = { key: "k", ttlMs: 1_000, ticket: 5, fencing: false };
     const replaces = { ...request, owner: generateOwner() };
     await queue.enqueue([{ ...request, owner: generateOwner(), replaces }]);
-    // This one was heard, and led to the question.
+    // This notification arrived, and caused the request.
     const owner = generateOwner();
     it.listener!.onMessage(`turn 1000 1 0 - ${owner}`);
     await queue.enqueue([{ ...request, owner }]);
     await new Promise((done) => setTimeout(done, 300));
     assertEquals(it.channels.length, 1, "both were notified");
     await queue.enqueue([{ ...request, owner: generateOwner() }]);
-    await until("it subscribes anew", () => it.channels.length === 2);
+    await until("the process subscribes again", () => it.channels.length === 2);
     queue.unsubscribe();
   },
 );
@@ -380,24 +387,27 @@ async function subscribedToTurns() {
   return { it, subscription };
 }
 
-/** Resolves after a notification would have been missed. */
+/**
+ * Waits until another subscription has noticed a missed notification, which shows that enough time
+ * has passed.
+ */
 async function afterOneIsMissed(): Promise<void> {
   const { it, subscription } = await subscribedToTurns();
   subscription.check([requestOf("untold")], [WAS_OURS]);
-  await until("it subscribes anew", () => it.channels.length === 2);
+  await until("the process subscribes again", () => it.channels.length === 2);
   subscription.unsubscribe();
 }
 
 for (const [way, learn] of Object.entries(ways)) {
   testInFakeTime(
-    `a request that crosses ${way} casts no doubt on the connection`,
+    `a notification doesn't count as missed if a request races with ${way}`,
     async () => {
       const { it, subscription } = await subscribedToTurns();
       learn(subscription, it.listener!, "before");
       subscription.check([requestOf("before")], [WAS_OURS]);
       subscription.check([requestOf("after")], [WAS_OURS]);
       learn(subscription, it.listener!, "after");
-      // They arrive after the lock was released again.
+      // These requests arrive after the lock was released again.
       for (const owner of ["before", "after"]) {
         subscription.check([requestOf(owner)], [WAS_DROPPED]);
       }
@@ -408,7 +418,7 @@ for (const [way, learn] of Object.entries(ways)) {
   );
 }
 
-/** Queues whose release grants the lock to `owner`, which a question then finds. */
+/** Queues in which a release grants the lock to `owner`, and the next request finds that grant. */
 const granting: Record<
   string,
   (port: RedisAdapter, owner: string) => ServerQueue
@@ -450,12 +460,12 @@ for (const [server, queueFor] of Object.entries(granting)) {
 }
 
 testInFakeTime(
-  "a notification is not missing if all requests were just repeated",
+  "a notification doesn't count as missed if all requests were just repeated",
   async () => {
     const { it, subscription } = await subscribedToTurns();
 
     subscription.check([requestOf("before")], [WAS_OURS]);
-    // As by a process that may not PUBLISH.
+    // A process that may not PUBLISH causes such a resync.
     it.listener!.onReady();
     subscription.check([requestOf("after")], [WAS_OURS]);
     await afterOneIsMissed();
@@ -478,7 +488,7 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "in a Cluster, the messages of one master do not hide that another drops requests",
+  "in a Cluster, messages from one master don't hide the missed notifications of another",
   async () => {
     for (const isCluster of [false, true]) {
       const { it, subscription } = await subscribed(isCluster);

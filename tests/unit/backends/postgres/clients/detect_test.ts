@@ -4,7 +4,7 @@ import { assertThrows } from "@std/assert";
 import { checkBun } from "../../../../../src/backends/postgres/clients/detect.ts";
 import { test } from "../../../../support/test.ts";
 
-test("Bun.sql is refused before 1.4, with the version and a way out", () => {
+test("Bun.sql is refused before 1.4, with an error that names the version and the fix", () => {
   for (const version of ["1.2.23", "1.3.14"]) {
     assertThrows(
       () => checkBun({ Bun: { version } }),

@@ -1,4 +1,4 @@
-/** The adapter for `pg` subscribes only while its pool allows that. */
+/** The adapter for `pg` subscribes only if its pool is open and can create a connection. */
 import { assertEquals } from "@std/assert";
 
 import { pgPool } from "../../../../../src/backends/postgres/clients/pg.ts";

@@ -43,10 +43,10 @@ testInFakeTime(
 );
 
 for (const step of ["LISTEN", "the first notification"]) {
-  test(`a process that is blocked during ${step} does not take that for a pooler`, async () => {
+  test(`a process that is blocked during ${step} does not mistake the delay for a pooler`, async () => {
     using clock = installFakeTime();
     const later = (fn: () => void) => void setTimeout(fn, 0);
-    /** Answers come a turn after the timers that are due, as those from a socket do. */
+    /** Delivers a reply one turn after the timers that are due, like a socket. */
     const reply = (name: string, fn: () => void) =>
       later(() => {
         later(fn);

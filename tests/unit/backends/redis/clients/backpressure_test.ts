@@ -5,7 +5,7 @@ import type { RedisAdapter } from "../../../../../src/backends/redis/clients/ada
 import { withBackpressure } from "../../../../../src/backends/redis/clients/backpressure.ts";
 import { testInFakeTime } from "../../../../support/fake_time.ts";
 
-/** A port with room for one command, whose refusal has this text. */
+/** An adapter that accepts one command at a time, and rejects others with `refusal`. */
 function narrow(refusal: string, isOffline?: () => boolean) {
   const sent: string[] = [];
   let isBusy = false;
@@ -26,7 +26,7 @@ function narrow(refusal: string, isOffline?: () => boolean) {
 }
 
 testInFakeTime(
-  "a command that a full client refuses is sent later",
+  "a command is sent later if the client's queue is full",
   async () => {
     const texts = [
       "Reached maximum inflight requests- ClientError",

@@ -11,7 +11,7 @@ import { testInFakeTime } from "../../../../support/fake_time.ts";
 import { test } from "../../../../support/test.ts";
 import { until } from "../../../../support/until.ts";
 
-/** A connection as Bun has it: listeners add up, across reconnects too. */
+/** Fakes a connection of Bun's client, whose listeners accumulate even across reconnects. */
 class FakeSubscriber implements BunClient {
   connected = true;
   isClosed = false;
@@ -46,7 +46,10 @@ class FakeSubscriber implements BunClient {
     return Promise.resolve();
   }
 
-  /** As before Bun 1.4.4: it calls a handler that is null, and a subscription outlives it. */
+  /**
+   * Like Bun before 1.4.4, this calls `onclose` even if it is null, and doesn't close a connection
+   * that is still subscribed.
+   */
   close(): void {
     this.isClosed = this.#listeners.length === 0;
     this.onclose!(new Error("Connection closed"));
@@ -86,7 +89,7 @@ function listening(isConnected = true) {
 }
 
 testInFakeTime(
-  "Bun's client: after a reconnect it subscribes again, and hears each message once",
+  "Bun's client: after a reconnect it subscribes again, and receives each message once",
   async (clock) => {
     const { subscribers, events, close, ready } = listening();
     await ready(1);
@@ -97,7 +100,7 @@ testInFakeTime(
     assertEquals(events, ["ready", "one", "cut", "ready", "two"]);
     close();
     await until(
-      "both are closed",
+      "both connections are closed",
       () => subscribers.every((subscriber) => subscriber.isClosed),
     );
     assertEquals([subscribers.length, clock.countTimers()], [2, 0]);
@@ -105,7 +108,7 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "Bun's client: a connection that gave up is followed by another",
+  "Bun's client: a connection that stops reconnecting is replaced",
   async (clock) => {
     const { subscribers, events, close, ready } = listening();
     await ready(1);
@@ -115,18 +118,18 @@ testInFakeTime(
     assertEquals(events, ["ready", "cut", "ready", "heard"]);
     assertEquals(subscribers[0].isClosed, true);
     close();
-    await until("it is closed", () => subscribers[1].isClosed);
+    await until("the connection is closed", () => subscribers[1].isClosed);
     assertEquals([subscribers.length, clock.countTimers()], [2, 0]);
   },
 );
 
 testInFakeTime(
-  "Bun's client: it is subscribed only while the client is connected",
+  "Bun's client: the subscription lasts only while the client is connected",
   async (clock) => {
     const { client, subscribers, events, ready } = listening();
     await ready(1);
     client.connected = false;
-    await until("nobody is notified", () => subscribers[0].isClosed);
+    await until("the connection is closed", () => subscribers[0].isClosed);
     assertEquals([events, clock.countTimers()], [["ready", "failed"], 0]);
   },
 );
@@ -146,7 +149,7 @@ testInFakeTime(
   async () => {
     const { subscribers, events, close } = listening();
     close();
-    await until("it is closed", () => subscribers[0].isClosed);
+    await until("the connection is closed", () => subscribers[0].isClosed);
     assertEquals([events, subscribers[0].subscriptions], [[], 0]);
   },
 );
@@ -167,7 +170,7 @@ test("Bun's client counts as closed once it has failed, until it is connected ag
   assertEquals(port.isClosed!(), false);
 });
 
-test("Bun: a client that was connected again is not reported as closed while it reconnects", async () => {
+test("Bun's client: an earlier failure doesn't make it count as closed during a later reconnect", async () => {
   const client = {
     connected: false,
     send: () =>

@@ -5,7 +5,7 @@ import { denoRedis } from "../../../../../src/backends/redis/clients/deno_redis.
 import { slotOf } from "../../../../../src/backends/redis/clients/slots.ts";
 import { test } from "../../../../support/test.ts";
 
-test("a script reaches its master though the list of slots is out of date each time", async () => {
+test("a script reaches its master even if the list of slots is always out of date", async () => {
   const client = {
     get isClosed(): boolean {
       throw new Error("Not implemented");

@@ -5,7 +5,7 @@ import { glide } from "../../../../../src/backends/redis/clients/glide.ts";
 import { heedMinReplicas } from "../../../../../src/backends/redis/probes/min_replicas.ts";
 import { testInFakeTime } from "../../../../support/fake_time.ts";
 
-/** A client whose scripts fail with `text` until it was sent a plain write. */
+/** A client whose scripts fail with `text` until it has been sent a plain write. */
 function atFormerMaster(text: string) {
   const sent: string[] = [];
   const client = {
@@ -34,7 +34,7 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "GLIDE: scripts that time out are not repeated, but the next finds the master",
+  "GLIDE: scripts that time out are not repeated, but the next script finds the new master",
   async () => {
     const { run, sent } = atFormerMaster("timed out");
     await Promise.all([0, 1].map(() => assertRejects(run, Error, "timed out")));
@@ -44,7 +44,7 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "GLIDE: a node that was removed does not make a list empty",
+  "GLIDE: a removed node doesn't make a scan return no keys",
   async () => {
     const list = async (emptyReplies: number) => {
       const client = {

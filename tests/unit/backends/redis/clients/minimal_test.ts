@@ -47,7 +47,7 @@ test("inspectLock() accepts undefined in place of null", async () => {
   });
 });
 
-test("permits name the cause if the server is down, and the client if it runs no scripts", async () => {
+test("the error for permits says whether the server is down or the client can't run scripts", async () => {
   let isOffline = true;
   const replyWith = <T>(reply: T) => () =>
     isOffline

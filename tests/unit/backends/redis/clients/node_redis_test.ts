@@ -8,7 +8,7 @@ import { testInFakeTime } from "../../../../support/fake_time.ts";
 import { test } from "../../../../support/test.ts";
 import { until } from "../../../../support/until.ts";
 
-/** A client that grants everything, and by which of its methods. */
+/** A client that grants everything, and records which of its methods were called. */
 function fakeClient(more: object) {
   const by: string[] = [];
   const stub = (name: string, reply: unknown) => () => {
@@ -32,7 +32,7 @@ function fakeClient(more: object) {
 
 async function wayTo(more: object): Promise<string[]> {
   const { client, by } = fakeClient(more);
-  // Before its first lock it asks whether scripts can be run.
+  // Get the permission check, which precedes a client's first lock, out of the way.
   await acquireLock(client, "first");
   by.length = 0;
   const lock = await acquireLock(client, "k");
@@ -50,7 +50,7 @@ test("node-redis: only a plain client reports its reconnects", () => {
     nodeRedis(fakeClient({ ...plain, on, isReady: true, ...more }).client)
       .onReady;
   assertEquals(typeof onReady({}), "function");
-  // That of version 6 has `isReady`, but never emits `ready`.
+  // The Cluster client of version 6 has `isReady`, but never emits `ready`.
   assertEquals(onReady({ masters: [] }), undefined);
 });
 
@@ -61,9 +61,9 @@ test("node-redis: a plain client gets raw commands", async () => {
 test("node-redis: other clients get typed commands", async () => {
   const prefixed = { ...plain, options: { keyPrefix: "app:" } };
   assertEquals(await wayTo(prefixed), TYPED);
-  // What withCommandOptions() gives.
+  // A client returned by withCommandOptions().
   assertEquals(await wayTo({ ...plain, _commandOptions: {} }), TYPED);
-  // Version 4, a pool, a Cluster.
+  // A client of version 4, a pool, and a Cluster client.
   assertEquals(await wayTo({ options: {} }), TYPED);
   assertEquals(await wayTo({ ...plain, duplicate: undefined }), TYPED);
   assertEquals(await wayTo({ ...plain, masters: [], slots: [] }), TYPED);
@@ -87,12 +87,15 @@ testInFakeTime(
     });
     assertEquals(wasNotified, false, "it is open");
     cluster.isOpen = false;
-    await until("it is told", () => wasNotified);
+    await until(
+      "the listener learns that the client is closed",
+      () => wasNotified,
+    );
     assertEquals(cluster.eventNames(), []);
   },
 );
 
-test("node-redis: a Cluster sends again what it dropped with a former master", async () => {
+test("node-redis: a command that a Cluster client dropped with a former master is sent again", async () => {
   const replies = [new Error("Disconnects client"), 0];
   const { client } = fakeClient({
     ...plain,
@@ -104,6 +107,6 @@ test("node-redis: a Cluster sends again what it dropped with a former master", a
     },
   });
   const lock = await acquireLock(client, "k");
-  // The first one may have released it.
+  // The release counts as successful, because the dropped command may have freed the lock.
   assertEquals([await lock.release(), replies], [true, []]);
 });

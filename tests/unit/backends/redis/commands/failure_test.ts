@@ -8,7 +8,7 @@ import { test } from "../../../../support/test.ts";
 
 const AT = "ERR Error running script (call to f_9ab3): @user_script:5: ";
 
-/** What a server answers where a command in a script fails. */
+/** How each server words the failure of a command in a script. */
 const wordings: [server: string, text: string, reply: string | undefined][] = [
   [
     "Redis 7",
@@ -50,10 +50,10 @@ const wordings: [server: string, text: string, reply: string | undefined][] = [
   ["no server", "@scope/package: failed", undefined],
 ];
 
-/** Only asked for the state of its client. */
+/** An empty adapter is enough, because `failure()` only reads the state of its client. */
 const NO_PORT = {} as RedisAdapter;
 
-test("the code of a failed fetch() is found", () => {
+test("the error includes the code of a failed fetch()", () => {
   const refused = Object.assign(new Error(), { code: "ECONNREFUSED" });
   const error = new TypeError("fetch failed", { cause: refused });
   assertEquals(
@@ -81,7 +81,7 @@ test("a server with too many clients is reported as a transient failure", () => 
     assertEquals(error.message, `Cannot acquire "k": ${why}`);
     assert(isTransient(error));
   }
-  // Bun's client is closed for good then.
+  // Bun's client closes permanently after this error, so the failure is not transient.
   const cause = new Error("ERR max number of clients reached");
   cause.toString = () =>
     `RedisError [ERR_REDIS_AUTHENTICATION_FAILED]: ${cause.message}`;
@@ -90,7 +90,7 @@ test("a server with too many clients is reported as a transient failure", () => 
 });
 
 for (const [server, text, reply] of wordings) {
-  test(`${server}: "${text}" is the reply ${reply}`, () => {
+  test(`${server}: "${text}" has the reply code ${reply}`, () => {
     const error = failure("acquire", "k", new Error(text), NO_PORT);
     assertEquals(error.reply, reply);
   });
@@ -124,7 +124,7 @@ test("a fault in the client is not blamed on the server", () => {
   );
 });
 
-test("a full server, and a client of Bun that gave up, are explained", () => {
+test("the error explains that the server is full, or that Bun's client stopped reconnecting", () => {
   const full = failure("acquire", "k", new Error("OOM not allowed"), NO_PORT);
   assertEquals(
     full.message,
@@ -137,7 +137,7 @@ test("a full server, and a client of Bun that gave up, are explained", () => {
   assert(failure("acquire", "k", cause, closed).message.includes("maxRetries"));
 });
 
-test("isTransient says whether the server is only not ready", () => {
+test("isTransient is true if the server is not ready, and false if it requires a login", () => {
   const replies = ["LOADING data", "READONLY replica", "NOAUTH required"];
   assertEquals(
     replies.map((it) =>
@@ -147,7 +147,7 @@ test("isTransient says whether the server is only not ready", () => {
   );
 });
 
-/** As Redis 7.0.15, Redis 8.8 and Valkey 9.1 answer. */
+/** How Redis 7.0.15, Redis 8.8 and Valkey 9.1 refuse access to a key. */
 const NO_KEY = [
   "NOPERM this user has no permissions to access one of the keys used as arguments",
   "NOPERM No permissions to access a key",
@@ -156,7 +156,7 @@ const NO_KEY = [
 ];
 
 for (const text of NO_KEY) {
-  test(`the keys are named after "${text}"`, () => {
+  test(`the error names the keys that need permission after "${text}"`, () => {
     const { message } = failure(
       "acquire",
       "k",

@@ -22,7 +22,7 @@ testInFakeTime("a script that may have run is not sent again", async () => {
   const replies: (() => Promise<unknown>)[] = [
     () => Promise.reject(unseen),
     () => Promise.reject(unseen),
-    // By now the server has seen it: it does this, and the answer is lost.
+    // By now the server knows the script. It runs it, but the reply is lost.
     () => Promise.reject(new Error("Socket closed unexpectedly")),
   ];
   const port: RedisAdapter = {
@@ -50,7 +50,7 @@ testInFakeTime(
     const brought: string[] = [];
     const port: RedisAdapter = {
       setIfAbsent: () => Promise.reject(new Error("not asked for")),
-      // By requests of their own, of which one is lost.
+      // Each command is a separate request, and one of them is lost.
       eval(_lua, [key]) {
         brought.push(key);
         return key === "lost" ? new Promise(() => {}) : Promise.resolve(1);

@@ -16,7 +16,7 @@ import {
 } from "@dreamer/utils/lock";
 import { testInFakeTime } from "../../../../support/fake_time.ts";
 
-/** What is set by a double, and what it was called with. */
+/** The keys that a test double stores, and the arguments of its calls to `set()`. */
 interface Store {
   readonly keys: Map<string, unknown>;
   readonly sets: unknown[][];
@@ -45,25 +45,25 @@ function double(overrides: (store: Store) => object = () => ({})) {
   return { ...store, client: client as unknown as LockTarget };
 }
 
-/** Clients that let everybody in, each by a mistake of its own. */
+/** Clients that are unsafe for locks, each because of a different mistake. */
 const unfit: Record<string, (store: Store) => object> = {
-  "reads options where NX is": ({ keys }) => ({
+  "expects an options object in place of NX": ({ keys }) => ({
     set(key: string, value: string, options: { nx?: boolean } = {}) {
       if (options.nx && keys.has(key)) return Promise.resolve(null);
       keys.set(key, value);
       return Promise.resolve("OK");
     },
   }),
-  "answers OK to everything": () => ({
+  "replies OK to everything": () => ({
     set: () => Promise.resolve("OK"),
     eval: () => Promise.resolve("OK"),
   }),
-  "takes callbacks, and gives nothing back": () => ({
+  "takes callbacks and returns nothing": () => ({
     set: () => undefined,
     get: () => undefined,
     eval: () => undefined,
   }),
-  "takes callbacks, and says whether it may be sent more": () => ({
+  "takes callbacks and returns a backpressure flag": () => ({
     set: () => true,
     get: () => true,
     eval: () => true,
@@ -109,7 +109,7 @@ testInFakeTime(
 
 const doubles: Record<string, (store: Store) => object> = {
   "on a Map": () => ({}),
-  "that answers at once": ({ keys }) => ({
+  "that replies synchronously": ({ keys }) => ({
     set(key: string, owner: string) {
       if (keys.has(key)) return null;
       keys.set(key, owner);
@@ -118,7 +118,7 @@ const doubles: Record<string, (store: Store) => object> = {
     get: (key: string) => keys.get(key) ?? null,
     del: (key: string) => Number(keys.delete(key)),
   }),
-  "that knows the script of a release only": ({ keys }) => ({
+  "that only knows the release script": ({ keys }) => ({
     eval(lua: string, _count: number, key: string, owner: string) {
       if (!/"DEL"/.test(lua) || /PTTL/.test(lua)) throw new Error("What?");
       return Promise.resolve(
@@ -130,7 +130,7 @@ const doubles: Record<string, (store: Store) => object> = {
 
 for (const [how, overrides] of Object.entries(doubles)) {
   testInFakeTime(
-    `a double ${how} excludes, and keeps nothing of the trial`,
+    `a double ${how} provides mutual exclusion, and keeps no key from the check`,
     async () => {
       const { client, keys } = double(overrides);
       const lock = await acquireLock(client, "k");
@@ -208,7 +208,7 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "a client is not blamed for a server that loses its data during the trial",
+  "a client is not blamed for a server that loses its data during the check",
   async () => {
     const { client, keys, sets } = double();
     const { has } = keys;

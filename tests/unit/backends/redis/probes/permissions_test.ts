@@ -9,7 +9,7 @@ const NOT_FROM_SCRIPTS =
   "ERR This Redis command is not allowed from script script: 9ab3, on " +
   "@user_script:14.";
 
-/** What comes of it for a plain lock, and for one who waits; "" for a yes. */
+/** The expected error for a plain lock and for a waiter, or "" if the check passes. */
 const cases: [what: string, reply: unknown, plain: string, waiting: string][] =
   [
     ["a test double", 1, "", ""],
@@ -25,7 +25,7 @@ const cases: [what: string, reply: unknown, plain: string, waiting: string][] =
       "",
       "the server refuses TIME in scripts, which waiting and fencing need",
     ],
-    // In the words of Redis 6.2, of 7.0, and of 7.2 and Valkey.
+    // The wordings of Redis 6.2, of Redis 7.0, and of Redis 7.2 and Valkey.
     ...[
       "@user_script: 3: The user executing the script can't run this command",
       "ERR The user executing the script can't run this command or subcommand",
@@ -62,13 +62,13 @@ const cases: [what: string, reply: unknown, plain: string, waiting: string][] =
       "the server replied with WRONGPASS",
     ],
     [
-      "an error that passes",
+      "a transient error",
       new Error("LOADING Redis is loading"),
       "the server replied with LOADING",
       "the server replied with LOADING",
     ],
     [
-      "an error of any kind",
+      "a generic error",
       new Error("ERR internal error"),
       "the server replied with ERR",
       "the server replied with ERR",

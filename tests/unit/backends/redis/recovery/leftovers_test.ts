@@ -22,7 +22,7 @@ import { until } from "../../../../support/until.ts";
 testInFakeTime(
   "a clean-up does not free the next hold of the same owner",
   async () => {
-    // A server to which requests come in any order, as by HTTP.
+    // A server whose requests can arrive in any order, like those sent over HTTP.
     const held = new Map<string, string>();
     let isFirst = true;
     const late: (() => void)[] = [];
@@ -38,7 +38,7 @@ testInFakeTime(
         held.set(key, owner);
         return "OK";
       }
-      // Only releases are sent here: they take their time.
+      // Every other command is a release, which is delayed until the test lets it through.
       await new Promise<void>((go) => late.push(go));
       const [, , key, , owner] = args;
       return held.get(key) === owner ? Number(held.delete(key)) : 0;
@@ -103,7 +103,7 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "several keys whose grant got lost are all cleaned up",
+  "all keys are cleaned up if the reply to an attempt for several is lost",
   async () => {
     const held = new Map<string, string>();
     let isFirst = true;
@@ -114,7 +114,7 @@ testInFakeTime(
       const args = rest.slice(Number(count));
       if (isFirst) {
         isFirst = false;
-        // Each with its derived keys; for so long, and by whom.
+        // Each lock has four keys, and an argument whose third field is the owner.
         for (const [i, member] of args.entries()) {
           held.set(keys[4 * i], member.split(" ")[2]);
         }
@@ -126,7 +126,7 @@ testInFakeTime(
     };
     const keys = ["a", "b", "c"];
     await assertRejects(() => acquireLock(send, keys), LockBackendError);
-    await until("they are gone", () => held.size === 0);
+    await until("all keys are released", () => held.size === 0);
   },
 );
 
@@ -135,7 +135,9 @@ const MASTERS = {
   hides: {},
 };
 
-/** The tags `{a}` and `{b}` are at two masters. The first is away, and owes 100 clean-ups. */
+/**
+ * Sets up two masters, for the tags `{a}` and `{b}`. The first is down, with 100 pending clean-ups.
+ */
 function withOneAway(masters: Partial<RedisAdapter>) {
   const clock = installFakeTime();
   const away = new Set(["a"]);
@@ -168,7 +170,7 @@ function withOneAway(masters: Partial<RedisAdapter>) {
 for (const [how, masters] of Object.entries(MASTERS)) {
   const client = `a client that ${how} its masters`;
 
-  test(`${client} sends few clean-ups to one that is down, and all when it is back`, async () => {
+  test(`${client} sends few clean-ups to a master that is down, and all of them when it is back`, async () => {
     using it = withOneAway(masters);
     for (let i = 0; i < 10; i++) {
       it.discard(`{b}${i}`);

@@ -32,7 +32,7 @@ function forgetful(
     leftovers,
     release: (hold: { key: string; owner: string; ttlMs?: number }) =>
       leftovers.beginRelease(hold)("done"),
-    /** The keys that were released again since the last call. */
+    /** Returns the keys that were released again since the last call. */
     repeated: () => leftovers.done().then(() => released.splice(0).sort()),
   };
 }
@@ -73,7 +73,7 @@ testInFakeTime(
 testInFakeTime(
   "a pending repeat of a release is dropped if its owner makes a new attempt",
   async () => {
-    // So many owners are not remembered one by one.
+    // 3,000 owners are too many to be remembered individually.
     for (const others of [0, 3_000]) {
       const { leftovers, release, repeated } = forgetful();
       const owner = ownerFor(600);
@@ -126,7 +126,7 @@ testInFakeTime("releases are repeated one command at a time", async () => {
 });
 
 testInFakeTime(
-  "a search is repeated while the server loads its data",
+  "the search for missed releases is repeated while the server loads its data",
   async () => {
     let refusals = 3;
     const { leftovers, release, repeated } = forgetful({}, () => {

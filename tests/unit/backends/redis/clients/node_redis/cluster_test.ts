@@ -104,7 +104,7 @@ for (const hasSuccessor of [true, false]) {
 }
 
 testInFakeTime(
-  "only the other connected masters are asked for the slots",
+  "the list of slots is requested only from the other connected masters",
   async () => {
     const masters = [true, true, false].map((isReady, i) => ({
       address: `127.0.0.1:${i}`,
@@ -135,7 +135,7 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "a list finds the successor of a first master that hangs",
+  "a scan finds the successor if the first master hangs",
   async () => {
     const masterAt = (id: string) => ({ id, client: { isReady: true } });
     const [hanging, other, successor] = ["a", "b", "c"].map(masterAt);
@@ -147,7 +147,7 @@ testInFakeTime(
       masters: [hanging, other],
       slots: Array.from({ length: 100 }, () => ({ master: hanging })),
       destroy() {},
-      // It is redirected, and asks who has which slots.
+      // The client is redirected, and refreshes its list of slots.
       sendCommand: (key?: string) =>
         at(
           key === undefined && turns++ === 1 ? other : hanging,
@@ -170,9 +170,9 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "a list asks no replica, and scans no master that was removed",
+  "a scan skips replicas, and masters that were removed",
   async () => {
-    // None is connected yet. Version 4 names a master once for each range of slots.
+    // No master is connected yet. Version 4 lists a master once for each range of slots.
     const masters = ["a", "removed", "a", "b"].map((id) => ({ id }));
     const client = {
       masters,
@@ -194,7 +194,7 @@ testInFakeTime(
 );
 
 testInFakeTime(
-  "a list continues at the successor of a master that was replaced meanwhile",
+  "a scan continues at the successor of a master that was replaced meanwhile",
   async () => {
     const client = {
       masters: [{ id: "a" }, { id: "b" }],
