@@ -16,7 +16,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 
-/** A backend that keeps its answers back until it is told to give them. */
+/** A backend that holds back its reply to an attempt until `sendReply()` is called. */
 function open() {
   const clock = new FakeClock();
   const on = memory({ clock });
@@ -27,7 +27,7 @@ function open() {
     await new Promise<void>((resolve) => sendReply = resolve);
     return granted;
   };
-  /** Whether anybody has the key. */
+  /** Whether anyone holds the key. */
   const isTaken = async () => (await on.inspect!("k")).owner !== undefined;
   return { clock, on, isTaken, sendReply: () => sendReply() };
 }
@@ -36,7 +36,7 @@ test("a grant that took longer than the lease is rejected and released", async (
   const { clock, on, isTaken, sendReply } = open();
   const late = acquireLock(on, "k", { ttl: 10 });
   await settle();
-  // Less than the server's ttl, and more than can be known to be left of it.
+  // The lease still runs on the server, but the process can no longer be sure of that.
   clock.stall(9_900);
   assert(await isTaken());
   sendReply();
@@ -100,7 +100,7 @@ for (let turn = 0; turn < 12; turn++) {
 }
 
 for (const keys of ["a", ["a", "b"]]) {
-  test(`a grant of ${keys} that comes too late is released before the caller is told`, async () => {
+  test(`a grant of ${keys} that comes too late is released before the call rejects`, async () => {
     const clock = new FakeClock();
     const on = memory({ clock });
     const server = memory({ clock });

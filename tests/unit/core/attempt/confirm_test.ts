@@ -27,7 +27,7 @@ import { testInFakeTime } from "../../../support/fake_time.ts";
 import { test } from "../../../support/test.ts";
 import { never, withMethods } from "../../fixtures.ts";
 
-/** A server that takes 30 ms for each question to its replicas, one after the other. */
+/** A server that handles requests to its replicas one at a time, and takes 30 ms for each. */
 function start(more: Partial<Backend> = {}) {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), more);
@@ -40,7 +40,7 @@ function start(more: Partial<Backend> = {}) {
     server.open--;
     return verdicts.every((it) => it === "done") ? server.replicas : "absent";
   };
-  /** Whether the function had its lock, or the message of the error. */
+  /** Resolves to whether the callback held its lock, or to the message of the error. */
   const call = (key: string, options: LockOptions = {}) =>
     withLock(on, key, (lock) => lock.isAcquired(), { replicas: 1, ...options })
       .catch((error) => error.message);
@@ -88,7 +88,7 @@ test("a Cluster gets a few requests at a time, and only one while its replicas a
   }
 });
 
-test("a master without replicas holds up no calls at another, however many", async () => {
+test("a master without replicas doesn't delay the calls for another master", async () => {
   const { clock, on, call, many } = start({ masterOf: (key) => key[0] });
   on.confirm = async ([{ key }], _replicas, ms) => {
     const isAlone = key.startsWith("alone");
@@ -103,7 +103,7 @@ test("a master without replicas holds up no calls at another, however many", asy
   assertEquals(await all, Array(400).fill(true));
 });
 
-test("a lock that is gone fails no other call that shares its request", async () => {
+test("a deleted lock doesn't fail the other calls that share its request", async () => {
   const { clock, on, many } = start();
   const all = many(4);
   await settle();
@@ -114,7 +114,7 @@ test("a lock that is gone fails no other call that shares its request", async ()
   assertEquals(await all, [true, true, gone, true]);
 });
 
-test("a key that is refused fails no other call that shares its request", async () => {
+test("a forbidden key doesn't fail the other calls that share its request", async () => {
   const { clock, on, many } = start();
   const confirm = on.confirm!;
   on.confirm = (claims, ...rest) =>
@@ -126,7 +126,7 @@ test("a key that is refused fails no other call that shares its request", async 
   assertEquals(await all, [true, true, "no", true]);
 });
 
-test("a request without a reply holds up the next ones for a while only", async () => {
+test("a request without a reply delays later requests only briefly", async () => {
   const { clock, on, call } = start();
   const { confirm } = on;
   on.confirm = () => (on.confirm = confirm, new Promise(() => {}));
@@ -135,7 +135,7 @@ test("a request without a reply holds up the next ones for a while only", async 
   assertEquals((await all)[1], true);
 });
 
-test("a lock that expires while replicas are asked is acquired again, or not at all", async () => {
+test("if a lock expires before replicas confirm it, a waiter acquires it again and other calls reject", async () => {
   for (const waitMs of [0, 9_000]) {
     const { clock, on } = start();
     const acquiring = acquireLock(on, "k", { replicas: 1, ttl: 1, waitMs })
@@ -148,10 +148,10 @@ test("a lock that expires while replicas are asked is acquired again, or not at 
   }
 });
 
-test("replicas are asked again if the process was blocked for all of their time", async () => {
+test("the request to the replicas is repeated if the process was blocked past its timeout", async () => {
   const { clock, on, many } = start();
   const confirm = on.confirm!;
-  // As node-redis, which writes a command in a later turn of the event loop.
+  // Like node-redis, write the command in a later turn of the event loop.
   on.confirm = async (...args) => {
     await new Promise<void>((go) => clock.setTimer(go, 0));
     return confirm(...args);
@@ -163,7 +163,7 @@ test("replicas are asked again if the process was blocked for all of their time"
   assertEquals(await all, [true, true, true]);
 });
 
-test("replicas get more time once only, however often the process is blocked", async () => {
+test("replicas get more time only once, however often the process is blocked", async () => {
   const { clock, server, call } = start();
   server.replicas = 0;
   let outcome = "";
@@ -177,7 +177,7 @@ test("replicas get more time once only, however often the process is blocked", a
   await clock.advance(2_000);
 });
 
-test("releaseAll() ends a call while replicas are asked", async () => {
+test("releaseAll() ends a call that is waiting for replicas", async () => {
   const { clock, on, call } = start();
   const calling = call("k");
   await settle();
@@ -185,7 +185,7 @@ test("releaseAll() ends a call while replicas are asked", async () => {
   assertEquals(await calling, 'Cannot acquire "k": releaseAll() was called');
 });
 
-test("a client that is closed ends a call while replicas are asked", async () => {
+test("closing the client ends a call that is waiting for replicas", async () => {
   const { clock, on, server, call } = start();
   server.replicas = 0;
   const calling = call("k", { waitMs: 5_000 });
@@ -267,7 +267,7 @@ testInFakeTime(
     const lock = await acquireLock(on, "k", options);
     assertEquals([new Set(owners).size, lock.owner], [3, owners[2]]);
     assertEquals(await lock.release(), true);
-    // Without patience it is told what happened.
+    // Without `waitMs`, the call reports the loss instead.
     owners.length = 0;
     const once = () => acquireLock(on, "k", { replicas: 1 });
     await assertRejects(once, LockBackendError, "lost it before the replicas");
@@ -296,11 +296,11 @@ test("a call that is cancelled while it waits for replicas ends within a second"
   );
   await clock.advance(6_000);
   assertEquals(waits.length, 12);
-  // Everybody else on the connection waits for as long.
+  // Each wait must be short, because it blocks every other command on the connection.
   assert(Math.max(...waits) <= 320, `${waits}`);
   const stop = new Error("stop");
   call.abort(stop);
-  await clock.advance(1_000); // for which it waits for the release
+  await clock.advance(1_000); // The call waits this long for its release.
   assertEquals(outcome, stop);
 });
 

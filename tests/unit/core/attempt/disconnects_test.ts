@@ -1,6 +1,4 @@
-/**
- * A call with `waitMs` outlasts an outage if the server replied shortly before the call started.
- */
+/** A call with `waitMs` waits through an outage if the server replied shortly before it started. */
 import { assertEquals } from "@std/assert";
 
 import {
@@ -14,7 +12,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 
-/** What becomes of a call that begins `idleMs` after a release, in an outage of 5 s. */
+/** Returns the outcome of a call that starts `idleMs` after a release, and meets a 5 s outage. */
 async function outcome(count: number, heldMs: number, idleMs: number) {
   const clock = new FakeClock();
   const servers: Backend[] = Array.from(

@@ -67,7 +67,7 @@ testInFakeTime(
     await once(on, "k", () => 1, { stale: 60 });
     await using _refresher = await acquireLock(on, "k");
     assertEquals(await once(on, "k", () => 2, { stale: 60 }), 1);
-    // It is answered after the attempt in the background.
+    // This attempt gets its reply after the one that once() makes in the background.
     await acquireLock(on, "k", { label: "later", throwOnFail: false });
     assertEquals(labelsOf("refused"), ["later"]);
   },
@@ -103,7 +103,7 @@ test("tookMs of once() counts from the call, even if it takes over from another"
   assertEquals(refusals, [["z", 900], ["z", 1_000]]);
 });
 
-test("a call for several keys reports its refusal if its time ends at a free one", async () => {
+test("a call for several keys reports a refusal even if waitMs runs out at a free key", async () => {
   const { clock, on, refusals } = await taken();
   on.tryAcquire = on.queue!.enqueue = () => new Promise<never>(() => {});
   const call = acquireLock(on, ["a", "z"], { waitMs: 10, throwOnFail: false });
@@ -111,7 +111,7 @@ test("a call for several keys reports its refusal if its time ends at a free one
   assertEquals([await call, refusals], [null, [["z", 25]]]);
 });
 
-test("tookMs for several keys includes the wait for the first", async () => {
+test("tookMs for several keys includes the wait for the first key", async () => {
   const { clock, on, refusals } = await taken();
   await acquireLock(on, "a", { ttl: 0.9 });
   void acquireLock(on, ["a", "z"], { waitMs: 1_000, throwOnFail: false });

@@ -20,8 +20,8 @@ const TICK_MS = 100;
 type Arguments = [{ key: string } | { key: string }[], ...unknown[]];
 
 /**
- * A server that executes 100 commands a second, in order; a call takes two. While `isStalled`
- * says so of a key, its commands stay where they are.
+ * A server that executes 100 commands a second, in order. Each call needs two commands. The
+ * commands for a key stay in the backlog while `isStalled` returns true for it.
  */
 function scene(more: Partial<Backend> = {}) {
   const clock = new FakeClock();
@@ -34,7 +34,7 @@ function scene(more: Partial<Backend> = {}) {
     roundTripMs: 0,
     isStalled: (_key: string) => false,
     error: undefined as Error | undefined,
-    /** After how long the client gives up a command, which is executed all the same. */
+    /** The client's timeout. The server still executes a command that has timed out. */
     timeoutMs: Infinity,
     backlog: [] as { key: string; go: () => void }[],
     sent: [] as string[],
@@ -69,7 +69,9 @@ function scene(more: Partial<Backend> = {}) {
   }
   let nth = 0;
   const outcomes: string[] = [];
-  /** Lets `ms` pass with `perTick` new calls in each tick: the outcomes in that time. */
+  /**
+   * Lets `ms` pass with `perTick` new calls in each tick, and returns the outcomes in that time.
+   */
   const run = async (ms: number, perTick = 0, options = {}) => {
     for (let passed = 0; passed < ms; passed += TICK_MS) {
       for (let i = 0; i < perTick; i++) {
@@ -97,7 +99,7 @@ function scene(more: Partial<Backend> = {}) {
   return { clock, on, server, run, fallBehind, recover };
 }
 
-/** What `call` has come to, without waiting. */
+/** Returns the result or error message of `call`, or "waits" if it is still pending. */
 const stateOf = (call: Promise<unknown>) =>
   Promise.race([
     call.catch((error) => error.message),
@@ -147,7 +149,7 @@ test("calls succeed again after a stall if the client times out each command aft
 test("a deferred call sends nothing, and ends when its reply would come too late", async () => {
   const { on, server, run, fallBehind } = scene();
   await fallBehind();
-  // The first in line is sent once a second, in case the attempts before were lost.
+  // The first deferred call is sent once a second, in case the earlier attempts were lost.
   await run(TICK_MS, 5, { waitMs: 60_000 });
   const call = acquireLock(on, "late", { waitMs: 1_000 });
   await run(4_300);
@@ -244,7 +246,7 @@ test("if the connection breaks, waiters continue and other calls get the error",
   assertEquals(await stateOf(waiter), "ran");
 });
 
-test("attempts that are lost hold up no call for long", async () => {
+test("lost attempts don't delay other calls for long", async () => {
   const { on, server, run, fallBehind, recover } = scene();
   await fallBehind();
   server.backlog = [];
@@ -254,7 +256,7 @@ test("attempts that are lost hold up no call for long", async () => {
   assertEquals(await stateOf(call), "ran");
 });
 
-test("a client that is closed, and drops its attempts, ends the deferred calls", async () => {
+test("deferred calls end if the client is closed and drops its attempts", async () => {
   let isClosed = false;
   const { on, server, run, fallBehind, recover } = scene({
     isClosed: () => isClosed,
@@ -380,7 +382,7 @@ test("no call fails because the round trip has grown", async () => {
   assertEquals(ranIn(outcomes), 2_100);
 });
 
-test("no call fails because its process was blocked while it made many", async () => {
+test("no call fails if starting many calls blocks the process", async () => {
   const { clock, on, server, run } = scene();
   server.perTick = 1_000;
   const calls = Array.from({ length: 600 }, (_, i) => {
@@ -391,7 +393,7 @@ test("no call fails because its process was blocked while it made many", async (
   assertEquals(ranIn(await Promise.all(calls)), 600);
 });
 
-test("a burst of thousands gets through at a distant server", async () => {
+test("a burst of thousands of calls succeeds on a distant server", async () => {
   const { server, run } = scene();
   Object.assign(server, { roundTripMs: 100, perTick: 10_000 });
   const outcomes = [...await run(TICK_MS, 2_000), ...await run(3_000)];
@@ -432,7 +434,7 @@ test("no call fails after a stall of three seconds", async () => {
   assertEquals(ranIn(outcomes), 700);
 });
 
-test("after a short stall at twice its capacity, a server keeps a held lock", async () => {
+test("a lock stays held after a short stall of a server at twice its capacity", async () => {
   const { on, server, run, recover } = scene();
   const taking = acquireLock(on, "held", { ttl: 15, autoExtend: true });
   const options = { waitMs: 3_000 };

@@ -10,7 +10,10 @@ import { FakeClock, settle } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { never } from "../../fixtures.ts";
 
-/** Aborts a call that waits, after `fail` has spoilt its server. */
+/**
+ * Aborts a waiting call after `fail` has broken its server, and asserts that the process stays
+ * alive.
+ */
 async function giveUp(
   clock: FakeClock,
   on: Backend,
@@ -29,13 +32,13 @@ async function giveUp(
   await Promise.all([ended, clock.advance(1_000)]);
 }
 
-test("the process lives while a request is withdrawn", async () => {
+test("the process stays alive while a request is withdrawn", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   await giveUp(clock, on, () => on.discarded = never);
 });
 
-test("the process lives while the turn for a quorum is released", async () => {
+test("the process stays alive while a quorum's turn is released", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   await giveUp(clock, redlock(servers), () => {

@@ -13,7 +13,7 @@ import { test } from "../../../support/test.ts";
 
 const stop = new Error("stop");
 
-/** A world of one's own, and what is done when somebody is told of `type`. */
+/** Sets up a backend whose observer calls `set.then` on each event of `type`. */
 function observed(type: LockEvent["type"]) {
   const clock = new FakeClock();
   const events: string[] = [];
@@ -44,7 +44,7 @@ test("an observer that cancels the next waiter leaves no lock behind", async () 
   set.then = () => call.abort(stop);
   leave.abort();
   assertEquals(await inside, "done");
-  // It may have been granted the lock by then.
+  // The waiter may have been granted the lock before it was cancelled.
   const granted = await outcome;
   if (granted !== stop) await granted.release();
   assertEquals((await inspectLock(on, "k")).held, false);
@@ -61,7 +61,7 @@ test("a release succeeds and is reported once if its observer cancels the next w
   await settle();
   set.then = () => {
     call.abort(stop);
-    // Nor does it help to ask again from in there.
+    // A second release from inside the observer must not be reported either.
     void first.release();
   };
   assertEquals(await first.release(), true);
@@ -81,7 +81,7 @@ test("an observer that cancels a call on its waiting event leaves no timer", asy
   const options = { waitMs: 5_000, localTurns: 0, signal: call.signal };
   assertEquals(await acquireLock(on, "k", options).catch((e) => e), stop);
   await settle();
-  // What looked after the first attempt.
+  // Let the timer that watched the first attempt run out.
   await clock.advance(20);
   assertEquals(clock.pending, pending);
   await holder.release();

@@ -38,7 +38,7 @@ test("no lease is read from an owner of version 0.1, or if it was too long to en
   assertEquals(owners.map(leaseIn), owners.map(() => undefined));
 });
 
-test("owners with a lease differ", () => {
+test("owners that encode the same lease are still unique", () => {
   const lease = leaseDigits(30_000, true);
   const owners = Array.from(
     { length: 1_000 },

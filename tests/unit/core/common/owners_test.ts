@@ -18,7 +18,7 @@ import { often, pick, spoilText } from "../../../support/spoil.ts";
 import { test } from "../../../support/test.ts";
 
 for (const byMs of [1_000, -1_000]) {
-  test(`a process that is restored ${byMs} ms from its snapshot draws new owners`, () => {
+  test(`a process that is restored ${byMs} ms from its snapshot generates owners from new random bytes`, () => {
     const { now } = Date;
     const { getRandomValues } = crypto;
     let wall = now();
@@ -71,7 +71,7 @@ often("the fields of an owner can be read back", (random) => {
 const OWNER = "5752d993abb0e548f2112c3762a76749@f39c4d5db88d1635#&3:worker 7";
 
 often(
-  "a malformed owner has a label or none, and a number of permits",
+  "reading the label and permits of a malformed owner gives valid values",
   (random) => {
     const owner = spoilText(OWNER, random);
     assert(["string", "undefined"].includes(typeof labelOf(owner)));
@@ -86,7 +86,7 @@ often(
   },
 );
 
-test("a lone surrogate in a label is replaced, as it is on a server", async () => {
+test("a lone surrogate in a label is replaced, just like on a real server", async () => {
   const on = memory();
   await using lock = await acquireLock(on, "half", {
     label: "web \u{1F512}".slice(0, 5),

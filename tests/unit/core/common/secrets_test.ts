@@ -13,7 +13,7 @@ function causeOf(cause: unknown): unknown {
   return new LockBackendError("k", "Cannot acquire", cause).cause;
 }
 
-test("an error with nothing to hide is the cause itself", () => {
+test("an error without secrets becomes the cause unchanged", () => {
   const plain = Object.assign(new Error("connect ECONNREFUSED 127.0.0.1:1"), {
     code: "ECONNREFUSED",
     port: 1,
@@ -31,11 +31,11 @@ test("a stack keeps the lines of scoped packages", () => {
     "    at https://jsr.io/lock.ts:1:2";
   const error = Object.assign(new Error("a"), { stack });
   assertEquals((causeOf(error) as Error).stack, stack);
-  // The rest of a password that was not encoded is no other text.
+  // Quotes in a password that wasn't encoded don't end the URL.
   assertEquals(causeOf(`To redis://:a"b'c@host:1`), "To <URL>");
 });
 
-test("passwords, URLs and owners are left out, however deep they are", () => {
+test("passwords, URLs and owners are removed, however deeply they are nested", () => {
   const secret = "hunter2";
   const refused = () =>
     Object.assign(new ReplyError("WRONGPASS invalid password"), {
@@ -68,7 +68,7 @@ test("passwords, URLs and owners are left out, however deep they are", () => {
   assert(cause.stack?.includes("secrets_test"), "where it was thrown is left");
 });
 
-test("the parameters of a statement for PostgreSQL are left out", () => {
+test("the parameters of a PostgreSQL statement are removed", () => {
   const error = Object.assign(new Error("canceling statement"), {
     where: `unnamed portal with parameters: $1 = '{"owner":"hunter2"}'`,
     query: "SELECT f(convert_from(decode('68756e74657232', 'hex'), 'UTF8'))",
@@ -77,7 +77,7 @@ test("the parameters of a statement for PostgreSQL are left out", () => {
   assert(!/hunter2|68756e74657232/.test(text), text);
 });
 
-test("a token that is refused as a header is left out", () => {
+test("a token is removed from the error about an invalid header", () => {
   const text = `"Bearer \nhunter2" is an invalid header value`;
   assert(!inspect(causeOf(new TypeError(text))).includes("hunter2"));
 });

@@ -16,7 +16,7 @@ import { FakeClock, settle } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { withDelayedGrants } from "../../fixtures.ts";
 
-test("several keys of which one could not be freed are freed by the next release", async () => {
+test("if one of several keys can't be released, the next release frees it", async () => {
   const on: Backend = memory({ clock: new FakeClock() });
   const { release } = on;
   const keys = ["a", "b", "c"];
@@ -27,7 +27,7 @@ test("several keys of which one could not be freed are freed by the next release
       : release.call(on, hold);
   await assertRejects(() => lock.release(), LockBackendError);
   on.release = release;
-  // Nobody was told of the others yet, and all of them were ours to the end.
+  // No release has reported success yet, and every key was held until it was released.
   assertEquals(await lock.release(), true);
   assertEquals(await lock.release(), false);
   const again = await acquireLock(on, keys, { throwOnFail: false });
@@ -48,7 +48,7 @@ test("a release with an unclear reply counts as successful while the lease lasts
   assertEquals(await lock.release(), true);
   assertEquals(events.at(-1), "released");
   assertEquals(await lock.release(), false);
-  // Its lease may have ended before.
+  // Here the lease may have ended before the release arrived.
   const short = await acquireLock(on, "k", { ttl: 10 });
   await clock.advance(10_000);
   assertEquals(await short.release(), false);
@@ -121,7 +121,7 @@ test("a lock lost to an unresponsive server is reported immediately, and freed i
   assertEquals([outcome.reason, freed], ["unreachable", 1]);
 });
 
-test("a release that its own clean-up has overtaken is no loss", async () => {
+test("a release that its own clean-up has overtaken is not reported as a loss", async () => {
   const { clock, on, types } = withDelayedGrants();
   const { release } = on;
   let arrive = () => {};
@@ -142,12 +142,12 @@ test("a release that its own clean-up has overtaken is no loss", async () => {
 
 for (const [ttl, toTtl] of [[8, 600], [600, 8]]) {
   for (const end of ["release", "await using"]) {
-    test(`${end} is retried after it and an extend() from ${ttl} to ${toTtl} s get no reply`, async () => {
+    test(`${end} is retried if neither it nor an extend() from ${ttl} to ${toTtl} s gets a reply`, async () => {
       const { clock, on, isHeld } = withDelayedGrants();
       const lock = await acquireLock(on, "k", { ttl });
       const { extend, release } = on;
       const silence = new Promise<never>(() => {});
-      // A longer lease arrives, and a shorter one does not.
+      // An extension takes effect on the server, but a shortening does not.
       on.extend = (claims) => extend.call(on, claims, true).then(() => silence);
       on.shorten = undefined;
       on.release = () => (on.release = release, silence);

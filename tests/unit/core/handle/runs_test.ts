@@ -1,4 +1,4 @@
-/** A function waits for the previous one to stop if that one lost the lock in the same process. */
+/** A callback waits for the previous one to stop if that one lost the lock in the same process. */
 import { assertEquals, assertInstanceOf, assertRejects } from "@std/assert";
 
 import {
@@ -20,12 +20,12 @@ const WAIT = { ttl: 30, waitMs: 60_000 };
 async function ended(clock: FakeClock, job: Promise<unknown>): Promise<void> {
   let isOver = false;
   const end = job.finally(() => isOver = true);
-  // Under Bun, the second job first reads a file, to see whether the first waits for it.
+  // Under Bun, the second job first reads a file to see whether the first job awaits it.
   while (!isOver) await clock.advance(1_000);
   await end;
 }
 
-/** A process whose holder was freed by force, and whose next caller has the lock. */
+/** Starts two jobs and force-releases the lock of the first, which takes `stopMs` to stop. */
 async function freed(stopMs: number) {
   const clock = new FakeClock();
   const on = memory({ clock });
@@ -48,7 +48,7 @@ async function freed(stopMs: number) {
   return { clock, on, steps, first, second };
 }
 
-test("after forceRelease() the next job of the process waits for the last one to stop", async () => {
+test("after forceRelease() the next job of the process waits for the previous one to stop", async () => {
   const { clock, steps, first, second } = await freed(5_000);
   await ended(clock, Promise.all([first, second]));
   const order = ["first begins", "first ends", "second begins", "second ends"];
@@ -65,7 +65,7 @@ test("a job that does not stop delays the next one by half a lease", async () =>
   await first;
 });
 
-test("a job that never stops delays no job that starts half a lease after the loss", async () => {
+test("a job that never stops doesn't delay a job that starts half a lease after the loss", async () => {
   const { clock, on, first, second } = await freed(3_600_000);
   await ended(clock, second);
   const calledAt = clock.now();
@@ -108,7 +108,7 @@ test("a stall does not count towards the time that a job has to stop", async () 
   assertEquals(steps, ["first ends", "second begins"]);
 });
 
-test("releaseAll() ends a call that waits for the last job to stop", async () => {
+test("releaseAll() ends a call that waits for the previous job to stop", async () => {
   const { clock, on, first, second } = await freed(3_600_000);
   const outcome = second.catch((error) => error.name);
   await clock.advance(1_000);
@@ -119,7 +119,7 @@ test("releaseAll() ends a call that waits for the last job to stop", async () =>
   await first;
 });
 
-// Bun does not tell at once who awaits a call, so there it takes half a lease.
+// Bun doesn't reveal immediately who awaits a call, so there the inner call waits for half a lease.
 test("a job that lost its lock may acquire it again", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
@@ -133,11 +133,11 @@ test("a job that lost its lock may acquire it again", async () => {
   assertInstanceOf(await again, LockLostError);
 });
 
-test("a call whose first key was deleted while it waited leaves that to its new holder", async () => {
+test("a call whose first key was deleted while it waited does not disturb that key's new holder", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const other = await acquireLock(on, "b", WAIT);
-  // One key after the other, as in a Cluster.
+  // Acquire the keys one at a time, like in a Cluster.
   on.tryAcquireAll = undefined;
   const stale = withLock(on, ["a", "b"], () => "ran", WAIT)
     .catch((error) => error);

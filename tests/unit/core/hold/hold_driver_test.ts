@@ -36,7 +36,7 @@ const TTL_MS = 10_000;
 const VALID_MS = 9_898;
 const HOUR_MS = 3_600_000;
 
-/** A lock on a server whose clock is the process's own. */
+/** Acquires a lock on a server that shares the clock of the process. */
 async function acquire(options: { maxHoldMs?: number } = {}) {
   const clock = new FakeClock();
   const on: Backend = memory({ clock });
@@ -68,7 +68,7 @@ test("an error from another copy of the package fails extend() without losing th
   assert(await lock.release());
 });
 
-test("a lock needs no timer until somebody asks for its signal", async () => {
+test("a lock needs no timer until its signal is read", async () => {
   const { clock, lock } = await acquire();
   assertEquals(lock.remainingMs, VALID_MS);
   assertEquals(clock.pending, 0);
@@ -85,9 +85,12 @@ const looks: [
   ["remainingMs", (lock) => lock.remainingMs === 0],
   ["isAcquired()", (lock) => !lock.isAcquired()],
   ["signal", (lock) => lock.signal.aborted],
-  ["a signal at hand", (_, signal) => signal.aborted],
-  ["the reason of one", (_, signal) => signal.reason !== undefined],
-  ["throwIfAborted() of one", (_, signal) => {
+  ["a saved signal's aborted", (_, signal) => signal.aborted],
+  [
+    "a saved signal's reason",
+    (_, signal) => signal.reason !== undefined,
+  ],
+  ["a saved signal's throwIfAborted()", (_, signal) => {
     assertThrows(() => signal.throwIfAborted(), LockLostError);
     return true;
   }],
@@ -126,7 +129,7 @@ test("the loss of a renewed lock says for how long the process was blocked", asy
   );
 });
 
-test("after a jump of the clock a lock stays heldce the server says so", async () => {
+test("after a clock jump, a lock is held again once the server confirms it", async () => {
   const { clock, lock } = await acquire();
   const { signal } = lock;
   clock.stall(1_000);
@@ -154,7 +157,7 @@ test("maxHoldMs counts from the grant, not from the last request of a waiter", a
   assertEquals(next.signal.reason?.reason, "max-hold");
 });
 
-test("extend() after a jump of the clock waits for the server", async () => {
+test("extend() after a clock jump waits for the server", async () => {
   const { clock, lock } = await acquire();
   clock.stepWall(HOUR_MS);
   await lock.extend(20);
@@ -166,7 +169,7 @@ test("extend() after a jump of the clock waits for the server", async () => {
   await lock.release();
 });
 
-test("after a long sleep the server says whose the lock is", async () => {
+test("after a long sleep, the server decides whether a lock has expired or is taken", async () => {
   for (const reason of ["expired", "taken"]) {
     const { clock, on, lock } = await acquire();
     const { signal } = lock;
@@ -246,7 +249,7 @@ test("a shortening without a reply limits the lease of a later extension", async
   const on = withMethods(world, {
     extend(...args: Parameters<Backend["extend"]>) {
       if (++times > 1) return world.extend(...args);
-      // Given up by the client, and still on its way.
+      // The client times out, but the command is still on its way.
       arrive = () => void world.extend(...args);
       const error = new LockBackendError("k", "Command timed out");
       return Promise.resolve([error]);
@@ -290,8 +293,8 @@ test("a shortening with a slow reply does not limit a later extension", async ()
 
 for (const how of ["unanswered", "released"] as const) {
   const what = how === "unanswered"
-    ? "an extension waits for one before it, but not for ever"
-    : "an extension of what was released meanwhile is not sent any more";
+    ? "an extension waits for the previous one, but not forever"
+    : "a waiting extension is not sent if the lock is released meanwhile";
   test(what, async () => {
     const clock = new FakeClock();
     const world = memory({ clock });
@@ -328,7 +331,7 @@ for (const how of ["unanswered", "released"] as const) {
 
 for (const reply of [undefined, "LOADING", "READONLY"]) {
   const what = reply === undefined ? "is unresponsive" : `replies ${reply}`;
-  test(`an uncertain lock outlasts a server that ${what}`, async () => {
+  test(`an uncertain lock recovers although the server at first ${what}`, async () => {
     const clock = new FakeClock();
     const error = new LockBackendError("k", "Cannot ask", undefined, reply);
     const on = withFault(
@@ -361,7 +364,7 @@ test("a lock stays uncertain while its lease is being shortened", async () => {
   clock.stepWall(3_600_000);
   assertEquals(lock.isAcquired(), false, "in doubt");
   await settle();
-  // What the server would say by now is not what it will keep.
+  // The server would still report the long lease, which the shortening is about to replace.
   assertEquals(lock.isAcquired(), false, "known");
   arrive();
   await extending.catch(() => {});
@@ -416,7 +419,7 @@ test("an uncertain lock stops polling after it is lost or released", async () =>
   }
 });
 
-test("an uncertain lock that is released during a request sends no further one", async () => {
+test("an uncertain lock that is released during a request sends no more requests", async () => {
   const clock = new FakeClock();
   let inquiries = 0;
   let fail = (_: LockBackendError) => {};

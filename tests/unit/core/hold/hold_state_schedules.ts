@@ -1,7 +1,7 @@
 /**
- * Random schedules for one held lock: a server with the true time, two clocks that
- * go wrong, and requests and answers that are lost, late, repeated and reordered.
- * Each is a number, which repeats it.
+ * Random schedules for one held lock. The server has the true time, both clocks of the process can
+ * go wrong, and requests and replies are lost, delayed, repeated and reordered. The same seed
+ * always gives the same schedule.
  */
 import type { Moment } from "../../../../src/core/util/clock.ts";
 import { LockBackendError } from "../../../../src/core/common/errors.ts";
@@ -24,18 +24,18 @@ const STEPS = 12;
 const silence = new LockBackendError("k", "no answer");
 const refusal = new LockBackendError("k", "loading", undefined, "LOADING");
 
-/** What came of one schedule. */
+/** The result of one schedule. */
 export interface Outcome {
-  /** How it ended. */
+  /** The state of the lock before the schedule finally released it or let it expire. */
   readonly state: HoldState["state"];
   /** For how long the lock was known to be held, in milliseconds. */
   readonly heldMs: number;
 }
 
 /**
- * Runs the schedule of that number.
+ * Runs the schedule for `seed`.
  *
- * @param play Takes in an event in place of the real thing, to plant faults.
+ * @param play Replaces the state machine's `step()`, so that a mistake can be planted.
  * @throws {Error} A guarantee was broken.
  */
 export function runSchedule(seed: number, play: typeof step = step): Outcome {
@@ -46,7 +46,8 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
   const rate = 0.992 + upTo(0.016);
   let sleptMs = 0;
   let aheadMs = 0;
-  // A sleep that is undone by a step back can't be seen by any pair of clocks.
+  // No pair of clocks can detect a sleep that a backward step cancels out, so a schedule has only
+  // one of the two.
   const sleeps = random() < 0.5;
   const isCalm = random() < 0.1;
   const at = (): Moment => ({
@@ -55,7 +56,9 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
   });
 
   const ttlMs = 300 + Math.round(upTo(700));
-  /** When the server lets go; `isOurs` until someone else holds it. */
+  /**
+   * The lease ends on the server at `endsAt`. `isOurs` is true until someone else holds the lock.
+   */
   const server = { endsAt: ttlMs, isOurs: true };
   const due: { at: number; run: () => void }[] = [];
   const soon = (ms: number, run: () => void) => {
@@ -117,7 +120,9 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
     leftMs: Math.max(0, server.endsAt - time),
   });
 
-  /** There and back, or not; what is sent again is done twice. */
+  /**
+   * Simulates a request and its reply, which can both be lost. A resent request is executed twice.
+   */
   function send<T>(
     execute: () => T,
     onReply: (reply: T) => void,
@@ -128,7 +133,7 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
     const backMs = upTo(may(0.15) ? 900 : 40);
     if (may(0.1)) return soon(backMs, () => failed(refusal));
     if (may(0.15)) {
-      // Given up by the client, maybe before it arrives.
+      // The client times out, possibly before the request arrives.
       soon(upTo(400), () => failed(silence));
       return soon(thereMs, execute);
     }
@@ -153,20 +158,20 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
     }, (error) => feed({ type: "extension failed", extension, error }));
   }
 
-  /** Guarantee 2, at a look that may come before any timer. */
+  /** Checks the guarantee of accurate status, which must hold even before any timer has fired. */
   function look(): void {
     const leftMs = remainingMs(lock, at());
     if (leftMs === 0 || wasForced.at <= time) return;
     heldMs = time;
     if (!isOurs()) fail("held, though the server let go of it");
-    // By when we would say that it is over, if nothing happened.
+    // How long the handle would keep reporting the lock as held if nothing else happened.
     const untilMs = leftMs / rate;
     if (due.length === 0 && time + untilMs > server.endsAt + 1e-6) {
       fail("held for longer than the server keeps it");
     }
   }
 
-  /** Lets time go by, with or without timers of the process. */
+  /** Lets `ms` pass. If the process is stalled, its timers don't fire. */
   function pass(ms: number, isStalled = false): void {
     const end = time + ms;
     for (let rounds = 0;; rounds++) {
@@ -198,14 +203,14 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
     else if (what < 0.6) {
       if (sleeps) {
         const ms = upTo(1_500);
-        // Nothing is heard by a machine that is asleep.
+        // A sleeping machine receives nothing.
         for (const one of due) if (one.at < time + ms) one.at = time + ms;
         time += ms;
         sleptMs += ms;
       } else aheadMs -= upTo(3_000);
     } else if (what < 0.7) aheadMs += upTo(3_000);
     else if (what < 0.72) {
-      // Somebody else has it from now on.
+      // Someone else holds the lock from now on.
       if (isOurs()) wasForced.at = time;
       Object.assign(server, { isOurs: false, endsAt: time + 5_000 });
     } else if (what < 0.74) feed({ type: "end", reason: "deleted" });
@@ -221,7 +226,7 @@ export function runSchedule(seed: number, play: typeof step = step): Outcome {
   if (isCalm && state !== "held") fail("lost, though all went well");
   if (random() < 0.5) feed({ type: "release" });
   else {
-    // From here on there is no answer, so it has to be lost, and told.
+    // No more replies arrive, so the lock must be lost, and the loss must be reported.
     due.length = 0;
     const { length } = due;
     const mute: typeof step = (...args) =>

@@ -5,7 +5,7 @@ import { runSchedule } from "./hold_state_schedules.ts";
 import { isFull, test } from "../../../support/test.ts";
 
 const FIRST_SEED = 20_260_000;
-/** A mistake may show in only one of 10,000. */
+/** A mistake may show in only one of 10,000 schedules. */
 const SCHEDULES = isFull ? 300_000 : 20_000;
 
 test("no schedule overstates a lease, extends after its end, or hides a loss", () => {
@@ -16,7 +16,7 @@ test("no schedule overstates a lease, extends after its end, or hides a loss", (
     if (state === "lost") lost++;
     if (heldMs > 1_000) longHeld++;
   }
-  // Neither all lost at once nor all held on, or the schedules would be no test.
+  // The test only means something if many locks were lost, and many were held for long.
   const fewest = Math.min(lost, longHeld);
   assert(fewest > SCHEDULES / 10, `${lost} lost, ${longHeld} held for long`);
 });

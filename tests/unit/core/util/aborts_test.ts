@@ -49,7 +49,7 @@ testInFakeTime(
   },
 );
 
-test("a signal shared by many has one listener, and none when all is over", async () => {
+test("a signal that many calls share has one listener, and none after they finish", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const shutDown = new AbortController();
@@ -75,7 +75,7 @@ test("a signal shared by many has one listener, and none when all is over", asyn
   assertEquals([most, listeners], [1, 0]);
   await acquireLock(on, "k", { signal });
   assertEquals([most, listeners], [1, 0]);
-  // Several keys at once, or where it is tried again and again.
+  // The same goes for several keys, and for a quorum, which makes repeated attempts.
   await (await acquireLock(on, ["l", "m"], { waitMs: 1_000, signal }))
     .release();
   const quorum = redlock([1, 2, 3].map(() => memory({ clock })));

@@ -5,7 +5,7 @@ import { SharedTimer } from "../../../../src/core/util/shared_timer.ts";
 import { FakeClock } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 
-test("a timer fires only at the last time that it was set to", async () => {
+test("a timer that is set again fires only at the new time", async () => {
   const clock = new FakeClock();
   const firedAt: number[] = [];
   const timer = new SharedTimer(clock, () => firedAt.push(clock.now()));

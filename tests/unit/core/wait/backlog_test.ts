@@ -10,7 +10,7 @@ import { FakeClock } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { ignore, PATIENT } from "./fixtures.ts";
 
-/** A server whose client takes 100 ms for one command after the other. */
+/** A server whose client sends one command at a time, and takes 100 ms for each. */
 function busyClient() {
   const clock = new FakeClock();
   let freeAt = clock.now();
@@ -22,8 +22,10 @@ function busyClient() {
 }
 
 for (const isJoined of [false, true]) {
-  const when = isJoined ? ", nor if a caller joins before the timer" : "";
-  test(`attempts are not given up while the client works through them${when}`, async () => {
+  const when = isJoined
+    ? ", even if a caller joins before the timer fires"
+    : "";
+  test(`attempts are not abandoned while the client works through them${when}`, async () => {
     const { clock, on, turn } = busyClient();
     const { tryAcquire } = on;
     let discarded = 0;
@@ -42,7 +44,7 @@ for (const isJoined of [false, true]) {
   });
 }
 
-test("attempts in a busy client are not given up because another master replies", async () => {
+test("attempts in a busy client are not abandoned because another master replies", async () => {
   const { clock, on, turn } = busyClient();
   const { tryAcquire } = on;
   let discarded = 0;
@@ -60,8 +62,8 @@ test("attempts in a busy client are not given up because another master replies"
 });
 
 /**
- * A call waits for the lock "taken", which expires after 2 s. Then come 40 calls for free keys,
- * which ask in the queue, too. The client loses the first question for the key `lost`.
+ * A call waits for the lock "taken", which expires after 2 s. Then 40 calls for free keys also send
+ * requests to the queue. The client loses the first request for the key `lost`.
  */
 async function waitInBusyClient(waitMs: number, lost?: string) {
   const { clock, on, turn } = busyClient();
@@ -111,6 +113,6 @@ test("a command is not overtaken by those for another master", () => {
   backlog.recordReply(first, 0, "slow");
   backlog.recordReply(third, 0, "quick");
   assertEquals(backlog.has(second, 0, "slow"), true);
-  // As after a failover.
+  // After a failover, the command's key can belong to the other master.
   assertEquals(backlog.has(second, 0, "quick"), false);
 });

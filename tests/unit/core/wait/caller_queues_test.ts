@@ -11,10 +11,10 @@ import { assertFew, countReads } from "../../fixtures.ts";
 
 for (const isTaken of [false, true]) {
   const what = isTaken ? "refused" : "granted";
-  test(`waiters that come during a first attempt, which is ${what}, stay behind it`, async () => {
+  test(`waiters stay in order if they arrive during a first attempt that is ${what}`, async () => {
     const { clock, on, wait } = start();
     const holder = isTaken ? await acquireLock(on, "k") : undefined;
-    // It takes 2 ms there, and 2 ms back.
+    // The request and the reply each take 2 ms.
     const pass = () => new Promise<void>((go) => void clock.setTimer(go, 2));
     replace(on, "tryAcquire", (tryAcquire) => async (claim) => {
       await pass();
@@ -31,7 +31,7 @@ for (const isTaken of [false, true]) {
     const all = [come("a")];
     await clock.advance(1);
     all.push(come("b"), come("c", { localTurns: 16 }));
-    // Free after the refusal, and before anybody has heard of it.
+    // The lock is released after the refusal, but before its reply arrives.
     await clock.advance(2);
     await holder?.release();
     all.push(come("d"));
@@ -41,7 +41,7 @@ for (const isTaken of [false, true]) {
   });
 }
 
-test("a waiter that wants a fencing token has its own, whoever else waits here", async () => {
+test("each waiter with fencing gets its own token, even behind other local waiters", async () => {
   const { on, wait } = start();
   const holder = await acquireLock(on, "k");
   const plain = wait({ localTurns: 16 });
@@ -63,7 +63,7 @@ test("by default, a lease lasts 30 s and a grant serves 32 local waiters", async
   const on = memory({ clock });
   const lock = await acquireLock(on, "k");
   assertEquals(lock.remainingMs, 30_000 * 0.99 - 2);
-  // Thirty-two of one process, then whoever came after the first of them.
+  // The first 32 waiters share a position, so the one with another label is served after them.
   const order: string[] = [];
   const come = async (label: string) => {
     const lock = await acquireLock(on, "k", { waitMs: Infinity, label });
@@ -90,7 +90,7 @@ test("the queues of labels that are no longer used are dropped", () => {
 const MANY = 200;
 const keys = Array.from({ length: MANY }, (_, i) => `k${i}`);
 
-test("a waiter looks at no queue with another label", () => {
+test("a waiter doesn't scan the queues of other labels", () => {
   const queues = new CallerQueues();
   const caller = { localTurns: 32, terms: { fencing: false } } as never;
   const join = (label: string) => {

@@ -17,15 +17,15 @@ export const ignore = () => {};
 
 export const TTL = 60;
 
-/** The most that one lost message may cost. */
+/** The longest delay that one lost message may cause. */
 export const LOST_MS = 1_500;
 
-/** A server of its own, of which a test may replace what it does. */
+/** Sets up a new server, whose methods a test can replace. */
 export function start() {
   const clock = new FakeClock();
   const on = memory({ clock });
   const queue = on.queue!;
-  /** Waits for `k`, in an order that no hand-off inside the process changes. */
+  /** Waits for `k` without hand-offs, so that waiters are served in strict order. */
   const wait = (options: LockOptions = {}) => {
     const waiting = acquireLock(on, "k", {
       ttl: TTL,
@@ -40,7 +40,7 @@ export function start() {
   return { clock, on, queue, wait };
 }
 
-/** The outcome of `waiting`, if there is one by now. */
+/** Returns the result or error of `waiting`, or undefined if it is still pending. */
 export function outcomeOf<T>(
   waiting: Promise<T>,
 ): Promise<T | Error | undefined> {
@@ -48,7 +48,7 @@ export function outcomeOf<T>(
   return Promise.race([outcome, settle().then(() => undefined)]);
 }
 
-/** The lock that `waiting` got without any more time going by. */
+/** Asserts that `waiting` gets its lock without any time passing, and returns the lock. */
 export async function held(
   waiting: Promise<DistributedLock>,
 ): Promise<DistributedLock> {
@@ -58,7 +58,9 @@ export async function held(
   return lock;
 }
 
-/** Replaces a method of `object` by one that `instead` makes of it. */
+/**
+ * Replaces a method of `object` with `instead(original)`, and returns a function that restores it.
+ */
 export function replace<T extends object, Name extends keyof T>(
   object: T,
   name: Name,
@@ -70,7 +72,10 @@ export function replace<T extends object, Name extends keyof T>(
   return () => void (object[name] = method);
 }
 
-/** Has the server lose notifications, and gives what its process is told by. */
+/**
+ * Drops the notifications for which `isLost` is true, and returns a getter for the listener of the
+ * process.
+ */
 export function intercept(
   queue: ServerQueue,
   isLost: (deliver: () => void) => boolean,

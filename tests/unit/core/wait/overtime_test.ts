@@ -41,7 +41,10 @@ function distant(clock: FakeClock): Backend {
   return on;
 }
 
-/** Calls every 25 ms for 6 s, behind a holder: how long each took, and whether it got the lock. */
+/**
+ * Makes a call every 25 ms for 6 s behind a holder. Returns how long each took, and whether it got
+ * the lock.
+ */
 async function rush(
   clock: FakeClock,
   on: Backend,
@@ -67,12 +70,12 @@ async function rush(
 
 const KINDS: Record<string, (i: number) => LockOptions> = {
   "fencing": () => ({ fencing: true }),
-  "a label each": (i) => ({ label: `${i}` }),
-  "a ttl each": (i) => ({ ttl: 10 + i }),
+  "different labels": (i) => ({ label: `${i}` }),
+  "different ttls": (i) => ({ ttl: 10 + i }),
 };
 
 for (const [name, optionsOf] of Object.entries(KINDS)) {
-  test(`too many calls with ${name} keep the lock in use (seed ${SEED})`, async () => {
+  test(`the lock stays in use under an overload of calls with ${name} (seed ${SEED})`, async () => {
     const clock = new FakeClock();
     const calls = await rush(clock, distant(clock), optionsOf);
     const count = calls.slice(80, 200).filter(({ hasRun }) => hasRun).length;
@@ -94,7 +97,7 @@ test("waiters give up on time again after the overload", async () => {
   );
 });
 
-test(`few waiters get the same overtime, even if there is little room for it (seed ${SEED})`, () => {
+test(`overtime spreads the deadlines of waiters, even if their waitMs is short (seed ${SEED})`, () => {
   const overtime = new Overtime(seededRandom(SEED));
   overtime.roundTripMs = 100;
   for (const owner of ["a", "b"]) {

@@ -48,7 +48,7 @@ test("waiters that start concurrently share one command", async () => {
   const keys = Array.from({ length: 100 }, (_, i) => `key ${i}`);
   await acquireLock(on, keys);
   await acquireLock(on, "k");
-  // Subscribed by then: the first waiter of a process makes an attempt by itself.
+  // Subscribe beforehand, because the first waiter of a process makes a separate attempt.
   const controller = new AbortController();
   const { signal } = controller;
   wait({ signal });
@@ -67,7 +67,7 @@ test("waiters that start concurrently share one command", async () => {
   await Promise.allSettled(all);
 });
 
-test("waiters that start at different times come to share one command", async () => {
+test("waiters that start at different times eventually share one command", async () => {
   const { clock, on, queue } = start();
   const controller = new AbortController();
   const { signal } = controller;
@@ -129,7 +129,7 @@ test("waiters repeat their requests immediately after a failed release", async (
   await held(waiting);
 });
 
-/** What can get lost, on which object, and how long that may take. */
+/** The commands that can be lost, their methods, and the longest delay that each may cause. */
 const LOSSES = [
   ["an attempt", "tryAcquire", 2 * LOST_MS],
   ["a request", "enqueue", 2 * LOST_MS],
@@ -150,7 +150,7 @@ for (const [what, name, limitMs] of LOSSES) {
         if (isDone) void send(...args);
         return never();
       };
-      // What is never released ends soon by itself.
+      // Use a short lease, so that a lock whose release is lost expires soon.
       const options = { ttl: 1, waitMs: Infinity };
       const before = name === "tryAcquire" ? undefined : await wait(options);
       if (name === "tryAcquire") replace(on, name, lose);
@@ -171,7 +171,7 @@ for (const [what, name, limitMs] of LOSSES) {
   }
 }
 
-test("a backend that throws where it should reject leaves nobody waiting", async () => {
+test("a backend that throws instead of rejecting leaves nobody waiting", async () => {
   const { on, wait } = start();
   const broken = new Error("broken");
   const restore = replace(on as Backend, "tryAcquire", () => () => {
@@ -184,7 +184,7 @@ test("a backend that throws where it should reject leaves nobody waiting", async
   await held(wait());
 });
 
-test("a queue that throws where it should reject leaves nobody waiting", async () => {
+test("a queue that throws instead of rejecting leaves nobody waiting", async () => {
   const { clock, on, queue, wait } = start();
   const broken = () => {
     throw new Error("broken");
@@ -226,7 +226,7 @@ test("a short wait sends no request whose reply would be too late", async () => 
   assertEquals([await waiting, polls], [null, 1]);
 });
 
-test("a request that arrives after its lock was lost locks nobody out", async () => {
+test("a request that arrives after its lock was lost does not leave the key locked", async () => {
   const { clock, on, isHeld } = withDelayedGrants();
   const holder = await acquireLock(on, "k");
   const options = { ttl: 10, waitMs: 60_000 };

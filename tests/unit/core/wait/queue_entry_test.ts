@@ -13,7 +13,7 @@ import {
 import { FakeClock } from "../../../support/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 
-test("a waiter polls often enough to find its grant before that expires", () => {
+test("a waiter polls often enough to find its grant before it expires", () => {
   for (const ttlMs of [50, 300, 1_000, 2_000]) {
     const entry = { isNotifiable: false, position: 10, unmoved: 30, ttlMs };
     const ms = pauseMs(entry as QueueEntry, { random: () => 1 });
@@ -21,10 +21,10 @@ test("a waiter polls often enough to find its grant before that expires", () => 
   }
 });
 
-test("a request that the server had dropped trusts no notification, whatever its time is", () => {
+test("a request that the server had dropped trusts no notification, whatever its timestamp", () => {
   const sentAt = { now: 1_000, wall: 1_000 };
   const entry = { lastReply: { sentAt, serverTime: 5_000 } } as QueueEntry;
-  // It may be of a grant that has expired, before the clock of the server was set back.
+  // The notification may be for a grant that expired before the server's clock was set back.
   const notification = { leftMs: 800, serverTime: 5_020 };
   assert(leaseOf(entry, notification, 1_060));
   assert(!leaseOf({ ...entry, wasDropped: true }, notification, 1_060));
@@ -43,7 +43,7 @@ test("a request that got no reply for a whole lease trusts no notification", asy
   await clock.advance(100);
   const enqueue = queue.enqueue.bind(queue);
   let owner = "";
-  // The answer that it was dropped is among the lost ones.
+  // One of the lost replies would have said that the request was dropped.
   queue.enqueue = ([request]) => {
     owner = request.owner;
     return Promise.reject(new LockBackendError("k", "Command timed out"));
@@ -62,7 +62,7 @@ test("a request that got no reply for a whole lease trusts no notification", asy
   assert(await waiting === null);
 });
 
-test("a request without a reply is not repeated just because others ask", () => {
+test("a request without a reply is not repeated just because other waiters poll", () => {
   const entry = {
     isNotifiable: true,
     lastReply: {},

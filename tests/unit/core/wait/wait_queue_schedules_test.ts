@@ -21,7 +21,7 @@ const NONE: Trouble = {
 };
 
 const kinds: Record<string, Trouble> = {
-  "a sound network": NONE,
+  "a reliable network": NONE,
   "short leases, and holders who never release": {
     ...NONE,
     hasShortLeases: true,
@@ -38,7 +38,7 @@ const kinds: Record<string, Trouble> = {
     hasShortLeases: true,
     forgetfulness: 0.2,
   },
-  "all of it": {
+  "all faults together": {
     loss: 0.08,
     lateness: 0.03,
     hasShortLeases: true,
@@ -50,19 +50,25 @@ const kinds: Record<string, Trouble> = {
 };
 
 for (const [name, trouble] of Object.entries(kinds)) {
-  test(`one holder at a time, and everybody served, with ${name}`, () => {
-    let granted = 0;
-    let handedOff = 0;
-    const count = Math.ceil(COUNT / Object.keys(kinds).length);
-    for (let seed = FIRST_SEED; seed < FIRST_SEED + count; seed++) {
-      try {
-        const outcome = runSchedule(seed, trouble);
-        granted += outcome.granted;
-        handedOff += outcome.handedOff;
-      } catch (cause) {
-        throw new Error(`Seed ${seed}: ${(cause as Error).message}`, { cause });
+  test(
+    `there is one holder at a time, and every waiter is served, with ${name}`,
+    () => {
+      let granted = 0;
+      let handedOff = 0;
+      const count = Math.ceil(COUNT / Object.keys(kinds).length);
+      for (let seed = FIRST_SEED; seed < FIRST_SEED + count; seed++) {
+        try {
+          const outcome = runSchedule(seed, trouble);
+          granted += outcome.granted;
+          handedOff += outcome.handedOff;
+        } catch (cause) {
+          throw new Error(`Seed ${seed}: ${(cause as Error).message}`, {
+            cause,
+          });
+        }
       }
-    }
-    assert(granted > 10 * count && handedOff > 0);
-  }, { timeoutMs: 120_000 });
+      assert(granted > 10 * count && handedOff > 0);
+    },
+    { timeoutMs: 120_000 },
+  );
 }

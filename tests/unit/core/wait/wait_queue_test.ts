@@ -18,7 +18,7 @@ import { test } from "../../../support/test.ts";
 const TTL_MS = 10_000;
 const at = (now: number) => ({ now, wall: now });
 
-/** A queue in a process that is subscribed, and whatever else it is told to be. */
+/** Sets up a queue in a subscribed process. `changes` overrides the state of the process. */
 function begin(changes: {
   isNotifiable?: boolean;
   canEnqueue?: boolean;
@@ -46,7 +46,7 @@ function begin(changes: {
     };
     return { waiter: joined, did: feed(now, { type: "join", waiter: joined }) };
   };
-  /** The server puts the present entry into its queue. */
+  /** Delivers the server's reply that it has queued the current entry. */
   const queued = (now: number, leftMs = 30_000, serverTime = 5e6 + now) => {
     const entry = queue.entry!;
     entry.requests.begin(at(now));
@@ -96,7 +96,7 @@ test("the first waiter of a quiet process makes a plain attempt, and then waits"
   assertStrictEquals(queue.entry, entry);
 });
 
-test("a plain attempt without a reply is given up for a request of another owner", () => {
+test("a plain attempt without a reply is replaced by a request with a new owner", () => {
   const { queue, join, feed, granted } = begin({ isQuiet: () => true });
   const { entry } = only(join(0).did, "request");
   entry.requests.begin(at(0));
@@ -124,7 +124,7 @@ test("a grant goes to the first waiter, with its full lease", () => {
   assertEquals([lease.ms, lease.sentAt.now], [TTL_MS, 2]);
 });
 
-test("a queued waiter asks again at the end of the lease, or after 1.2 s", () => {
+test("a queued waiter polls at the end of the lease, or after 1.2 s", () => {
   for (const [leftMs, dueAt] of [[30_000, 1_200], [500, 504]]) {
     const { queue, join, queued, feed } = begin();
     join(0);
@@ -135,11 +135,11 @@ test("a queued waiter asks again at the end of the lease, or after 1.2 s", () =>
   }
 });
 
-test("a notification counts from the last request", () => {
+test("the lease in a notification counts from the last request", () => {
   const { join, queued, notified } = begin();
   join(0);
   queued(100);
-  // Granted half a second after the question, and heard of another half later.
+  // The lock is granted 500 ms after the request, and the notification takes another 500 ms.
   const { lease } = only(notified(1_100, TTL_MS, 5e6 + 600), "grant");
   assertEquals([lease.sentAt.now, lease.ms], [100, TTL_MS]);
 });
@@ -178,13 +178,13 @@ test("a grant with little of its lease left is renewed first, but only once", ()
   const granted = (sentAt: number) =>
     ({ type: "granted", entry, sentAt: at(sentAt), leftMs: TTL_MS }) as const;
   only(feed(9_000, granted(0)), "request");
-  // Another old answer says no more than the first.
+  // A second stale reply proves no more than the first.
   assertEquals(feed(9_001, granted(1_200)), []);
   const { lease } = only(feed(15_000, granted(9_000)), "grant");
   assertEquals(lease.sentAt.now, 9_000);
 });
 
-/** One holder, and another who waits for it here. */
+/** Sets up a holder, and a waiter in the same process. */
 function held(ttlMs = TTL_MS, waiter: Partial<Waiter> = {}) {
   const it = begin();
   it.join(0, { ttlMs });
@@ -202,7 +202,7 @@ function held(ttlMs = TTL_MS, waiter: Partial<Waiter> = {}) {
   return { ...it, entry, lease, release };
 }
 
-test("a lock that is released soon goes to the next waiter here", () => {
+test("a lock that is released soon is handed off to the next local waiter", () => {
   const { release, entry } = held();
   const { lease } = only(release(9), "grant");
   assertStrictEquals(lease.entry, entry);
@@ -211,13 +211,13 @@ test("a lock that is released soon goes to the next waiter here", () => {
 for (
   const [why, ttlMs, waiter, now, isLeaseKnown] of [
     ["after 10 ms", TTL_MS, {}, 10, true],
-    ["with half of the lease gone", 12, {}, 7, true],
+    ["after half of its lease", 12, {}, 7, true],
     ["with a lease that may be cut short", TTL_MS, {}, 2, false],
-    ["for another lease than is left", TTL_MS, { ttlMs: 5_000 }, 2, true],
-    ["to one who shares no grant", TTL_MS, { localTurns: 1 }, 2, true],
+    ["to a waiter with another ttl", TTL_MS, { ttlMs: 5_000 }, 2, true],
+    ["to a waiter with localTurns: 1", TTL_MS, { localTurns: 1 }, 2, true],
   ] as const
 ) {
-  test(`a lock is not passed on inside the process ${why}`, () => {
+  test(`a lock is not handed off ${why}`, () => {
     const { queue, release } = held(ttlMs, waiter);
     const effects = release(now, isLeaseKnown);
     const { entry, next } = only(effects, "release");
@@ -234,7 +234,7 @@ test("a grant serves only as many waiters as localTurns allows", () => {
   only(feed(3, { type: "released", entry, lease }), "release");
 });
 
-test("a former holder's release ends no later window", () => {
+test("a former holder's release doesn't close a later hand-off window", () => {
   const { queue, feed, join } = begin();
   join(0);
   const former = { ...queue.entry! } as QueueEntry;
@@ -263,7 +263,7 @@ test("a detached lock is not passed to the next waiter", () => {
   only(release(3), "release");
 });
 
-test("without a waiter the entry is withdrawn, and once more if it comes late", () => {
+test("an entry is withdrawn when its last waiter leaves, and again after a late grant", () => {
   const { queue, feed, join, queued, granted } = begin();
   const { waiter } = join(0);
   const entry = queue.entry!;
@@ -314,7 +314,7 @@ test("a waiter waits beyond its deadline for the first reply", () => {
   assertEquals([error, queue.waiters], [undefined, []]);
 });
 
-test("a refusal counts also for an entry that was replaced meanwhile", () => {
+test("a refusal counts even if its entry was replaced meanwhile", () => {
   const { queue, process, feed, join } = begin({
     isNotifiable: false,
     isQuiet: () => true,
@@ -322,7 +322,7 @@ test("a refusal counts also for an entry that was replaced meanwhile", () => {
   const { waiter, did } = join(0, { deadline: 50, replyMs: 4_000 });
   const { entry } = only(did, "request");
   assertEquals(feed(50, { type: "tick" }), []);
-  // The subscription is ready, so that another owner is to be notified.
+  // The subscription is now ready, so the entry is replaced by one that can be notified.
   process.isNotifiable = true;
   feed(1_200, { type: "tick" });
   assert(queue.entry !== entry);
@@ -340,7 +340,7 @@ test("a refusal counts also for an entry that was replaced meanwhile", () => {
   });
 });
 
-test("a refusal counts for nothing once the server has become unresponsive", () => {
+test("a refusal no longer counts once the server has become unresponsive", () => {
   const { feed, join, queued } = begin();
   join(0, { deadline: 6_000, replyMs: 0 });
   queued(0);
@@ -433,7 +433,7 @@ test("a release does not enqueue a request that has yet to replace another", () 
   queued(16);
   const { entry } = only(feed(20, { type: "leave", waiter }), "request");
   entry.requests.begin(at(0));
-  // The question had no answer, and the timer to repeat it is late.
+  // The request got no reply, and the timer that repeats it is late.
   const now = entry.nextPollAt;
   const did = feed(now, { type: "released", entry: held, lease: undefined });
   assertEquals(types(did), ["release", "request"]);
@@ -464,9 +464,9 @@ test("a lock that another library holds is polled more often", () => {
   assertEquals(queue.dueAt, 150);
 });
 
-test("a lease that is over for its holder is not passed on", () => {
+test("a grant is not given to a waiter if only its graceMs is left of the lease", () => {
   const { join, granted, queue } = begin();
-  // Half of the lease is for stopping, and as much has passed before the answer.
+  // Half of the lease is reserved for `graceMs`, and the other half passes before the reply.
   const { waiter } = join(0, { graceMs: TTL_MS / 2 });
   const entry = queue.entry!;
   entry.requests.begin(at(0));

@@ -13,7 +13,7 @@ import { withJitter } from "../../../../support/jitter.ts";
 const MANY = 520;
 const inOrder = Array.from({ length: MANY }, (_, i) => i);
 
-/** A held lock with `MANY` waiters, which have their positions and will hold it for `holdMs`. */
+/** Sets up a held lock with `MANY` queued waiters, each of which will hold it for `holdMs`. */
 async function longQueue(
   options: LockOptions | ((nth: number) => LockOptions),
   isPolled: boolean,
@@ -61,7 +61,7 @@ for (const isPolled of [false, true]) {
       );
       await clock.advance(3_000);
       await holder.release();
-      // A millisecond each, after the pause of the first that polls.
+      // Allow a millisecond for each waiter, plus the polling interval of the first.
       await clock.advance(MANY + 200);
       assertEquals(served, inOrder);
     },
@@ -88,7 +88,7 @@ withJitter(
       { fencing: true },
       false,
     );
-    // More than an eighth of the lease, after which a notification alone does not count.
+    // Wait for more than an eighth of the lease, after which a notification alone is not trusted.
     await clock.advance(5_000);
     sent.commands = 0;
     await holder.release();
@@ -99,7 +99,7 @@ withJitter(
 );
 
 withJitter(
-  "requests that the server has dropped are back with the next request",
+  "requests that the server has dropped are restored with the next request",
   async () => {
     const { clock, queue, holder, served, requests } = await longQueue({
       fencing: true,
@@ -132,7 +132,7 @@ for (const name of ["LockNotAcquiredError", "LockBackendError"]) {
 }
 
 withJitter(
-  "a grant is kept for the request that replaces its own",
+  "a grant passes to the request that replaces the granted one",
   async () => {
     const { on, clock, queue, holder, served } = await longQueue({
       fencing: true,

@@ -24,7 +24,7 @@ import {
 } from "../fixtures.ts";
 import { withSlowRequests } from "../../../fixtures.ts";
 
-test("a waiter whose machine has slept does not believe an old notification", async () => {
+test("a waiter whose machine has slept does not trust an old notification", async () => {
   const { clock, on, queue, wait } = start();
   const late: (() => void)[] = [];
   intercept(queue, (deliver) => late.push(deliver) > 0);
@@ -33,7 +33,7 @@ test("a waiter whose machine has slept does not believe an old notification", as
   await clock.advance(100);
   await holder.release();
   await settle();
-  // Its lease runs out, and another process takes the lock.
+  // The granted lease runs out, and another process acquires the lock.
   clock.suspend(2 * TTL * 1_000);
   await on.forceRelease!("k");
   const next = await acquireLock(on, "k");
@@ -82,7 +82,7 @@ test("a grant that arrived during a stall is read before waitMs ends", async () 
   await (await held(waiting)).release();
 });
 
-test("a lock that is granted to a request that is over is released", async () => {
+test("a lock that is granted to a finished request is released", async () => {
   const { on, queue, wait } = start();
   const listener = intercept(queue, () => false);
   const requests: QueueRequest[] = [];
@@ -100,7 +100,7 @@ test("a lock that is granted to a request that is over is released", async () =>
     };
   };
   const withdraw = leave({});
-  // These two share a request, which is replaced as the second wants another lease.
+  // These two waiters share a request, which is replaced because the second has another ttl.
   const replaceIt = leave({ localTurns: 9 });
   const served = wait({ localTurns: 9, ttl: TTL / 2 });
   await settle();
@@ -109,7 +109,7 @@ test("a lock that is granted to a request that is over is released", async () =>
   await holder.release();
   await (await held(served)).release();
   assertEquals(requests.length, 3);
-  // The next primary does not know how they ended.
+  // After a failover, the new primary doesn't know that these requests have finished.
   for (const { key, owner } of requests) {
     await on.tryAcquire({ key, owner, ttlMs: TTL * 1_000 });
     const notification = { type: "notified", owner, serverTime: 7 } as const;
@@ -119,7 +119,7 @@ test("a lock that is granted to a request that is over is released", async () =>
   }
 });
 
-test("a lost notification costs a second and a half at most", async () => {
+test("a lost notification delays a waiter by at most 1.5 s", async () => {
   const { clock, on, queue, wait } = start();
   let lost = 0;
   intercept(queue, () => lost++ === 0);
@@ -143,7 +143,7 @@ test("a waiter with a short waitMs gets its lock despite a lost notification", a
   await (await held(waiting)).release();
 });
 
-test("a notification that overtakes the reply to the request counts", async () => {
+test("a notification grants the lock even if it overtakes the reply to the request", async () => {
   const { clock, on, queue, wait } = start();
   const holder = await acquireLock(on, "k");
   let sendReply = () => {};
@@ -157,7 +157,7 @@ test("a notification that overtakes the reply to the request counts", async () =
   await clock.advance(800);
   await holder.release();
   const lock = await held(waiting);
-  // It may have begun with the question, as far as this process can tell.
+  // For all this process knows, the lease started when the request was sent.
   assert(lock.remainingMs <= TTL * 1_000 - 800, `${lock.remainingMs} ms`);
   sendReply();
   await settle();
@@ -175,13 +175,13 @@ test("a process subscribes before it joins the queue", async () => {
   const holder = await acquireLock(on, "k");
   const waiting = wait();
   await clock.advance(2);
-  // It could be granted now, and not be told.
+  // If the waiter were already queued, it would now be granted the lock without a notification.
   await holder.release();
   await clock.advance(5);
   await held(waiting);
 });
 
-test("a holder that waited is told immediately of a release by force", async () => {
+test("a holder that waited is notified immediately of a forced release", async () => {
   const { on, wait } = start();
   const holder = await acquireLock(on, "k");
   const waiting = wait();
@@ -207,7 +207,7 @@ test("a subscription that was lost while a lock was held ends after its release"
   queue.subscribe = () => Promise.resolve(void (isOpen = true));
   queue.unsubscribe = () => void (isOpen = false);
   let lock = await acquireLock(on, "k", { ttl: TTL });
-  // Somebody waits often.
+  // Wait several times, so that the process stays subscribed.
   for (let i = 0; i < 3; i++) {
     const waiting = wait();
     await clock.advance(1);
@@ -237,7 +237,7 @@ test("a notification that comes during the release does not overtake it", async 
   // Another waiter keeps the process subscribed.
   await acquireLock(on, "other", { ttl: TTL });
   const other = acquireLock(on, "other", { waitMs: 100, throwOnFail: false });
-  // As by another connection of a pool.
+  // Delay the release, as if it used another connection of a pool.
   replace(queue, "release", (release) => async (...args) => {
     await settle();
     return await release(...args);
@@ -248,13 +248,15 @@ test("a notification that comes during the release does not overtake it", async 
   await Promise.all([other, clock.advance(200)]);
 });
 
-/** Lets the subscription of `queue` end, as that of a real server does. */
+/**
+ * Lets `queue` unsubscribe like a real server's, and returns a check for whether it is subscribed.
+ */
 function letUnsubscribe(queue: ServerQueue): () => boolean {
   queue.unsubscribe = () => void Object.assign(queue, { isSubscribed: false });
   return () => queue.isSubscribed;
 }
 
-test("a request that is over is also released under a later subscription", async () => {
+test("a grant to a finished request is released even after the process has subscribed again", async () => {
   const { clock, on, queue, wait } = start();
   const listener = intercept(queue, () => false);
   const isOpen = letUnsubscribe(queue);
@@ -269,7 +271,7 @@ test("a request that is over is also released under a later subscription", async
   assert(!isOpen());
   const waiting = wait();
   await settle();
-  // The next primary does not know how the first has ended.
+  // After a failover, the new primary doesn't know that the first request has finished.
   const [{ owner }] = requests;
   const discarded: string[] = [];
   on.discard = (claim) => void discarded.push(claim.owner);
@@ -280,7 +282,7 @@ test("a request that is over is also released under a later subscription", async
   await (await held(waiting)).release();
 });
 
-test("a release does not look at all other locks that were waited for", async () => {
+test("a release doesn't scan the other locks that were acquired by waiting", async () => {
   const { clock, on, queue } = start();
   const isOpen = letUnsubscribe(queue);
   const keys = Array.from({ length: 200 }, (_, i) => `k${i}`);
@@ -300,7 +302,7 @@ for (const blockedMs of [1_000, 10_000]) {
   test(`a waiter that was notified gets its lock after being blocked for ${blockedMs} ms`, async () => {
     const { clock, on, holding } = withSlowRequests(10);
     const holder = await holding;
-    // Of so short a lease, too much may have passed to take the notification's word.
+    // With such a short lease, too much of it may have passed to trust the notification.
     const waiting = acquireLock(on, "taken", { ttl: 5, waitMs: 1_000 });
     await clock.advance(100);
     await holder.release();

@@ -115,7 +115,7 @@ test("an unresponsive server is not reported as a taken lock", async () => {
 });
 
 for (const idleMs of [0, 10_500]) {
-  test(`a new call outlasts a disconnect just after a ${idleMs ? "renewal" : "grant"}`, async () => {
+  test(`a new call waits through a disconnect just after a ${idleMs ? "renewal" : "grant"}`, async () => {
     const { clock, on, queue, wait } = start();
     const other = await acquireLock(on, "other", { ttl: 30, autoExtend: true });
     await clock.advance(idleMs);
@@ -134,12 +134,14 @@ for (const idleMs of [0, 10_500]) {
 }
 
 const SERVERS = [["slow", 300, "granted"], [
-  "silent",
+  "unresponsive",
   1e6,
   "LOCK_BACKEND",
 ]] as const;
 
-/** A lock that is taken for 2 s, at a server that can lose all questions of waiters. */
+/**
+ * Sets up a lock that is taken for 2 s, on a server that can be made to ignore waiters' requests.
+ */
 async function taken() {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
@@ -156,7 +158,7 @@ async function taken() {
 
 for (const end of ["expired", "was released by force"]) {
   for (const [name, delayMs, outcome] of SERVERS) {
-    test(`a lock that ${end} is not reported as taken at a ${name} server`, async () => {
+    test(`a lock that ${end} is not reported as taken if the server is ${name}`, async () => {
       const clock = new FakeClock();
       const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
       const options = { ttl: 10, waitMs: 100 };
@@ -177,7 +179,7 @@ for (const end of ["expired", "was released by force"]) {
   }
 }
 
-test("a refusal does not outlast an outage in which calls have different leases", async () => {
+test("a refusal goes stale during an outage, even if calls have different leases", async () => {
   const { clock, server, call } = await taken();
   const calls = [];
   for (let i = 0; i < 12; i++) {
@@ -203,7 +205,7 @@ test("a new call sends a request, however long the server was unresponsive befor
 });
 
 for (const isEndless of [false, true]) {
-  test(`a refusal without a time is ${isEndless ? "" : "not "}said to have no expiry`, async () => {
+  test(`a refusal without retryAfterMs is ${isEndless ? "" : "not "}reported as a lock without expiry`, async () => {
     const clock = new FakeClock();
     const on: Backend = memory({ clock });
     on.tryAcquire = () => Promise.resolve({ granted: false, isEndless });
@@ -224,7 +226,7 @@ test("a refusal from before an outage does not count for the next waiter", async
   await acquireLock(on, "k", { ttl: 60 });
   const first = new AbortController();
   acquireLock(on, "k", { ...PATIENT, signal: first.signal }).catch(ignore);
-  // With another lease, it needs a request of its own.
+  // This waiter has another ttl, so it needs its own request.
   const second = acquireLock(on, "k", { ttl: 20, waitMs: 5_500 }).catch((
     error,
   ) => error);
@@ -236,7 +238,7 @@ test("a refusal from before an outage does not count for the next waiter", async
   assertEquals((await second).name, "LockBackendError");
 });
 
-test("a slow grant is kept if there is no time to ask again", async () => {
+test("a slow grant is kept if there is no time for another request", async () => {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
   const [{ tryAcquire }, { enqueue }] = [on, on.queue!];
@@ -251,7 +253,7 @@ test("a slow grant is kept if there is no time to ask again", async () => {
   assertEquals(await call, "ran");
 });
 
-test("a grant that is read after a block is renewed, although waitMs is over", async () => {
+test("a grant that is read after a stall is renewed, even though waitMs has run out", async () => {
   const { clock, on } = withSlowRequests(60);
   const { tryAcquire } = on;
   let sendReply = () => {};
@@ -290,7 +292,7 @@ test("a waitMs shorter than the round trip still gets a refusal, for one key or 
   const clock = new FakeClock();
   const world = memory({ clock });
   const taken = await acquireLock(world, "taken", { ttl: 60 });
-  // Every answer takes its time.
+  // Every attempt takes 6 ms.
   const slow = new Proxy(world, {
     get(target, name) {
       const value = Reflect.get(target, name);

@@ -60,7 +60,7 @@ test("waiters without a subscription poll, and subscribe as soon as they can", a
   await held(next);
 });
 
-/** A server whose client can't subscribe, and how often it was asked. */
+/** Sets up a server whose client can't subscribe, and counts its polls. */
 function polled() {
   const clock = new FakeClock();
   const on = memory({ clock });
@@ -120,7 +120,7 @@ withJitter(
       { length: 100 },
       () => withLock(on, "k", () => settle().then(() => served++), options),
     );
-    // No time goes by, so nobody's pause ends.
+    // No time passes, so no waiter reaches its next poll.
     for (let turns = 0; turns < 500 && served < all.length; turns++) {
       await settle();
     }
@@ -134,7 +134,7 @@ withJitter(
   async () => {
     const { clock, on } = polled();
     const holder = await acquireLock(on, "k", { ttl: 60 });
-    // Those of another process, which go away.
+    // Waiters of another process, which leave the queue later.
     const others = Array.from(
       { length: 50 },
       () => ({ ...claimOf("k"), fencing: false }),
@@ -142,7 +142,7 @@ withJitter(
     await on.queue!.enqueue(others);
     const waiting = acquireLock(on, "k", { waitMs: 400, throwOnFail: false });
     await settle();
-    // It goes along with this one, too early to learn anything.
+    // The waiter polls together with this call, when it is too early to learn anything.
     acquireLock(on, "k", { waitMs: 1, permits: 2 }).catch(ignore);
     await clock.advance(10);
     for (const request of others) on.queue!.withdraw(request);
@@ -153,7 +153,7 @@ withJitter(
 );
 
 withJitter(
-  "one poll without a reply does not make a taken lock a failure",
+  "one poll without a reply does not turn a refusal into a LockBackendError",
   async () => {
     const { clock, on } = polled();
     await acquireLock(on, "k", { ttl: 60 });
