@@ -84,7 +84,7 @@ export function countReads<T>(object: T, name: keyof T) {
   return reads;
 }
 
-/** Fails if the reads grew with the number of calls. */
+/** Asserts that there were only a few reads, rather than one for each call. */
 export function assertFew({ count }: { count: number }) {
   assert(count < 10, `${count} reads`);
 }

@@ -1,4 +1,4 @@
-/** `withLock()` starts its function only while the lock is held, and reports a loss afterwards. */
+/** `withLock()` starts its callback only while the lock is held, and reports a loss afterwards. */
 import { assertEquals, assertInstanceOf, assertRejects } from "@std/assert";
 
 import {
@@ -12,7 +12,7 @@ import { pause } from "../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../support/fake_clock.ts";
 import { test } from "../support/test.ts";
 
-test("a function does not start if its lock expired while another blocked the process", async () => {
+test("a callback does not start if its lock expired while another blocked the process", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   let hasBegun = false;
@@ -43,13 +43,13 @@ for (
   });
 }
 
-test("withLock() reports no loss if only the clock was set", async () => {
+test("withLock() reports no loss if the clock was merely set forward", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   assertEquals(await withLock(on, "k", () => (clock.stepWall(60_000), 7)), 7);
 });
 
-test("after a sleep, a slow reply to the release is a loss, and is reported once", async () => {
+test("after a sleep, a slow reply to the release is reported as one loss", async () => {
   for (const replyMs of [3_990, 6_000]) {
     const clock = new FakeClock();
     const events: string[] = [];
@@ -68,14 +68,14 @@ test("after a sleep, a slow reply to the release is a loss, and is reported once
 
 for (const hasSlept of [true, false]) {
   const what = hasSlept
-    ? "does not begin after a sleep"
-    : "begins after a set clock";
-  /** Lets the time jump; in a sleep the lease runs out. */
+    ? "does not start its callback if the machine sleeps"
+    : "starts its callback if the clock is set forward";
+  /** Moves the wall clock forward. If the machine sleeps, the lease also runs out on the server. */
   const jump = async (clock: FakeClock, on: Backend) => {
     if (hasSlept) await on.forceRelease!("k");
     clock.suspend(60_000);
   };
-  // No timer fires: those of a user's test may be fake.
+  // The call has to finish without any timer firing, because a user's test may fake the timers.
   const end = (running: Promise<unknown>) =>
     running.catch((error) => assertInstanceOf(error, LockLostError));
 
@@ -99,7 +99,7 @@ for (const hasSlept of [true, false]) {
   });
 }
 
-test("withLock() does not wait a whole lease to learn whether it may begin", async () => {
+test("withLock() does not wait a whole lease to learn whether its callback may start", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const tryAcquire = on.tryAcquire.bind(on);
@@ -114,7 +114,7 @@ test("withLock() does not wait a whole lease to learn whether it may begin", asy
   );
 });
 
-test("withLock() asks again for its first key if the clock is set while it asks for the second", async () => {
+test("withLock() checks its first key again if the clock jumps while it checks the second", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const tryAcquireAll = on.tryAcquireAll!.bind(on);

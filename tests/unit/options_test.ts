@@ -53,7 +53,7 @@ async function sendsNothing(fn: () => Promise<void>): Promise<void> {
 let serial = 0;
 const newKey = () => `errors:${++serial}`;
 
-/** Fails unless `fn` ends in exactly this error. */
+/** Asserts that `fn` throws exactly this error. */
 async function assertRefused(
   fn: () => unknown,
   kind: ErrorConstructor,
@@ -190,7 +190,7 @@ const badOptions: [
   [[], TypeError, "options must be an object", "an array"],
 ];
 
-/** Options as the name of a test shows them. */
+/** Formats options for the title of a test. */
 function shown(options: unknown): string {
   if (
     typeof options !== "object" || options === null || Array.isArray(options)
@@ -271,7 +271,7 @@ for (const [key, kind, rule, value] of badKeys) {
     }));
 }
 
-/** What somebody might pass for a client, and what it is called then. */
+/** Values that someone might mistake for a client, and how the error describes each. */
 const noClients: [what: string, on: () => unknown, value: string][] = [
   ["undefined", () => undefined, "undefined"],
   ["null", () => null, "null"],
@@ -319,7 +319,9 @@ const noClients: [what: string, on: () => unknown, value: string][] = [
   ],
 ];
 
-/** A client that has what others have, but is called otherwise. */
+/**
+ * A client that has the usual methods, but expects other arguments. `own` identifies its library.
+ */
 class FakeClient {
   [own: string]: unknown;
 
@@ -358,7 +360,7 @@ for (
     [Promise.resolve(), "an object (Promise)"],
   ]
 ) {
-  test(`withLock() refuses ${value} for a function`, () =>
+  test(`withLock() refuses ${value} in place of a callback`, () =>
     sendsNothing(async () => {
       for (const on of targets) {
         await assertRefused(
@@ -441,10 +443,10 @@ for (const [options, kind, rule, value] of badTtls) {
   });
 }
 
-test("lockKey() joins what it is given, and nothing else", () => {
+test("lockKey() joins its parts with colons, and leaves them unchanged", () => {
   const good: [parts: [string, ...(string | number)[]], key: string][] = [
     [["order", "user123", 456], "lock:order:user123:456"],
-    // As the original had it: a prefix alone keeps its colon.
+    // For compatibility, a prefix without parts keeps its colon.
     [["order"], "lock:order:"],
     [["order", 0, -1.5, " "], "lock:order:0:-1.5: "],
     [["a:b", "c:d"], "lock:a:b:c:d"],
@@ -515,7 +517,7 @@ for (const [parts, kind, ending] of badParts) {
   });
 }
 
-test("a key that would be another one on the server is refused", () =>
+test("a key with a lone surrogate is refused, because the server would store a different key", () =>
   sendsNothing(async () => {
     const key = "half \udd12";
     const calls: ((on: LockTarget) => unknown)[] = [
@@ -544,7 +546,7 @@ test("a key that would be another one on the server is refused", () =>
   }));
 
 for (const reason of [new Error("enough"), "enough", undefined, null]) {
-  test(`a signal that was aborted with ${reason} rejects before anything is sent`, () =>
+  test(`a call whose signal was aborted with ${reason} rejects before anything is sent`, () =>
     sendsNothing(async () => {
       const signal = AbortSignal.abort(reason);
       for (const on of targets) {
@@ -597,7 +599,7 @@ test("a lock can have 20,000 keys, but no more", async () => {
   assertEquals([lock.keys.length, await lock.release()], [20_000, true]);
 });
 
-test("an ORM in place of a client or a pool gets the advice to pass its pool", async () => {
+test("the error for an ORM in place of a client says to pass its pool", async () => {
   const ADVICE = "an ORM can't hold locks, so pass its pg or postgres.js pool";
   const transaction = neverCalled;
   const orms = {
@@ -616,7 +618,7 @@ test("an ORM in place of a client or a pool gets the advice to pass its pool", a
   }
 });
 
-test("a lost lock names the option that would have kept it", async () => {
+test("the error for a lost lock names the option that would have prevented the loss", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const unrenewed = await acquireLock(on, "a", { ttl: 1 });

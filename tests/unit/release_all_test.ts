@@ -52,7 +52,8 @@ test("releaseAll() waits for the request of a waiter that was served meanwhile",
   await clock.advance(1_300);
   await first.release();
   await (await waiting).release();
-  // By another connection of a pool, it comes last, and is granted the lock again.
+  // The request uses another connection of a pool, so it arrives last and is granted the lock
+  // again.
   const ending = releaseAll(here).then(() => inspectLock(here, "k"));
   const isOver = await Promise.race([ending.then(() => true), settle()]);
   arrive!();
@@ -102,7 +103,7 @@ function slow(clock: FakeClock): { on: Backend; sendReplies(): void } {
   return { on, sendReplies };
 }
 
-test("releaseAll() counts a release that was in flight, and has no reply", async () => {
+test("releaseAll() counts a release in flight as unanswered if it gets no reply", async () => {
   const clock = new FakeClock();
   const { on, sendReplies } = slow(clock);
   const releasing = (await acquireLock(on, "k")).release();
@@ -113,7 +114,7 @@ test("releaseAll() counts a release that was in flight, and has no reply", async
   await releasing;
 });
 
-test("releaseAll() counts a release that was in flight, and fails", async () => {
+test("releaseAll() counts a release in flight as unanswered if it fails", async () => {
   const here = memory();
   const lock = await acquireLock(here, "k");
   here.release = () => Promise.reject(new LockBackendError("k", "refused"));
@@ -138,7 +139,7 @@ test("releaseAll() counts a lock once if its holder also releases it", async () 
   await working;
 });
 
-test("releaseAll() counts locks that their holder releases at the abort", async () => {
+test("releaseAll() counts locks that their holder releases when the signal aborts", async () => {
   for (const keys of [["a"], ["a", "b", "c"]]) {
     const here = memory();
     const lock = await acquireLock(here, keys);
@@ -147,7 +148,7 @@ test("releaseAll() counts locks that their holder releases at the abort", async 
   }
 });
 
-test("a second releaseAll() waits for the first, as after a second signal", async () => {
+test("a second releaseAll() waits for the first, for example after a second SIGTERM", async () => {
   const { on, sendReplies } = slow(new FakeClock());
   await acquireLock(on, "k");
   const both = [releaseAll(on), releaseAll(on)];
@@ -164,7 +165,7 @@ test("releaseAll() counts a release that the client has sent twice", async () =>
   assertEquals((await releaseAll(here)).released, 1);
 });
 
-test("Lock.acquire({ uuid }) that releaseAll() interrupts is not told that the lock is taken", async () => {
+test("Lock.acquire({ uuid }) does not report a taken lock if releaseAll() interrupts it", async () => {
   const here = memory({ clock: new FakeClock() });
   const { rename } = here;
   here.rename = async (hold, owner) => {

@@ -31,7 +31,7 @@ test("the acquired keys are renewed while the call waits for another", async () 
   await holder.release();
   const lock = await taking;
   assert(lock.isAcquired());
-  // From here on by nobody, as nobody said so.
+  // Renewal stops once all keys are held, because `autoExtend` is not set.
   await clock.advance(2_000);
   assertEquals(lock.isAcquired(), false);
   assertEquals(clock.pending, 0);
@@ -70,7 +70,7 @@ test("a refusal of several keys stands if the server is unresponsive for the res
   assertStrictEquals(outcome, null);
 });
 
-test("one of several keys that is lost while another is waited for is acquired again", async () => {
+test("a key that is lost while the call waits for another is acquired again", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const holder = await acquireLock(on, "b", { ttl: 60 });
@@ -133,7 +133,7 @@ test("the time limit and the signal also end the last step for several keys", as
 
 const HOUR_MS = 3_600_000;
 
-test("several keys are acquired although the clock is set meanwhile", async () => {
+test("several keys are acquired even if the clock is set forward meanwhile", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const holder = await acquireLock(on, "b", { ttl: 60 });
@@ -170,7 +170,9 @@ test("several keys are not acquired repeatedly because of maxHoldMs", async () =
   assertEquals([(await waiting).reason, clock.now() < 100], ["max-hold", true]);
 });
 
-/** A call that begins `idleMs` after an answer, with a client that fails after 3 s. */
+/**
+ * Starts a call `idleMs` after the last reply, in an outage in which each command fails after 3 s.
+ */
 async function scene(idleMs: number, options: object, isCut = false) {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
@@ -200,7 +202,7 @@ async function scene(idleMs: number, options: object, isCut = false) {
   return { on, after, comeBack: () => isAway = false };
 }
 
-test("a call for several keys outlasts a client that takes long to fail", async () => {
+test("a call for several keys keeps waiting if its client is slow to report an outage", async () => {
   const { after, comeBack } = await scene(100, { waitMs: 60_000 });
   assertEquals(await after(20_000), "waits");
   comeBack();
@@ -233,7 +235,7 @@ test("waitMs, a signal and releaseAll() end a call for several keys during an ou
   await releasing;
 });
 
-/** A server whose answer to the attempt for all keys takes `replyMs`. */
+/** Starts a call whose attempt for all keys takes `replyMs`. Its other commands take `othersMs`. */
 function slowAttempt(replyMs: number, othersMs: number) {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
@@ -257,7 +259,7 @@ function slowAttempt(replyMs: number, othersMs: number) {
   return { on, after, sent };
 }
 
-test("an attempt for several keys that has no reply is left to the queues", async () => {
+test("a call for several keys falls back to the queues if its attempt gets no reply", async () => {
   const { after } = slowAttempt(Infinity, 1);
   assertEquals(await after(6_000), true);
 });
@@ -288,7 +290,7 @@ test("a call continues if only its first error says that the connection broke", 
   assertEquals(await after(10_000), "ran");
 });
 
-test("a call for several keys ends if its client is closed, and drops the attempt", async () => {
+test("a call for several keys ends if its client is closed and drops the attempt", async () => {
   const clock = new FakeClock();
   let isClosed = false;
   const on = Object.assign(memory({ clock }), {

@@ -11,7 +11,7 @@ import {
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
-/** Attempts that do as they are told, and callers who share them. */
+/** Sets up callers that share attempts, which the test starts and finishes explicitly. */
 function scene() {
   const clock = new FakeClock();
   const backend = memory({ clock });
@@ -33,7 +33,7 @@ function scene() {
 
 const done: Outcome = { type: "done", value: "result" };
 
-test("a caller that won't wait gets a result that is only being looked up", async () => {
+test("a caller with waitMs 0 still gets the result of a shared look-up", async () => {
   const { clock, attempts, call } = scene();
   const calls = [call({ waitMs: Infinity }), call({ waitMs: 0 })];
   await clock.advance(1_000);
@@ -53,7 +53,7 @@ test("a caller leaves when its time is up, and the attempt continues", async () 
   assertEquals(await first, done);
 });
 
-test("where a caller gives up, the next makes an attempt in the time that it has", async () => {
+test("if a caller gives up, the next one makes an attempt with its remaining time", async () => {
   const { clock, attempts, call } = scene();
   const taken: Outcome = {
     type: "taken",

@@ -8,7 +8,7 @@ import { lockPage } from "@dreamer/utils/lock/page";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
-for (const fault of ["its clock was set back", "one search met a stall"]) {
+for (const fault of ["its clock was set back", "a search stalled"]) {
   test(`the page shows a new lock after ${fault}`, async () => {
     const here = memory({ clock: new FakeClock() });
     const page = lockPage(here);
@@ -37,7 +37,7 @@ for (const fault of ["its clock was set back", "one search met a stall"]) {
   });
 }
 
-test("the page searches again within a minute if its first search met a stall", async () => {
+test("the page searches again within a minute if its first search stalled", async () => {
   const here = memory({ clock: new FakeClock() });
   const page = lockPage(here);
   const clock = FakeTimers.install({ toFake: ["performance", "Date"] });

@@ -12,7 +12,7 @@ import { test } from "../../../support/test.ts";
 
 const MIN = 60_000;
 
-/** A lock that `a` has held for 5 minutes, and `b` has waited for since 4. */
+/** A lock that `a` has held for 5 minutes, and for which `b` has waited for 4. */
 function row(more: Partial<SeenRow> = {}): SeenRow {
   return {
     key: "lock:a",
@@ -30,7 +30,7 @@ function row(more: Partial<SeenRow> = {}): SeenRow {
   };
 }
 
-/** What the page says after it was told of each of `rows`. */
+/** Returns the page's explanation after it has received each of `rows`. */
 function sentence(...rows: SeenRow[]): string {
   let known;
   for (const row of rows) known = learn(known, row);
@@ -38,7 +38,7 @@ function sentence(...rows: SeenRow[]): string {
   return why(last, known!.holds, last.at).join("");
 }
 
-test("a duration has one unit, and loses less than half of its value", () => {
+test("a duration is shown in one unit, and rounded down by less than half", () => {
   const of = [0, 999, 1_000, 119_000, 2 * MIN, 119 * MIN, 2_880 * MIN];
   const words = ["under 1 s", "under 1 s", "1 s", "119 s", "2 min", "119 min"];
   assertEquals(of.map(time), [...words, "2 days"]);
@@ -88,12 +88,12 @@ test("the page says who else holds a lock, and when nobody does", () => {
   );
 });
 
-test("the page says that the queue moves if somebody got the lock lately", () => {
+test("the page says that the queue is moving if the lock was acquired recently", () => {
   assertEquals(
     sentence(row({ heldMs: 20_000 })),
     "The first waiter has waited 4 min. a acquired the lock 20 s ago, so the queue is moving.",
   );
-  // Whoever held it before the first waiter came says nothing about the queue.
+  // A hold that started before the first waiter arrived doesn't show that the queue is moving.
   const line = [{ label: "b", waitedMs: 15_000 }];
   assertEquals(
     sentence(row({ heldMs: 20_000, line })),
@@ -102,7 +102,7 @@ test("the page says that the queue moves if somebody got the lock lately", () =>
   );
 });
 
-/** What a release of the first hold of `row` does. */
+/** Returns the page's explanation of what releasing the first hold of `row` would do. */
 function effectsOf(row: SeenRow): string[] {
   const { holds } = learn(undefined, row);
   return effects(row, holds, holds[0]);
@@ -137,7 +137,7 @@ test("the page explains the effects of releasing a lock", () => {
   );
 });
 
-test("a lock whose holder waits for another one is not the problem", () => {
+test("if a holder waits for another lock, the page points to that lock", () => {
   const first = row({ waitsFor: "lock:b" });
   const second = row({
     key: "lock:b",
@@ -160,12 +160,12 @@ test("holders that wait for each other are reported as a deadlock", () => {
   );
 });
 
-test("the tab remembers who held a lock, and since when it saw them", () => {
+test("the page remembers earlier holders, and whether it saw each hold start", () => {
   const { heldMs: _, ...first } = row();
   const { heldMs: __, ...second } = row({ id: "2", label: "c", at: 3_000 });
   const known = learn(learn(undefined, first), second);
   const [{ name, isExact }] = known.holds;
-  // It saw the lock without this hold.
+  // The start of this hold is known, because the page saw the lock before it.
   assertEquals({ name, isExact }, { name: "c", isExact: true });
   const [past] = known.past;
   assertEquals([past.name, past.isExact, past.until], ["a", false, 3_000]);
