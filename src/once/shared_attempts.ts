@@ -3,15 +3,12 @@
  * others get its outcome.
  */
 
-import { reasonOf, type Signal, unlessAborted } from "../core/util/aborts.ts";
+import { reasonOf, type Signal } from "../core/util/aborts.ts";
 import { perObject } from "../core/util/per_object.ts";
 import { type Backend, clockOf } from "../core/backend/backend.ts";
 import type { LockNotAcquiredError } from "../core/common/errors.ts";
-import {
-  responseMs,
-  timeoutError,
-  withTimeout,
-} from "../core/backend/timeout.ts";
+import { responseMs, timeoutError } from "../core/backend/timeout.ts";
+import { Milestone } from "./milestone.ts";
 
 /** How an attempt ended. */
 export type Outcome =
@@ -53,9 +50,9 @@ export interface Baseline {
 /** An attempt in progress. */
 interface Attempt {
   readonly progress: Progress;
-  /** Resolves once it is known that there is no stored result, or the attempt has finished. */
-  readonly begun: Promise<void>;
-  readonly outcome: Promise<Outcome>;
+  /** Reached once it is known that there is no stored result, or the attempt has finished. */
+  readonly begun: Milestone<void>;
+  readonly finished: Milestone<Outcome>;
 }
 
 /** Returns the attempts in progress on a backend, by key. */
@@ -86,13 +83,11 @@ export async function shareAttempt(
     if (other === undefined) break;
     other.progress.inherited ??= start;
     const limitMs = leftMs() + responseMs(backend);
-    const shared = withTimeout(backend, limitMs, other.begun, () => {
+    await other.begun.wait(limitMs, signal, () => {
       throw other.progress.error ??
         timeoutError(backend, "read the result of", key, limitMs);
-    }).then(() =>
-      withTimeout(backend, leftMs(), other.outcome, () => undefined)
-    );
-    const outcome = await unlessAborted(signal, shared);
+    });
+    const outcome = await other.finished.wait(leftMs(), signal);
     // If the other caller gave up, this one may still have time.
     const hasGivenUp = outcome?.type === "taken" ||
       outcome?.type === "aborted" ||
@@ -100,19 +95,21 @@ export async function shareAttempt(
     if (!hasGivenUp) return outcome;
     start = other.progress.start ?? start;
   }
-  let begin = () => {};
-  const begun = new Promise<void>((resolve) => begin = resolve);
+  const begun = new Milestone<void>(backend);
+  const finished = new Milestone<Outcome>(backend);
+  const begin = () => begun.reach();
   const retire = () => {
     if (all.get(key)?.progress === progress) all.delete(key);
   };
   const progress: Progress = { begin, retire, inherited: start };
-  const outcome = make(leftMs(), progress).finally(() => {
-    // Retire the attempt before its outcome is known, so that later callers start a new one.
-    retire();
-    begin();
-  });
-  all.set(key, { progress, begun, outcome });
-  return await outcome;
+  const making = make(leftMs(), progress);
+  all.set(key, { progress, begun, finished });
+  const outcome = await making;
+  // Retire the attempt before its outcome is known, so that later callers start a new one.
+  retire();
+  begin();
+  finished.reach(outcome);
+  return outcome;
 }
 
 /** Waits until a new caller for `key` can no longer share a first read that is in progress. */
@@ -120,7 +117,5 @@ export async function waitForRead(
   backend: Backend,
   key: string,
 ): Promise<void> {
-  const attempt = attemptsOf(backend).get(key);
-  if (attempt === undefined) return;
-  await withTimeout(backend, responseMs(backend), attempt.begun, () => {});
+  await attemptsOf(backend).get(key)?.begun.wait(responseMs(backend));
 }
