@@ -19,7 +19,6 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
           all.push(
             wait(here, { localTurns }).then(recordAndRelease(order, who)),
           );
-          // Wait for each entry, because a pool's connections can reorder the requests.
           await inLine(key, localTurns === 0 ? all.length : 1);
         }
         await holder.release();
