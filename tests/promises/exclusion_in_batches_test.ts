@@ -13,11 +13,17 @@ import { pgKind, POOL_SIZE } from "../support/postgres_clients.ts";
 import { useDatabases } from "../support/postgres_databases.ts";
 import { FIRST_SETUP } from "../support/postgres_revision_1.ts";
 import { SECOND_SETUP } from "../support/postgres_revision_2.ts";
+import { THIRD_SETUP } from "../support/postgres_revision_3.ts";
 import { test } from "../support/test.ts";
 
 const { urlOf, newDatabase } = useDatabases();
 
-const REVISIONS = { first: FIRST_SETUP, second: SECOND_SETUP, current: SETUP };
+const REVISIONS = {
+  first: FIRST_SETUP,
+  second: SECOND_SETUP,
+  third: THIRD_SETUP,
+  current: SETUP,
+};
 
 for (const [name, setup] of Object.entries(REVISIONS)) {
   test(`each member of a batch gets its own reply with the ${name} revision and only USAGE`, async () => {

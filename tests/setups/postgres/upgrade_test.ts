@@ -19,6 +19,8 @@ import {
   pgKind,
 } from "../../support/postgres_clients.ts";
 import { FIRST_SETUP } from "../../support/postgres_revision_1.ts";
+import { SECOND_SETUP } from "../../support/postgres_revision_2.ts";
+import { THIRD_SETUP } from "../../support/postgres_revision_3.ts";
 import {
   type PostgresServer,
   startPostgres,
@@ -53,11 +55,14 @@ after(async () => {
 const urlOf = (user: string, database: string) =>
   `postgres://${user}@127.0.0.1:${server.port}/${database}`;
 
-/** Opens a new database as its owner. It has the first revision, which `app` may use. */
-async function openOld(name: string): Promise<OpenPostgres> {
+/** Opens a new database as its owner. It has an old revision, which `app` may use. */
+async function openOld(
+  name: string,
+  setup = FIRST_SETUP,
+): Promise<OpenPostgres> {
   await root.query(`CREATE DATABASE ${name} OWNER lock`);
   const owner = await pgKind.open(urlOf("lock", name));
-  await owner.query(FIRST_SETUP);
+  await owner.query(setup);
   await owner.query("GRANT USAGE ON SCHEMA dreamer_lock TO app");
   return owner;
 }
@@ -75,63 +80,74 @@ const untilBlocked = (sessions: number) =>
     return (await root.query(sql)).length === sessions;
   });
 
-for (const role of ["lock", "postgres"]) {
-  const who = role === "lock" ? "the owner" : "a superuser";
-  test(
-    `the first call of ${who} upgrades the schema, and keeps locks, waiters and results`,
-    async () => {
-      await using owner = await openOld(`by_${role}`);
-      await using app = await pgKind.open(urlOf("app", `by_${role}`));
-      await using upgrading = await pgKind.open(urlOf(role, `by_${role}`));
-      const on = postgres(app.client);
-      await once(on, "result", () => "kept", { keep: 600 });
-      const holder = await acquireLock(on, "k");
-      const waiter = acquireLock(postgres(app.client), "k", { waitMs: 30_000 });
-      await until(
-        "it waits",
-        async () => !!(await inspectLock(on, "k")).waiting,
-      );
-
-      await app.transaction(async (tx) => {
-        await guard(tx, holder);
-        await assertRejects(
-          () => acquireLock(postgres(upgrading.client), "k"),
-          LockNotAcquiredError,
-        );
-      });
-      assertEquals(await functionsOf(owner), current);
-      assert(await holder.release());
-      assert(await (await waiter).release());
-      assertEquals(
-        await once(on, "result", () => "lost", { keep: 600 }),
-        "kept",
-      );
-    },
-    LISTENS_ON,
-  );
-}
-
-test("a role with only USAGE works with the first revision, and tries no upgrade", async () => {
-  await using owner = await openOld("usage");
-  await using app = await pgKind.open(urlOf("app", "usage"));
-  const first = await functionsOf(owner);
-  const sent: string[] = [];
-  const on = postgres(
-    intercepted(app.client, (sql, send) => (sent.push(sql), send())),
-  );
-  const lock = await acquireLock(on, ["a", "b"], { fencing: true });
-  assertEquals(sent.length, 1, "round trips for the first lock");
-  await app.transaction((tx) => guard(tx, lock));
-  await lock.extend();
-  assert(await lock.release());
-  assertEquals(await once(on, "a", () => 7, { keep: 600 }), 7);
-  await acquireLock(on, "b", { permits: 2 });
-  assert(await forceRelease(on, "b"));
-  await releaseAll(on);
-  assertEquals(await functionsOf(owner), first);
-  await owner.query(SETUP);
-  assertEquals(await functionsOf(owner), current);
+const RELEASED = Object.entries({
+  first: FIRST_SETUP,
+  second: SECOND_SETUP,
+  third: THIRD_SETUP,
 });
+
+for (const [nth, setup] of RELEASED) {
+  for (const role of ["lock", "postgres"]) {
+    const name = `${nth}_by_${role}`;
+    const who = role === "lock" ? "the owner" : "a superuser";
+    test(
+      `the first call of ${who} upgrades the ${nth} revision, and keeps locks, waiters and results`,
+      async () => {
+        await using owner = await openOld(name, setup);
+        await using app = await pgKind.open(urlOf("app", name));
+        await using upgrading = await pgKind.open(urlOf(role, name));
+        const on = postgres(app.client);
+        await once(on, "result", () => "kept", { keep: 600 });
+        const holder = await acquireLock(on, "k");
+        const waiter = acquireLock(postgres(app.client), "k", {
+          waitMs: 30_000,
+        });
+        await until(
+          "it waits",
+          async () => !!(await inspectLock(on, "k")).waiting,
+        );
+
+        await app.transaction(async (tx) => {
+          await guard(tx, holder);
+          await assertRejects(
+            () => acquireLock(postgres(upgrading.client), "k"),
+            LockNotAcquiredError,
+          );
+        });
+        assertEquals(await functionsOf(owner), current);
+        assert(await holder.release());
+        assert(await (await waiter).release());
+        assertEquals(
+          await once(on, "result", () => "lost", { keep: 600 }),
+          "kept",
+        );
+      },
+      LISTENS_ON,
+    );
+  }
+
+  test(`a role with only USAGE works with the ${nth} revision, and tries no upgrade`, async () => {
+    await using owner = await openOld(`${nth}_usage`, setup);
+    await using app = await pgKind.open(urlOf("app", `${nth}_usage`));
+    const old = await functionsOf(owner);
+    const sent: string[] = [];
+    const on = postgres(
+      intercepted(app.client, (sql, send) => (sent.push(sql), send())),
+    );
+    const lock = await acquireLock(on, ["a", "b"], { fencing: true });
+    assertEquals(sent.length, 1, "round trips for the first lock");
+    await app.transaction((tx) => guard(tx, lock));
+    await lock.extend();
+    assert(await lock.release());
+    assertEquals(await once(on, "a", () => 7, { keep: 600 }), 7);
+    await acquireLock(on, "b", { permits: 2 });
+    assert(await forceRelease(on, "b"));
+    await releaseAll(on);
+    assertEquals(await functionsOf(owner), old);
+    await owner.query(SETUP);
+    assertEquals(await functionsOf(owner), current);
+  });
+}
 
 test("calls that are running during an upgrade finish", async () => {
   await using owner = await openOld("running");
