@@ -109,6 +109,18 @@ for (const [how, isLost] of looks) {
   });
 }
 
+test("the loss of a lock gives durations below a second in milliseconds", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, "k", { ttlMs: 30, autoExtend: true });
+  clock.stall(100);
+  assertThrows(
+    () => lock.assertHeld(),
+    LockLostError,
+    "at least 90 ms, which is too long for its lease of 30 ms",
+  );
+});
+
 test("the loss of a renewed lock says for how long the process was blocked", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
