@@ -36,9 +36,16 @@ export interface LockPageOptions {
    * application's `Content-Security-Policy` requires a nonce. Default: no nonce.
    */
   nonce?: ((request: Request) => string) | undefined;
+  /**
+   * Decides whether `key` is the lock of a {@linkcode lead} call. Its waiters are standbys, which
+   * wait for as long as the leader lives, so the page shows no warning while the leader renews its
+   * lease. By default, a key is a leader's if `leader` is one of its parts, as in
+   * `lock:leader:poller`.
+   */
+  isLeader?: ((key: string) => boolean) | undefined;
 }
 
-const OPTIONS = new Set(["pattern", "canRelease", "nonce"]);
+const OPTIONS = new Set(["pattern", "canRelease", "nonce", "isLeader"]);
 
 /** The default and the maximum number of locks in one response. */
 const PAGE_SIZE = 50;
@@ -76,11 +83,12 @@ export function lockPage(
   const action = "create the status page";
   checkOptions(action, options, OPTIONS);
   const { pattern = "lock:*", canRelease = () => false, nonce } = options;
+  const { isLeader = (key) => key.split(":").includes("leader") } = options;
   checkKey(action, pattern, "pattern");
-  for (const [name, value] of Object.entries({ canRelease, nonce })) {
+  for (const [name, value] of Object.entries({ canRelease, nonce, isLeader })) {
     if (value !== undefined) checkFunction(action, name, value, kindOf(value));
   }
-  const overview = new Overview(connect(on, inspection), pattern);
+  const overview = new Overview(connect(on, inspection), pattern, isLeader);
 
   async function release(request: Request, key: string, id: string) {
     if (!isFromPage(request) || !await canRelease(request)) {

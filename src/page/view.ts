@@ -8,13 +8,13 @@ export interface View {
   readonly pattern: string;
   /** How many locks match the search. */
   readonly total: number;
-  /** The total number of positions in the queues of those locks. */
+  /** The total number of positions in the queues of those locks, not counting standbys. */
   readonly waiting: number;
   /** Whether a scan is still running, so that more locks may appear. */
   readonly isSearching: boolean;
   /** Whether the user may release locks. */
   readonly canRelease: boolean;
-  /** The locks, longest wait first. */
+  /** The locks, longest wait first. Standbys come after all other waiters. */
   readonly rows: readonly Row[];
 }
 
@@ -22,6 +22,8 @@ export interface View {
 export interface Row extends LockInfo {
   /** The age of this data, in milliseconds. */
   readonly ageMs: number;
+  /** Whether the holder is a leader, and the waiters are its standbys. */
+  readonly isLeader?: boolean | undefined;
   /** The key of another lock that its holder waits for. */
   readonly waitsFor?: string | undefined;
 }

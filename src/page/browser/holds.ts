@@ -104,3 +104,9 @@ function holdOf(
 export function isOnlyGuarded({ guard, endsAt }: Hold, now: number): boolean {
   return guard !== undefined && endsAt <= now;
 }
+
+/** Whether a leader holds the lock and renews it, so that long waits are no cause for concern. */
+export function hasHealthyLeader({ isLeader }: Row, { holds }: Known): boolean {
+  return Boolean(isLeader) &&
+    holds.some(({ isRenewed, isOverdue }) => isRenewed && !isOverdue);
+}

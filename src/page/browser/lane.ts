@@ -1,7 +1,7 @@
 /** Draws the holders and waiters of each lock on a shared time axis. */
 
 import { byId, draw, fill } from "./dom.ts";
-import type { Known, SeenRow } from "./holds.ts";
+import { hasHealthyLeader, type Known, type SeenRow } from "./holds.ts";
 import { waitedMs } from "./words.ts";
 
 /** Maps a time to a position on the axis, from 0 on the left to 1000 on the right. */
@@ -79,10 +79,11 @@ export function drawAxis(x: Scale, now: number): void {
 /** Draws one lock: its holders at the top, and its waiters below in queue order. */
 export function drawLane(
   row: SeenRow,
-  { holds, past }: Known,
+  known: Known,
   x: Scale,
   now: number,
 ): SVGElement {
+  const { holds, past } = known;
   const bars: SVGElement[] = [];
   let y = 3;
   const bar = (type: string, from: number, to: number, height = 8, top = y) => {
@@ -102,8 +103,10 @@ export function drawLane(
     y += 10;
   }
   if (holds.length === 0) y += 10;
+  // Standbys are drawn in the calm color of earlier holds.
+  const waitType = hasHealthyLeader(row, known) ? "past" : "wait";
   for (const { waitedMs } of row.line?.slice(0, MOST_WAITERS) ?? []) {
-    bar("wait", x(row.at - waitedMs), x(now), 2);
+    bar(waitType, x(row.at - waitedMs), x(now), 2);
     y += 4;
   }
   line("now", x(now));

@@ -2,6 +2,7 @@
 
 import { type Child, make } from "./dom.ts";
 import {
+  hasHealthyLeader,
   type Hold,
   isOnlyGuarded,
   type Known,
@@ -18,6 +19,7 @@ import {
   LONG_MS,
   time,
   waitedMs,
+  waiterNoun,
 } from "./words.ts";
 
 /** How to show a lock. */
@@ -51,10 +53,11 @@ function summaryOf(
   const { key, permits, waiting = 0, waitsFor } = row;
   const { holds } = known;
   const waited = waitedMs(row, now);
-  const isLong = waited >= LONG_MS;
+  const isLong = waited >= LONG_MS && !hasHealthyLeader(row, known);
   const [hold, ...others] = holds;
   const more = others.length > 0 ? ` and ${others.length} more` : "";
   const who: Child[] = hold === undefined ? ["no holder"] : [
+    row.isLeader ? "leader " : "",
     make("b", {}, hold.name + more),
     permits === undefined
       ? ` for ${held(hold, now)}, ${lease(hold, now)}`
@@ -83,16 +86,17 @@ function summaryOf(
         make("span", { class: "unseen" }, "longest wait: "),
         time(waited),
       ),
-      waiting > 0 && counted(waiting, "waiter"),
+      waiting > 0 && counted(waiting, waiterNoun(row)),
     ),
   );
 }
 
 function detailsOf(
-  { key, kind, waiting = 0, line = [], at }: SeenRow,
+  row: SeenRow,
   { holds, past }: Known,
   { canRelease, now }: RowOptions,
 ): HTMLElement {
+  const { key, kind, waiting = 0, line = [], at } = row;
   const freeButton = ({ id, name }: Hold) =>
     canRelease && make(
       "button",
@@ -127,7 +131,7 @@ function detailsOf(
         ),
     ),
     section(
-      counted(waiting, "waiter"),
+      counted(waiting, waiterNoun(row)),
       line.map(({ label = UNLABELLED, ...it }, i) => [
         named(
           `${i + 1}. ${label}${

@@ -23,6 +23,11 @@ export function counted(count: number, noun: string): string {
   return `${count} ${noun}${count === 1 ? "" : "s"}`;
 }
 
+/** Returns the word for a caller in the queue of this lock. */
+export function waiterNoun({ isLeader }: SeenRow): string {
+  return isLeader ? "standby" : "waiter";
+}
+
 /** Formats a time of day, and adds the date if it was more than 12 hours ago. */
 export function clock(at: number): string {
   const date = new Date(at);
@@ -136,7 +141,9 @@ export function why(
   now: number,
   isDeadlock = false,
 ): [before: string, name: string, after: string] {
-  const first = `The first waiter has waited ${time(waitedMs(row, now))}. `;
+  const first = `The first ${waiterNoun(row)} has waited ${
+    time(waitedMs(row, now))
+  }. `;
   const [hold, ...others] = holds;
   if (hold === undefined) return [`${first}Nobody holds the lock now.`, "", ""];
   const newest = newestOf(row, holds, now);

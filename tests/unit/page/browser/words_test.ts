@@ -1,7 +1,11 @@
 /** The status page explains the state of a lock in sentences. */
 import { assertEquals } from "@std/assert";
 
-import { learn, type SeenRow } from "../../../../src/page/browser/holds.ts";
+import {
+  hasHealthyLeader,
+  learn,
+  type SeenRow,
+} from "../../../../src/page/browser/holds.ts";
 import {
   culpritOf,
   effects,
@@ -181,4 +185,21 @@ test("the page says that a transaction keeps a guarded lock, and how to end it",
   );
   const { holds } = learn(undefined, guarded);
   assertEquals(effects(guarded, holds, holds[0])[0], advice);
+});
+
+test("a leader is healthy only while it renews its lease", () => {
+  const isHealthy = (more: Partial<SeenRow>) => {
+    const seen = row({
+      isLeader: true,
+      autoExtend: true,
+      leaseMs: 30_000,
+      ...more,
+    });
+    return hasHealthyLeader(seen, learn(undefined, seen));
+  };
+  assertEquals(isHealthy({}), true);
+  assertEquals(isHealthy({ remainingMs: 5_000 }), false);
+  assertEquals(isHealthy({ autoExtend: false }), false);
+  assertEquals(isHealthy({ held: false }), false);
+  assertEquals(isHealthy({ isLeader: false }), false);
 });
