@@ -39,7 +39,7 @@ test("no timer is left after one wait, or after several waits and releaseAll()",
           waitMs: 50_000,
         });
         await until(
-          "it waits",
+          "the waiter is queued",
           async () =>
             await server.command("EXISTS", `{timers:${name}}:line`) === 1,
         );
@@ -47,7 +47,7 @@ test("no timer is left after one wait, or after several waits and releaseAll()",
         await (await waiting).release();
       }
       if (waits > 1) await releaseAll(it.client);
-      // Behind all that may be under way, which has timers until it is answered.
+      // Commands in flight have timers until their replies arrive, so wait for a later reply.
       await inspectLock(it.client, "timers");
       assertEquals(timersLeft(), 0, name);
     }
@@ -66,11 +66,11 @@ for (const name of ["ioredis", "ioredis5", "redis", "redis5"]) {
       script.send({ do: "acquire", id, key: "k", options: all });
     }
     await until(
-      "both are queued",
+      "both waiters are queued",
       async () => await away.command("ZCARD", "{k}:line") === 2,
     );
     await away.kill();
-    // On its way back, and not just cut off.
+    // Give the client time to notice the outage and start reconnecting.
     await new Promise((go) => setTimeout(go, 500));
     script.send({ do: "close" });
     for (const _ of ["first", "second"]) {
@@ -116,7 +116,7 @@ test(
     );
     const rejected = assertRejects(() => waiting, LockBackendError);
     await until(
-      "it has its turn",
+      "the waiter has its turn",
       async () => await servers[0].command("EXISTS", "closed:turn") === 1,
     );
     await Promise.all(here.map(({ close }) => close()));
@@ -132,7 +132,7 @@ test("locks that are released before their client is closed are free", async () 
   const keys = ["close:1", "close:2", "close:3"];
   for (const isOne of [false, true]) {
     const client = new Redis(server.url);
-    // Scripts are known, and nothing is slow for the first time.
+    // Warm up, so that the server has the scripts and no call needs an extra round trip.
     for (let times = 0; times < 2; times++) {
       for (const key of [keys, keys[0]]) {
         const warm = await acquireLock(client, key);
@@ -154,7 +154,7 @@ test("locks that are released before their client is closed are free", async () 
   }
 });
 
-/** A client, which pops from the list `x`, and is closed. */
+/** A client that can block on the list `x`, and can be closed gracefully. */
 interface Closing {
   readonly client: LockTarget;
   pop(): Promise<unknown>;
@@ -185,13 +185,13 @@ for (const [name, open] of Object.entries(kinds)) {
     const options = { ttl: 60, waitMs: 40_000 };
     const waiting = acquireLock(waiter.client, "k", options);
     await until(
-      "it waits",
+      "the waiter is queued",
       async () => await server.command("EXISTS", "{k}:line"),
     );
     const popped = waiter.pop();
     const closed = waiter.close();
     await assertRejects(() => waiting, LockBackendError, "client was closed");
-    await until("nobody listens", async () => {
+    await until("no client is subscribed", async () => {
       const channels = await server.command("PUBSUB", "CHANNELS", "lock:*");
       return `${channels}` === "";
     });
@@ -228,7 +228,7 @@ test("ioredis: nothing is sent after the user's QUIT", async () => {
   assertEquals(late, []);
 });
 
-test("ioredis: a client that was closed twice and connected again can wait", async () => {
+test("ioredis: a client that was closed twice and then reconnected can wait for a lock", async () => {
   await using server = await startRedis();
   const client = new Redis(server.url);
   await client.ping();
@@ -241,10 +241,10 @@ test("ioredis: a client that was closed twice and connected again can wait", asy
     const lock = await acquireLock(client, "k", { ttl: 60_000 });
     const waiting = acquireLock(client, "k", { ttl: 60_000, waitMs: 40_000 });
     await until(
-      `it waits (${isKnown})`,
+      `the waiter is queued (client used before: ${isKnown})`,
       async () => await server.command("EXISTS", "{k}:line"),
     );
-    // It looks every 50 ms whether the client was closed.
+    // The waiter checks every 50 ms whether its client was closed.
     await new Promise((resolve) => setTimeout(resolve, 200));
     await lock.release();
     await (await waiting).release();

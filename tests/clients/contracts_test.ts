@@ -1,4 +1,4 @@
-/** The contracts through clients that `tests/promises` doesn't use in the quick tier. */
+/** Runs the contracts through the clients that `tests/promises` leaves out of the quick tier. */
 import { lockContract } from "../contracts/lock.ts";
 import { useStores } from "../contracts/stores.ts";
 import { waitContract } from "../contracts/wait.ts";

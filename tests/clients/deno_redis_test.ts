@@ -41,7 +41,7 @@ test("a lazy client's first requests can be concurrent", async () => {
   client.close();
 });
 
-test("a client that has given up works again once it is connected", async () => {
+test("a client that has given up reconnecting works again after connect()", async () => {
   await using own = await startRedis();
   const client = await connect({ ...to(own), maxRetryCount: 2 });
   assertEquals(await withLock(client, "k", () => "before"), "before");
@@ -55,14 +55,14 @@ test("a client that has given up works again once it is connected", async () => 
   await timersEnd();
 });
 
-test("a server that comes back without its scripts does not keep the client busy", async () => {
+test("a release works after a restart has emptied the script cache", async () => {
   await using own = await startRedis();
   const client = await connect(to(own));
   const lock = await acquireLock(client, "k", { ttl: 20 });
   await lock.extend();
   await own.restart();
-  // The client finds out with this, and sends it again until it is no error.
-  // So nobody can tell whether this call released it, or the restart.
+  // The client notices the restart during this release, and resends it until it succeeds. The
+  // library can't tell whether the first copy or the restart removed the lock.
   assertEquals(await lock.release(), true);
   client.close();
   await timersEnd();
@@ -76,7 +76,7 @@ test("pipelines and transactions are refused as targets", async () => {
   client.close();
 });
 
-/** A server with a password, where somebody holds `taken` in database 2. */
+/** Starts a server that requires a password, and on which `taken` is held in database 2. */
 async function withLogin() {
   const own = await startRedis();
   const admin = await connect({ ...to(own), db: 2 });
@@ -91,18 +91,18 @@ async function withLogin() {
 test("nothing is sent while a client logs in again", async () => {
   await using own = await withLogin();
   const client = await connect(own.options);
-  // This release is repeated on the next connection.
+  // The library repeats this release after the next reconnect.
   await withLock(client, "k", () => {});
   client.close();
   let isConnected = false;
   void client.connect().then(() => isConnected = true);
-  await until("it has logged in", () => isConnected);
+  await until("the client has logged in", () => isConnected);
   assertEquals(await client.get("taken"), "by somebody");
   client.close();
   await timersEnd();
 });
 
-test("a call that starts while a lazy client logs in locks in its database", async () => {
+test("a call that starts while a lazy client logs in uses the configured database", async () => {
   await using own = await withLogin();
   const client = createLazyClient(own.options);
   const first = inspectLock(client, "k");
@@ -116,7 +116,7 @@ test("a call that starts while a lazy client logs in locks in its database", asy
   await timersEnd();
 });
 
-test("a call that waits for a login is rejected if that fails", async () => {
+test("a call that waits for a login rejects if the login fails", async () => {
   await using own = await withLogin();
   const client = await connect({ ...own.options, maxRetryCount: 0 });
   await withLock(client, "k", () => {});
@@ -127,25 +127,25 @@ test("a call that waits for a login is rejected if that fails", async () => {
   );
   await assertRejects(() => client.connect());
   const error = await assertRejects(() => waiting, LockBackendError);
-  // Not the limit for a reply, which has no cause.
+  // The cause shows that the call didn't just time out.
   assertInstanceOf(error.cause, Error);
   client.close();
   await timersEnd();
 });
 
-test("a client that was connected again does not count as closed while it reconnects", async () => {
+test("a client that was reopened does not count as closed while it reconnects", async () => {
   const client = await connect(to(server));
   const port = denoRedis(client);
   client.close();
   await assertRejects(() => port.eval("return 1", [], []));
   assertEquals(port.isClosed!(), true);
   await client.connect();
-  // As it does itself before each new connection.
+  // The client also calls close() itself before each reconnect.
   client.close();
   assertEquals(port.isClosed!(), false);
 });
 
-test("a cluster is not asked for its masters after each error", async () => {
+test("the masters of a Cluster are not reloaded after every error", async () => {
   const sent: string[] = [];
   const port = denoRedis({
     get isClosed(): boolean {

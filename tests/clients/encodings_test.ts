@@ -47,7 +47,7 @@ test("a lock can be released, inspected and listed beside foreign data", async (
   assertEquals(await server.command("EXISTS", "beside"), 0);
 });
 
-test("GLIDE: a binary value does not hide the locks", async () => {
+test("GLIDE: listLocks() works although a key has a binary value", async () => {
   const { hostname, port } = new URL(server.url);
   const glide = await GlideClient.createClient({
     addresses: [{ host: hostname, port: Number(port) }],
@@ -66,7 +66,7 @@ test("GLIDE: with compression, a lock with a long label is released", async () =
   });
   const options = { label: "a".repeat(200), throwOnFail: false };
   try {
-    // The first lock of a client is taken by a script anyway.
+    // Use two locks, because a client acquires its first with a script instead of SET.
     for (const key of ["packed:1", "packed:2"]) {
       const lock = await acquireLock(glide, key, options);
       assertEquals(await acquireLock(glide, key, options), null);
@@ -78,7 +78,7 @@ test("GLIDE: with compression, a lock with a long label is released", async () =
   }
 });
 
-test("a key that comes as bytes keeps its byte order mark", async () => {
+test("a key that is returned as bytes keeps its byte order mark", async () => {
   const send = ([name, ...args]: string[]) => client.callBuffer(name, ...args);
   await using lock = await acquireLock(client, "\ufeffmarked");
   assertEquals(await keysOf(send, "*marked"), [lock.key]);

@@ -102,7 +102,7 @@ test("every call names a closed client as the cause", async () => {
   ) await assertRejects(call, LockBackendError, "the client is closed");
 });
 
-test("a node-redis client that was never connected is an error", async () => {
+test("acquireLock() rejects if a node-redis client was never connected", async () => {
   for (const { name, open } of clients) {
     // ioredis connects by itself, and so does version 3.
     if (!name.startsWith("redis") || name === "redis3") continue;
@@ -176,7 +176,7 @@ test(
   { allowTimers: "the clean-up of a failed attempt is retried" },
 );
 
-test("of several keys, the one that the server refuses is named", async () => {
+test("with several keys, the error names the key that the server refuses", async () => {
   await server.command("HSET", "b", "a", "hash");
   for (const waitMs of [0, 50]) {
     const error = await assertRejects(
@@ -197,7 +197,7 @@ test("foreign data beside a lock is named as the cause", async () => {
   );
 });
 
-test("a missing permission is named with the client's prefix", async () => {
+test("the error for a missing permission includes the client's key prefix", async () => {
   const permissions = ["~other:*", "&*", "+@all"];
   await server.command(
     "ACL",
@@ -253,7 +253,7 @@ test("forceRelease() on a replica fails instead of returning false", async () =>
   assertEquals(error.reply, "READONLY");
 });
 
-test("a key without an expiry is named on a quorum, and by a mutex", async () => {
+test("a quorum and RedisMutex report that a taken key has no expiry", async () => {
   await using second = await startRedis();
   const clients = [client, new Redis(second.url)];
   const key = "p:lock-endless";
@@ -286,7 +286,7 @@ test("a token that Upstash refuses is reported as NOAUTH", async () => {
   assertEquals([error.reply, requests], ["NOAUTH", 1]);
 });
 
-test("the error suggests that the server may be a sentinel", async () => {
+test("the error suggests that the server may be a Sentinel", async () => {
   await using sentinel = await startRedis({ sentinel: [] });
   const on = new Redis(sentinel.url);
   await assertRejects(
@@ -319,18 +319,21 @@ test("missing replicas are not reported as a timeout", async () => {
 });
 
 test(
-  "a refused connection is not blamed once another was accepted",
+  "an earlier refused connection is not named as the cause once the server accepts a new one",
   async () => {
     await using own = await startRedis();
     await own.kill();
     const ioredis = new Redis(own.url, { retryStrategy: () => null });
     ioredis.on("error", () => {});
     const on = redis(ioredis);
-    await until("it is refused", () => ioredis.status === "end");
+    await until("the connection is refused", () => ioredis.status === "end");
     await own.restart();
     own.freeze();
     ioredis.connect().catch(() => {});
-    await until("it is accepted", () => ioredis.status === "connect");
+    await until(
+      "the connection is accepted",
+      () => ioredis.status === "connect",
+    );
     await assertRejects(
       () => acquireLock(on, "k", { ttl: 0.3 }),
       LockBackendError,
@@ -384,7 +387,7 @@ test("no error or event of a refused login contains the password, a URL or an ow
     const events: LockEvent[] = [];
     const onEvent = (event: LockEvent) => void events.push(event);
     const errors: unknown[] = [];
-    // Some can't even be opened: that error is not ours.
+    // Some clients already fail to open, with an error that isn't the library's.
     const opening = open(url, { connect: false, offline: "fail" });
     const it = await opening.catch(() => undefined);
     if (it === undefined) continue;
@@ -420,7 +423,7 @@ const CLIENTS: Record<string, (host: string, port: number) => Redis | Cluster> =
 
 for (const [name, open] of Object.entries(CLIENTS)) {
   test(
-    `ioredis: a login that ${name} refuses is named, and still printed`,
+    `ioredis: a login that ${name} rejects is named as the cause, and ioredis still prints it`,
     async () => {
       await using server = await startRedis({ password: "right" });
       const { error: print } = console;
@@ -430,10 +433,13 @@ for (const [name, open] of Object.entries(CLIENTS)) {
       try {
         const on = redis(client);
         await until(
-          "it has printed",
+          "ioredis has printed the error",
           () => printed.includes("Unhandled error"),
         );
-        await until("it tries again", () => /connect/.test(client.status));
+        await until(
+          "the client reconnects",
+          () => /connect/.test(client.status),
+        );
         const error = await assertRejects(
           () => acquireLock(on, "k"),
           LockBackendError,

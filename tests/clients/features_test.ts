@@ -1,6 +1,6 @@
 /**
- * The features through clients and client settings that `tests/features/` leaves out of the quick
- * tier.
+ * Tests the features with the clients and client settings that `tests/features/` leaves out of the
+ * quick tier.
  */
 import { assertEquals } from "@std/assert";
 import { Buffer } from "node:buffer";
@@ -54,7 +54,7 @@ test("node-redis: lead() ignores the error of a command that lock.signal aborted
 test("node-redis: several keys have the right tokens when replies are buffers", async () => {
   const client = createClient({
     url: server.url,
-    // Of what type each reply is: bulk strings, by their sign.
+    // Return bulk strings as buffers. 36 is the code of their type marker, `$`.
     commandOptions: { typeMapping: { 36: Buffer } },
   });
   await client.connect();

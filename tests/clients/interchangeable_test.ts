@@ -35,7 +35,7 @@ let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
-/** Not one key is left, but for the index of queues, which expires by itself. */
+/** Asserts that no key is left except the index of queues, which expires by itself. */
 async function assertNoKeys(): Promise<void> {
   const keys = await server.command("KEYS", "*") as string[];
   assertEquals(keys.filter((key) => key !== "lock:inbox:queues"), []);
@@ -62,14 +62,14 @@ test("waiters of all clients are served in order, whether they subscribe or poll
           localTurns: 0,
         });
         all.push(waiting.then(async (lock) => {
-          assertEquals(++inside, 1, "two inside");
+          assertEquals(++inside, 1, "two holders");
           order.push(position);
           assert(lock.isAcquired());
           inside--;
           assertEquals(await lock.release(), true);
         }));
         await until(
-          `${position + 1} are queued`,
+          `the queue has ${position + 1} waiter(s)`,
           async () =>
             await server.command("ZCARD", `{${key}}:line`) === position + 1,
         );
@@ -98,12 +98,12 @@ test("competing clients of all kinds exclude each other, and none starves", asyn
     let inside = 0;
     const served: string[] = [];
     await Promise.all(open.map(async ({ name, it }) => {
-      // Each waiter by itself: none is served by a grant to another of its client.
+      // Without local turns, every waiter has its own position in the queue.
       const options = { waitMs: 25_000, ttl: 30, localTurns: 0, label: name };
       let next = acquireLock(it.client, key, options);
       for (let turn = 1; turn <= TURNS; turn++) {
         const lock = await next;
-        assertEquals(++inside, 1, "two inside");
+        assertEquals(++inside, 1, "two holders");
         served.push(name);
         if (turn < TURNS) {
           next = acquireLock(it.client, key, options);
@@ -121,13 +121,16 @@ test("competing clients of all kinds exclude each other, and none starves", asyn
         assertEquals(await lock.release(), true);
       }
     }));
-    // Whoever comes again stands behind those who wait, each of them once.
+    // A client rejoins at the end of the queue, so no other client is served twice before it.
     for (const { name } of open) {
       const turns = served.flatMap((who, at) => who === name ? [at] : []);
       for (let i = 1; i < turns.length; i++) {
         const between = served.slice(turns[i - 1] + 1, turns[i]);
         const isOnceEach = new Set(between).size === between.length;
-        assert(isOnceEach, `${between} before ${name} again: ${served}`);
+        assert(
+          isOnceEach,
+          `${between} were served between two turns of ${name}: ${served}`,
+        );
       }
     }
   } finally {
@@ -148,10 +151,14 @@ for (const { name, open } of clients) {
       if (options !== undefined && name === "minimal") continue;
       assertEquals(await make().acquire(), true);
       assertEquals(await make().release(), true);
-      assertEquals(await make().release(), false, "it was released before");
+      assertEquals(
+        await make().release(),
+        false,
+        "the lock was already released",
+      );
       assertEquals(await server.command("EXISTS", key), 0);
     }
-    // One that did not get the lock has nothing to release.
+    // A handle whose attempt was refused has nothing to release.
     const held = await acquireLock(it.client, key);
     const other = new DistributedLock(it.client, key, owner, 600);
     assertEquals([await other.acquire(), await other.release()], [
@@ -175,7 +182,7 @@ for (const { name, open } of clients) {
         () => acquireLock(it.client, key, { waitMs }),
         LockNotAcquiredError,
       );
-      // Four methods ask by GET, which says nothing of an expiry.
+      // A four-method client reads the key with GET, which doesn't reveal its expiry.
       if (name === "minimal" && waitMs === 0) continue;
       assertMatch(
         `${error.cause}`,
@@ -193,13 +200,13 @@ for (const { name, open } of clients) {
   });
 }
 
-/** Clients that give bytes in place of text, and what closes them. */
+/** Each function opens a client that returns bytes instead of text, and says how to close it. */
 const inBytes: Record<string, () => Promise<[LockTarget, () => unknown]>> = {
   async "node-redis"() {
     const client = createClient({
       ...sameAsTheLast,
       url: server.url,
-      // Of simple strings and of all others.
+      // Return both bulk strings (36) and simple strings (43) as buffers.
       commandOptions: { typeMapping: { 36: Buffer, 43: Buffer } },
     });
     await client.connect();
@@ -241,7 +248,7 @@ for (const [name, open] of Object.entries(inBytes)) {
       const held = await acquireLock(on, key, more);
       const waiting = acquireLock(on, key, { ...options, ...more });
       await until(
-        "it waits",
+        "the waiter is queued",
         async () => await server.command("ZCARD", `{${key}}:line`) === 1,
       );
       assertEquals((await inspectLock(on, key)).waiting, 1);

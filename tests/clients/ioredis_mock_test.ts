@@ -15,7 +15,7 @@ import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 import { lockContract } from "../contracts/lock.ts";
 
-/** A client of the store at `host`; those of one host share it. */
+/** Opens a mock client. Clients with the same `host` share their data. */
 function open(host: string, settings: object = {}): Redis {
   return new IoredisMock({ host, ...settings });
 }
@@ -40,7 +40,7 @@ test("ioredis-mock: waiters of two clients get the lock one at a time", async ()
   await Promise.all(
     Array.from({ length: 10 }, (_, i) =>
       withLock(on[i % 2], "k", async () => {
-        assertEquals(++inside, 1, "two inside");
+        assertEquals(++inside, 1, "two holders");
         await new Promise((go) => setTimeout(go, 1));
         inside--;
         served.push(i);
@@ -73,13 +73,13 @@ test("ioredis-mock: several keys are renewed together", async () => {
     onEvent: ({ type, key }) => type === "extended" && renewed.add(key),
   });
   await withLock(on, ["a", "b", "c"], async (lock) => {
-    await until("all are renewed", () => renewed.size === 3);
+    await until("all keys are renewed", () => renewed.size === 3);
     lock.assertHeld();
     assertEquals((await client.keys("*")).sort(), ["a", "b", "c"]);
   }, { ttl: 10 });
 });
 
-test("ioredis-mock: a result of once() is shared, and forgotten", async () => {
+test("ioredis-mock: once() shares its result until forgetResult() removes it", async () => {
   const on = open("results");
   let runs = 0;
   const get = () => once(on, "k", () => ++runs, { keep: 60 });

@@ -53,7 +53,7 @@ test(
         one.call(name, ...args);
       const lock = await acquireLock(one, "k", { fencing: true });
       assertEquals(await server.command("GET", "app:k"), lock.owner);
-      // The same prefix by another way, and no prefix.
+      // A command function around the client has the same prefix. The bare one has none.
       await assertRejects(() => acquireLock(send, "k"), LockNotAcquiredError);
       const bare = await acquireLock(
         (args: string[]) => server.command(...args),
@@ -61,7 +61,7 @@ test(
       );
       const next = acquireLock(send, "k", { waitMs: 25_000, fencing: true });
       await until(
-        "it is queued",
+        "the waiter is queued",
         async () => await server.command("ZCARD", "app:{k}:line") === 1,
       );
       assertEquals(await lock.release(), true);
@@ -88,11 +88,11 @@ test(
       const lock = await acquireLock(fourMethods(one), "k");
       const next = acquireLock(other, "k", { waitMs: 25_000 });
       await until(
-        "it is queued",
+        "the waiter is queued",
         async () => await server.command("ZCARD", "app:{k}:line") === 1,
       );
       assertEquals(await lock.release(), true);
-      // Given over by the release itself, and not found by asking later.
+      // The release itself grants the lock, so the waiter doesn't have to poll for it.
       const owner = await server.command("GET", "app:k");
       const got = await next;
       assertEquals(got.owner, owner);
@@ -133,7 +133,7 @@ test("shared holders exclude a client that reaches their key without the prefix"
 });
 
 for (const name of ["ioredis", "ioredis5"] as const) {
-  test(`${name}: closing a disconnected subscription leaves no timer of the client`, async () => {
+  test(`${name}: closing a disconnected subscription leaves no ioredis timer behind`, async () => {
     await using proxy = await startProxy(server.port);
     const it = await openIoredis(name, proxy.url);
     proxy.refuse(true);
@@ -153,30 +153,30 @@ for (const name of ["ioredis", "ioredis5"] as const) {
 
 const KEY = "lock:taken";
 
-/** Each calls `fn` at its moment of the next reconnect. */
+/** Each function calls `fn` at a different stage of the client's next reconnect. */
 const MOMENTS: Record<string, (client: Redis, fn: () => void) => void> = {
-  "just before it connects": (client, fn) =>
+  "just before a reconnect": (client, fn) =>
     client.options.retryStrategy = () => {
       setTimeout(fn, 1);
       return 1;
     },
-  "just after its connect()": (client, fn) => {
+  "just after connect()": (client, fn) => {
     client.options.retryStrategy = null;
     client.once("end", () => {
       void client.connect();
       fn();
     });
   },
-  "while it connects": (client, fn) => client.once("connecting", fn),
-  "before it is ready": (client, fn) => client.once("connect", fn),
-  "after an attempt has failed": (client, fn) =>
+  "during a reconnect": (client, fn) => client.once("connecting", fn),
+  "before the client is ready": (client, fn) => client.once("connect", fn),
+  "after a failed reconnect": (client, fn) =>
     client.once("connect", () => {
       client.stream.destroy();
       client.once("reconnecting", fn);
     }),
 };
 
-/** Each resolves with whether it has found the lock of another client. */
+/** Each function resolves to whether its call found the lock that someone else holds. */
 const CALLS: Record<string, (client: Redis) => Promise<boolean>> = {
   acquireLock: async (client) =>
     await acquireLock(client, KEY, { throwOnFail: false }) === null,
@@ -191,7 +191,7 @@ const CALLS: Record<string, (client: Redis) => Promise<boolean>> = {
 
 for (const [name, Client] of [["6", Redis], ["5", Redis5]] as const) {
   for (const [moment, when] of Object.entries(MOMENTS)) {
-    test(`ioredis ${name}: a call ${moment} stays in its database`, async () => {
+    test(`ioredis ${name}: a call made ${moment} uses the selected database`, async () => {
       const misplaced: string[] = [];
       for (const [call, isFound] of Object.entries(CALLS)) {
         for (const enableAutoPipelining of [false, true]) {

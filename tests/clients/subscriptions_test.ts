@@ -20,7 +20,7 @@ let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
-/** How many processes are subscribed. */
+/** Counts the processes that are subscribed. */
 async function subscribers(): Promise<number> {
   const channels = await server.command("PUBSUB", "CHANNELS", "lock:inbox:*");
   return (channels as unknown[]).length;
@@ -40,7 +40,10 @@ for (const [name, settings] of SETTINGS) {
     async () => {
       const open = name.startsWith("io") ? openIoredis : openNodeRedis;
       const it = await open(name as never, server.url, settings);
-      await until("nobody else listens", async () => await subscribers() === 0);
+      await until(
+        "no other client is subscribed",
+        async () => await subscribers() === 0,
+      );
       const events: LockEvent[] = [];
       const on = redis(it.client as never, {
         onEvent: (event) => events.push(event),
@@ -48,7 +51,7 @@ for (const [name, settings] of SETTINGS) {
       const holder = await acquireLock(on, "settings");
       const waiting = acquireLock(on, "settings", { waitMs: 20_000 });
       await until(
-        "it is subscribed, or has failed to",
+        "the subscription has succeeded or failed",
         async () =>
           await subscribers() === 1 ||
           events.some(({ type }) => type === "push-failed"),
@@ -76,7 +79,7 @@ for (const name of ["ioredis", "ioredis5", "redis"] as const) {
       const it = await open(name as never, url);
       try {
         await until(
-          "nobody else listens",
+          "no other client is subscribed",
           async () => await subscribers() === 0,
         );
         const holder = await acquireLock(it.client, "lock:rights");
@@ -85,7 +88,10 @@ for (const name of ["ioredis", "ioredis5", "redis"] as const) {
           waitMs: 20_000,
           fencing: true,
         });
-        await until("it is subscribed", async () => await subscribers() === 1);
+        await until(
+          "the client has subscribed",
+          async () => await subscribers() === 1,
+        );
         await holder.release();
         await (await waiting).release();
       } finally {
@@ -99,7 +105,7 @@ for (const name of ["ioredis", "ioredis5", "redis"] as const) {
   );
 }
 
-test("waiters are notified by a server without HELLO, as before Redis 6", async () => {
+test("waiters are notified by a server that lacks HELLO, like Redis 5", async () => {
   const args = ["--rename-command", "HELLO", ""];
   await using old = await startRedis({ args });
   const connections = async () => {
@@ -107,13 +113,13 @@ test("waiters are notified by a server without HELLO, as before Redis 6", async 
     return Number(/total_connections_received:(\d+)/.exec(stats)![1]);
   };
   for (const { name, open } of clients) {
-    // The others ask for the new protocol, or can't be notified.
+    // The other clients need RESP3, or can't subscribe.
     if (!/^(ioredis5?|redis[45])$/.test(name)) continue;
     await using it = await open(old.url);
     const lock = await acquireLock(it.client, name);
     const before = await connections();
     const next = acquireLock(it.client, name, { waitMs: 10_000 });
-    await until("it listens", async () => {
+    await until("the waiter has subscribed", async () => {
       const channels = await old.command("PUBSUB", "CHANNELS", "lock:inbox:*");
       return (channels as unknown[]).length > 0;
     });
@@ -121,7 +127,7 @@ test("waiters are notified by a server without HELLO, as before Redis 6", async 
     await (await next).release();
     assert(await connections() - before <= 2, name);
     await it.close();
-    await until("nobody listens", async () => {
+    await until("no client is subscribed", async () => {
       const channels = await old.command("PUBSUB", "CHANNELS", "lock:inbox:*");
       return (channels as unknown[]).length === 0;
     });

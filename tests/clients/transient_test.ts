@@ -91,7 +91,7 @@ concurrently(({ test }) => {
     server.thaw();
   });
 
-  test("a call after releaseAll() is not transient", async () => {
+  test("the error of a call after releaseAll() is not transient", async () => {
     await using server = await startRedis();
     await using it = await clients[0].open(server.url);
     await releaseAll(it.client);

@@ -21,7 +21,7 @@ import { test, timersEnd } from "../support/test.ts";
 let serial = 0;
 const newKey = () => `errors:${++serial}`;
 
-/** Replies that a server gives too rarely to be brought to it. */
+/** Replies that are hard to provoke from a real server. */
 const rareReplies = [
   "LOADING Redis is loading the dataset in memory",
   "MISCONF Redis is configured to save RDB snapshots, but it's currently " +
@@ -54,7 +54,7 @@ for (const text of rareReplies) {
 
 for (
   const [what, reply] of [
-    ["QUEUED, as in a transaction of somebody else's", "+QUEUED"],
+    ["QUEUED, as inside someone else's transaction", "+QUEUED"],
     ["a number", ":1"],
     ["an empty list", "*0"],
   ]
@@ -72,21 +72,24 @@ for (
         assertNoSecrets(error);
       }
     }
-  }, { allowTimers: "it may be written yet: cleaned up after for 100 ms" });
+  }, {
+    allowTimers:
+      "the attempt may have set the key, so it is cleaned up for 100 ms",
+  });
 }
 
 for (
   const [what, reply] of [
-    ["QUEUED, as in a transaction of somebody else's", "+QUEUED"],
-    ["another number", ":7"],
-    ["an empty text", "$0\r\n"],
+    ["QUEUED, as inside someone else's transaction", "+QUEUED"],
+    ["an unexpected number", ":7"],
+    ["an empty string", "$0\r\n"],
     ["an empty list", "*0"],
-    ["nothing", "$-1"],
+    ["null", "$-1"],
   ]
 ) {
   test(`${what}, in reply to a script, is an error`, async () => {
     const free = newKey();
-    // A function has to prove that it honours NX, on a key of its own.
+    // A command function must first show on a separate key that it honors NX.
     let trial: string | undefined;
     await using fake = await startFakeRedis(([command, key]) => {
       if (command.toUpperCase() !== "SET") return reply;
@@ -95,7 +98,7 @@ for (
       return key === free || isFirst ? "+OK" : "$-1";
     });
     for (const { name, open } of clients) {
-      // What has four methods may be a double, which is taken at its word.
+      // A four-method client may be a test double, so the library trusts its replies.
       if (name === "minimal") continue;
       await using it = await open(fake.url);
       const on = it.client;
@@ -119,7 +122,7 @@ for (
         assertNoSecrets(error);
       }
     }
-    // What was asked for may have been written: that is undone meanwhile.
+    // The failed attempts may have set their keys, so wait for their clean-ups.
     await timersEnd();
   });
 }

@@ -61,7 +61,7 @@ const failures = {
   "gets no reply": () => new Promise(() => {}),
 };
 for (const [what, fail] of Object.entries(failures)) {
-  test(`a late copy shortens no lease if the first probe ${what}`, async () => {
+  test(`a delayed duplicate does not shorten a lease if the first probe ${what}`, async () => {
     const sent: Words[] = [];
     let probes = 0;
     const on = fourMethods((words) => {
@@ -80,7 +80,7 @@ for (const [what, fail] of Object.entries(failures)) {
   });
 }
 
-test("no lease is shortened while each probe times out", async () => {
+test("extend() does not shorten a lease while every probe times out", async () => {
   const on = fourMethods((words) =>
     isProbe(words)
       ? Promise.reject(new Error("Command timed out"))
@@ -91,7 +91,7 @@ test("no lease is shortened while each probe times out", async () => {
   assert(Number(await server.command("PTTL", "unknown")) > 30_000);
 });
 
-test("a waiter that repeats its attempt sends no clean-up that could hit its grant", async () => {
+test("a waiter that retries sends no clean-up that could release its later grant", async () => {
   await server.command("SET", "polled", "theirs");
   let attempts = 0;
   const late: Words[] = [];
@@ -109,7 +109,7 @@ test("a waiter that repeats its attempt sends no clean-up that could hit its gra
   assertEquals(await server.command("GET", "polled"), lock.owner);
 });
 
-test("a waiter joins the queue although the first probe has failed, and leaves it", async () => {
+test("a waiter joins and leaves the queue although the first probe failed", async () => {
   await server.command("SET", "queued", "theirs");
   let probes = 0;
   const on = fourMethods((words) =>
@@ -122,9 +122,9 @@ test("a waiter joins the queue although the first probe has failed, and leaves i
     () => {},
   );
   const waiting = () => server.command("ZCARD", "{queued}:line");
-  await until("it is in the queue", waiting).finally(() => abort.abort());
+  await until("the waiter is queued", waiting).finally(() => abort.abort());
   await server.command("PERSIST", "{queued}:line");
-  await until("it has left", async () => !await waiting());
+  await until("the waiter has left the queue", async () => !await waiting());
 });
 
 test("the probe deletes no lock on a test double that treats every script as a release", async () => {
@@ -170,12 +170,12 @@ test("a key in a test double's error message is not mistaken for the cause", asy
   );
 });
 
-test("a four-method client keeps the queue when it is the first server of a quorum", async () => {
+test("a four-method client stores the queue when it is the first server of a quorum", async () => {
   const first = fourMethods((words) => server.command(...words));
   const on = redlock([first, memory(), memory()], { serverTimeoutMs: 9_000 });
   const lock = await acquireLock(on, "voted", { waitMs: 20_000 });
   const turns = await server.command("EXISTS", "voted:turn");
-  await until("it has voted", () => server.command("EXISTS", "voted"));
+  await until("the server has voted", () => server.command("EXISTS", "voted"));
   await lock.release();
   assertEquals(turns, 1);
 });
@@ -190,7 +190,7 @@ test("a quorum does not repeat a failed probe at every call", async () => {
   const on = redlock([first, memory(), memory()], { serverTimeoutMs: 9_000 });
   for (const key of ["probed:1", "probed:2"]) {
     await using _ = await acquireLock(on, key, { waitMs: 20_000 });
-    await until("it has voted", () => server.command("EXISTS", key));
+    await until("the server has voted", () => server.command("EXISTS", key));
   }
   assertEquals(probes, 1);
 });
@@ -215,7 +215,7 @@ for (const [name, wrap] of Object.entries(wrappers)) {
   });
 
   test(
-    `${name}: an outage does not cost a clean-up for each call`,
+    `${name}: calls during an outage don't each send a clean-up`,
     async () => {
       await using server = await startRedis();
       let sent = 0;
@@ -258,7 +258,7 @@ test("a command function that throws or returns nonsense causes a LockBackendErr
 });
 
 test("pipelines, batches and client classes are refused as targets", () => {
-  // The client sends nothing.
+  // This client never sends a request.
   const upstash = new UpstashRedis({
     url: `http://${server.host}:${server.port}`,
     token: "unused",
@@ -300,7 +300,7 @@ test(
     };
     const server = await startRedis();
     const client = new Redis(server.url);
-    // Never notified, as over HTTP.
+    // A command function can't subscribe, just like an HTTP client.
     const on: CommandFunction = ([name, ...words]) =>
       client.call(name, ...words);
     globalThis.setTimeout = ((callback: () => void, ms?: number) => {
@@ -322,7 +322,7 @@ test(
       );
       assertEquals(await short, "done");
       assertEquals(await Promise.all(waiting), Array(4).fill("done"));
-      assertEquals(await long, "done", "it is renewed");
+      assertEquals(await long, "done", "the lock is renewed");
     } finally {
       globalThis.setTimeout = start;
       client.disconnect();

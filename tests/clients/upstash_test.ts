@@ -44,7 +44,7 @@ function upstash(settings: object = {}): UpstashRedis {
   return new UpstashRedis({ url, token, enableTelemetry: false, ...settings });
 }
 
-/** Texts that JSON has another meaning for, and one that it has none for. */
+/** Strings that a JSON parser would change, and two that it rejects. */
 const AWKWARD = ["12345", "1e5", "007", "true", "null", '"x"', '{"a":1}', ""];
 
 for (
@@ -62,7 +62,7 @@ for (
       assertEquals(await lock.acquire(), true);
       assertEquals(await server.command("GET", text), text);
       const again = new DistributedLock(on, text, text, 10);
-      assertEquals(await again.acquire(), true, "it is not known for its own");
+      assertEquals(await again.acquire(), true, "the owner is not recognized");
       assertEquals((await inspectLock(on, text)).held, true);
       await lock.extend(20);
       assertEquals(await lock.release(), true);
@@ -71,7 +71,7 @@ for (
     for (const value of AWKWARD) {
       await server.command("SET", "theirs", value);
       assertEquals((await inspectLock(on, "theirs")).held, true, value);
-      // The note that an extension leaves.
+      // An extension records here when the lock was acquired.
       await server.command("HSET", "{theirs}:since", value, 1);
       const info = await inspectLock(on, "theirs");
       assert(info.held && info.heldMs !== undefined, value);
@@ -124,7 +124,7 @@ test("an error contains the server's reply, but not the owner", async () => {
   assertEquals(refused.reply, "WRONGPASS");
 });
 
-/** A client as older versions have it, whose `exec` is another. */
+/** Imitates an older version of the client by replacing its `exec`. */
 function withExec(
   exec: (client: UpstashRedis) => unknown,
   settings?: object,
@@ -135,7 +135,7 @@ function withExec(
 }
 
 const olderVersions = {
-  "before 1.35.2, where `exec` is a pipeline's": () =>
+  "before 1.35.2, where `exec` runs a pipeline": () =>
     withExec((client) => () => client.pipeline().exec()),
   "before 1.34.4, without `exec`": () => withExec(() => undefined),
 };
@@ -181,7 +181,7 @@ for (const [version, create] of Object.entries(olderVersions)) {
 }
 
 test("every call fails once the client's signal has aborted", async () => {
-  // It answers by itself then: with nothing, or the reason if that is text.
+  // After an abort, the client makes up a reply: nothing, or the reason if that is a string.
   for (const reason of [undefined, "OK", "1"]) {
     for (
       const [isOld, responseEncoding] of [
@@ -246,7 +246,7 @@ test("a release whose reply is lost is not reported as a loss", async () => {
     assertEquals(await work, "done");
     assertEquals(lost, undefined);
     assertEquals(events.filter((type) => type === "lost"), []);
-    // One that was deleted is still reported.
+    // A lock that was really deleted is still reported as lost.
     const lock = await acquireLock(on, "k");
     await server.command("DEL", "k");
     assertEquals(await lock.release(), false);
@@ -259,7 +259,7 @@ test("a release whose reply is lost is not reported as a loss", async () => {
   }
 });
 
-/** Upstash's client, whose next request with a certain text takes another course. */
+/** Starts an Upstash server, and lets a test intercept the next request that contains a text. */
 async function startTampering() {
   const closing = new Closing();
   const server = closing.use(await startRedis());
@@ -278,7 +278,7 @@ async function startTampering() {
   return {
     server,
     open: () => new UpstashRedis({ url, token, signal: closed.signal }),
-    /** Resolves when the request has come. */
+    /** Resolves when the request has been intercepted. */
     divert: (text: string, interceptor: Interceptor) =>
       new Promise<void>((done) => {
         next = { text, interceptor: (send) => (done(), interceptor(send)) };
@@ -292,20 +292,23 @@ async function startTampering() {
   };
 }
 
-/** A promise, and the function that resolves it. */
+/** Returns a promise, and the function that resolves it. */
 function gate(): [Promise<void>, () => void] {
   let open = () => {};
   return [new Promise<void>((done) => open = done), () => open()];
 }
 
-test("a slow poll does not leave a lock with a custom uuid without a holder", async () => {
+test("a delayed poll does not leave the key locked after a Lock with a custom uuid is released", async () => {
   await using http = await startTampering();
   const holder = await acquireLock(http.open(), "named");
   const retry = { attempts: Infinity };
   const redis = http.open();
   const lock = new Lock({ id: "named", redis, lease: 600_000, retry });
   const acquired = lock.acquire({ uuid: "mine" });
-  await until("it waits", () => http.server.command("EXISTS", "{named}:line"));
+  await until(
+    "the waiter is queued",
+    () => http.server.command("EXISTS", "{named}:line"),
+  );
   const [released, release] = gate();
   let delayedResponse!: Promise<Response>;
   await http.divert(
@@ -317,13 +320,13 @@ test("a slow poll does not leave a lock with a custom uuid without a holder", as
   release();
   await delayedResponse;
   await until(
-    "it is free",
+    "the lock is free",
     async () => await http.server.command("EXISTS", "named") === 0,
   );
 });
 
 for (const fault of ["is overtaken", "is sent again"]) {
-  test(`the last call of Debounce runs though the one before ${fault}`, async () => {
+  test(`Debounce runs the last call although the request of the previous call ${fault}`, async () => {
     await using http = await startTampering();
     const ran: string[] = [];
     const open = () =>
@@ -334,7 +337,7 @@ for (const fault of ["is overtaken", "is sent again"]) {
         callback: (text: string) => void ran.push(text),
       });
     const here = open();
-    // The order of two processes is that in which the server has seen them first.
+    // Calls from two processes are ordered by when the server first sees them.
     const there = fault === "is overtaken" ? here : open();
     await here.call("first");
     const lastOf = () => http.server.command("HGET", "{save}:burst", "last");
@@ -350,7 +353,10 @@ for (const fault of ["is overtaken", "is sent again"]) {
     await seen;
     const before = await lastOf();
     const last = there.call("last");
-    await until("it has joined", async () => await lastOf() !== before);
+    await until(
+      "the last call has joined the burst",
+      async () => await lastOf() !== before,
+    );
     join();
     await Promise.all([older, last]);
     assertEquals(ran.at(-1), "last");

@@ -22,14 +22,14 @@ for (const { name, open } of kinds) {
     const options = { ttl: 600, waitMs: 600_000 };
     const waiting = acquireLock(it.client, "busy", options);
     await until(
-      "it waits",
+      "the waiter is queued",
       async () => await server.command("EXISTS", "{busy}:line"),
     );
     const locks = await acquireSome([it]);
     await server.command("SAVE");
     await releaseEach(locks);
     await server.kill();
-    // As long as the client takes to notice it, and more.
+    // Keep the server down for long enough that the client notices.
     await new Promise((go) => setTimeout(go, 300));
     await server.restart();
     await untilFree(server, locks);

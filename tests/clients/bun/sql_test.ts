@@ -11,7 +11,7 @@ import { until } from "../../support/until.ts";
 type Sql = PostgresClient & { close(): Promise<void> };
 const { Bun } = globalThis as { Bun?: { SQL: new (url: string) => Sql } };
 
-/** Runs `fn` with a call through `Bun.sql` that waits for a lock of another client. */
+/** Runs `fn` while a call through `Bun.sql` waits for a lock that another client holds. */
 async function whileWaiting(
   fn: (it: {
     sql: Sql;
@@ -30,7 +30,7 @@ async function whileWaiting(
     const waiting = withLock(postgres(sql), "k", () => "done", options);
     const count = async (from: string) =>
       (await db.query(`SELECT FROM ${from}`)).length;
-    await until("it waits", () => count("dreamer_lock.queue"));
+    await until("the waiter is queued", () => count("dreamer_lock.queue"));
     await fn({
       sql,
       waiting,
@@ -43,13 +43,13 @@ async function whileWaiting(
 }
 
 for (const name of Bun ? ["Bun.sql"] : []) {
-  test(`${name}: it stops listening after the last waiter`, () =>
+  test(`${name}: the subscription ends after the last waiter is served`, () =>
     whileWaiting(async ({ waiting, release, listeners }) => {
-      await until("it listens", listeners);
+      await until("the waiter has subscribed", listeners);
       await release();
       assertEquals(await waiting, "done");
       await until(
-        "nobody listens",
+        "no client is subscribed",
         async () => await listeners() === 0,
         10_000,
       );
@@ -61,7 +61,7 @@ for (const name of Bun ? ["Bun.sql"] : []) {
       await assertRejects(() => waiting, LockBackendError, "client is closed");
     }));
 
-  test(`${name}: a restart of the server closes no client`, () =>
+  test(`${name}: a server restart is not mistaken for a closed client`, () =>
     whileWaiting(async ({ waiting, release, restart }) => {
       await restart();
       await release().catch(() => {});
