@@ -1,4 +1,4 @@
-/** The contract on a backend with nothing but the members that it must have. */
+/** Runs the contract on a backend that has only the required members. */
 import { assertMatch, assertRejects, assertThrows } from "@std/assert";
 
 import { acquireLock, DistributedLock } from "@dreamer/utils/lock";
@@ -19,7 +19,7 @@ lockContract("a minimal backend", () => {
   });
 }, { hasFakeClock: true, isMinimal: true });
 
-test("a lock whose owner can't change is not handed to another process", async () => {
+test("a lock can't be handed over on a backend that can't change its owner", async () => {
   const on = minimalBackend(new FakeClock());
   const lock = await acquireLock(on, "k");
   const { message } = assertThrows(() => lock.toJSON(), TypeError);

@@ -35,7 +35,7 @@ concurrently(({ test, queueTest }) => {
       const options = { ttl: 60, waitMs: 40_000, localTurns: 0 };
       const next = acquireLock(on, key, options);
       await until(
-        "it waits",
+        "the waiter is queued",
         async () => await server.command("ZCARD", queue) === 2,
       );
       assertEquals(await lock.release(), true, `"${member}"`);
@@ -73,7 +73,7 @@ concurrently(({ test, queueTest }) => {
       const before = await countScriptCalls();
       // Behind a holder of this library, the waiter would poll once at most.
       await until(
-        "it is asked for",
+        "the waiter has polled several times",
         async () => await countScriptCalls() > before + 4,
       );
       await server.command("DEL", key);

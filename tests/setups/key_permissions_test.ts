@@ -53,7 +53,7 @@ concurrently(({ test }) => {
       await server.command(
         ...["ACL", "SETUSER", name, "resetkeys", "~a*", "~{a*"],
       );
-      await until("the other is lost", () => b.signal.aborted);
+      await until("the forbidden lock is lost", () => b.signal.aborted);
       assertEquals(a.signal.aborted, false);
       assertEquals([...new Set(extended)], [a.key]);
       assert(await a.release());

@@ -17,7 +17,7 @@ let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
-/** Runs `fn` while everybody lacks these rights. */
+/** Runs `fn` while these ACL rules restrict the default user. */
 async function without(
   permissions: readonly string[],
   fn: () => Promise<void>,
@@ -28,12 +28,12 @@ async function without(
   } finally {
     await server.command("ACL", "SETUSER", "default", "+@all", "allkeys");
   }
-  // One who waited for an answer may leave a timer for some milliseconds.
+  // A call that waited for a reply may leave a timer for a few milliseconds.
   await timersEnd();
 }
 
 for (const { name, open } of clients) {
-  // What has four methods may be a test double, which is asked for nothing.
+  // A four-method client may be a test double, so its permissions are not checked.
   if (name === "minimal") continue;
 
   const lacking = [
@@ -43,7 +43,7 @@ for (const { name, open } of clients) {
     ["-get", "GET in scripts, which locks need"],
   ] as const;
   for (const [permission, what] of lacking) {
-    test(`${name}: a user with ${permission} is told so, and granted nothing`, async () => {
+    test(`${name}: a user with ${permission} gets no lock, and the error names the missing commands`, async () => {
       await server.command("SCRIPT", "FLUSH");
       await using it = await open(server.url);
       const key = `rights:${name}`;
@@ -64,12 +64,12 @@ for (const { name, open } of clients) {
           assertEquals(await server.command("EXISTS", key), 0);
         }
       });
-      // Asked again, as the right may have been given meanwhile.
+      // The check is repeated, because the permission may have been granted since.
       await withLock(it.client, key, () => {});
     });
   }
 
-  test(`${name}: a revoked permission does not cost a held lock`, async () => {
+  test(`${name}: a held lock survives an extension that fails for a revoked permission`, async () => {
     await using it = await open(server.url);
     const lock = await acquireLock(it.client, `held:${name}`, { ttl: 60 });
     await without(["-get"], async () => {
@@ -78,7 +78,7 @@ for (const { name, open } of clients) {
     assertEquals([lock.isAcquired(), await lock.release()], [true, true]);
   });
 
-  test(`${name}: without TIME in scripts there are plain locks, and no others`, async () => {
+  test(`${name}: without TIME in scripts, plain locks work, but waiting and fencing fail`, async () => {
     await using it = await open(server.url);
     const key = `time:${name}`;
     const permissions = ["-time"];
@@ -96,7 +96,7 @@ for (const { name, open } of clients) {
       assertEquals(await lock.release(), true);
     });
     const lock = await acquireLock(it.client, key);
-    // Somebody who may ask for the time waits for one who may not.
+    // A waiter that may call TIME is queued behind a holder that may not.
     await server.command("ZADD", `{${key}}:line`, 1, "5000 0 somebody");
     await without(permissions, async () => {
       assertEquals(await lock.release(), true);
@@ -104,7 +104,7 @@ for (const { name, open } of clients) {
     await server.command("DEL", `{${key}}:line`);
   });
 
-  test(`${name}: a command that the first lock lacks is not called TIME`, async () => {
+  test(`${name}: the error of a first lock does not blame TIME when another command is denied`, async () => {
     await using it = await open(server.url);
     await without(["-exists"], async () => {
       const error = await assertRejects(
@@ -159,10 +159,10 @@ for (const { name, open } of clients) {
 }
 
 for (const { name, open } of clients) {
-  // Proves itself on a key of its own.
+  // A four-method client needs an extra probe.
   if (name === "minimal") continue;
 
-  test(`${name}: the first lock, and the first refusal, take one command`, async () => {
+  test(`${name}: a client's first attempt costs one script, whether the lock is free or taken`, async () => {
     await using it = await open(server.url);
     await using other = await open(server.url);
     const key = `first:${name}`;
@@ -186,7 +186,7 @@ for (const { name, open } of clients) {
   });
 }
 
-test("the check of permissions changes no key, also where the lock is held", async () => {
+test("the permission check changes no key, even if the lock is taken", async () => {
   await using it = await clients[0].open(server.url);
   await server.command("SET", "seats", "somebody", "PX", 60_000);
   await server.command("SET", "seats:free", 42);
@@ -200,7 +200,7 @@ test("the check of permissions changes no key, also where the lock is held", asy
   assertEquals(await changes(), before);
 });
 
-/** A client of a user of its own, whose rights `revoke` takes away. */
+/** Opens a client with its own user, whose permissions `revoke` can remove. */
 async function ownUser(name: string) {
   const set = (...permissions: string[]) =>
     server.command("ACL", "SETUSER", name, ...permissions);
@@ -219,7 +219,7 @@ const halfway = [
 ] as const;
 for (const [nth, [permission, options, count]] of halfway.entries()) {
   test(
-    `a release that stops at ${permission} grants nothing, and loses nothing: ${
+    `a release that fails halfway with ${permission} neither notifies nor drops a waiter: ${
       JSON.stringify(options)
     }`,
     async () => {
@@ -238,7 +238,7 @@ for (const [nth, [permission, options, count]] of halfway.entries()) {
             }),
         );
         await until(
-          "they wait",
+          "all waiters are queued",
           async () => (await inspectLock(others.client, key)).waiting === count,
         );
         await revoke(permission);
@@ -254,7 +254,7 @@ for (const [nth, [permission, options, count]] of halfway.entries()) {
       }
       assertEquals(hasPublished, false);
     },
-    { allowTimers: "who waited listens on for a second" },
+    { allowTimers: "a subscription outlives its last waiter by a second" },
   );
 }
 

@@ -24,8 +24,8 @@ before(async () => void (cluster = await startCluster()));
 after(() => cluster.stop());
 
 for (const { name, open } of clients) {
-  test(`${name}: a key of another node fails immediately, also for a waiter`, async () => {
-    // The slot of "foo" is the third's.
+  test(`${name}: without a Cluster client, a key on another node fails immediately, even with waitMs`, async () => {
+    // The third master serves the slot of "foo".
     await using it = await open(cluster.urls[0]);
     const ways = [{}, { waitMs: Infinity }, { fencing: true }];
     for (const options of name === "minimal" ? ways.slice(0, 2) : ways) {
@@ -66,7 +66,7 @@ test("the documented user can lock, wait and list in a Cluster", async () => {
     await lock.release();
     await (await waiting).release();
   }
-  // Clients do without it, and Redis 7.0 would refuse a rule that names it.
+  // Clients work without CLIENT SETINFO, and Redis 7.0 would refuse a rule that names it.
   const setInfo = majorVersion() < 7 ? "client" : "client|setinfo";
   const refused = (await cluster.command("ACL", "LOG")).flat()
     .filter((entry) => !(entry as unknown[]).includes(setInfo));
@@ -74,4 +74,4 @@ test("the documented user can lock, wait and list in a Cluster", async () => {
   ioredis.disconnect();
   nodeRedis.destroy();
   glide.close();
-}, { allowTimers: "who waited listens on for a second" });
+}, { allowTimers: "a subscription outlives its last waiter by a second" });

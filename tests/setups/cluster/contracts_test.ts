@@ -1,4 +1,4 @@
-/** The contracts in a Cluster of three masters, through every client of one. */
+/** Runs the contracts on a Cluster of three masters, through each Cluster client. */
 import { assert, assertEquals } from "@std/assert";
 
 import { Cluster } from "ioredis";
@@ -31,8 +31,10 @@ after(async () => {
   await timersEnd();
 });
 
-/** A node-redis cluster does not tell that it was closed. */
-const PATIENT = { allowTimers: "who waited listens on for a second" };
+/** The Cluster client of node-redis doesn't report that it was closed. */
+const PATIENT = {
+  allowTimers: "a subscription outlives its last waiter by a second",
+};
 
 const pass = (ms: number) => new Promise<void>((go) => setTimeout(go, ms));
 
@@ -78,7 +80,7 @@ for (const { name, isCalled, open } of clusterClients) {
         waitMs: 10_000,
         fencing: true,
       });
-      await until("it is refused", async () => {
+      await until("another attempt is refused", async () => {
         const third = await acquireLock(it.client, key, { throwOnFail: false });
         return third === null;
       });
@@ -90,7 +92,7 @@ for (const { name, isCalled, open } of clusterClients) {
     const left = await keysLeft(cluster);
     // Otherwise one leftover key would also fail every test of the next client.
     await cluster.command("FLUSHALL");
-    assertEquals(left, 0, "more than fences is left");
+    assertEquals(left, 0, "keys other than fences are left");
   }, PATIENT);
 
   test(
@@ -105,7 +107,7 @@ for (const { name, isCalled, open } of clusterClients) {
       };
       const untilQueueHas = (count: number) =>
         until(
-          `${count} in line`,
+          `the queue has ${count} waiter(s)`,
           async () =>
             await cluster.commandFor(key, "ZCARD", `{${key}}:line`) === count,
         );
@@ -127,7 +129,7 @@ for (const { name, isCalled, open } of clusterClients) {
     PATIENT,
   );
 
-  test(`${name}: listLocks() finds those of every master`, async () => {
+  test(`${name}: listLocks() finds the locks on every master`, async () => {
     await using it = await open(cluster.urls);
     const keys = Array.from({ length: 30 }, (_, i) => `list:${name}:${i}`);
     const locks = await Promise.all(
@@ -171,11 +173,11 @@ for (const { name, isCalled, open } of clusterClients) {
       return sum;
     };
     const options = { ttl: 10, fencing: true } as const;
-    // The first one is made behind the check of the rights, by another script.
+    // A client's first attempt uses another script, which also checks the permissions.
     await (await acquireLock(it.client, keys, options)).release();
     const before = await acquireLock(it.client, keys, options);
     assertEquals(await before.release(), true);
-    // By now every script is known there.
+    // By now, the master has cached every script.
     const count = await scripts();
     const lock = await acquireLock(it.client, keys, options);
     assertEquals(await scripts(), count + 1);
@@ -189,7 +191,7 @@ for (const { name, isCalled, open } of clusterClients) {
     assertEquals(await cluster.commandFor(first, "EXISTS", first), 0);
     const both = acquireLock(it.client, keys, { ...options, waitMs: 10_000 });
     await until(
-      "it waits",
+      "the waiter is queued",
       async () => (await inspectLock(it.client, second)).waiting === 1,
     );
     assertEquals(await other.release(), true);
@@ -197,30 +199,34 @@ for (const { name, isCalled, open } of clusterClients) {
   }, PATIENT);
 }
 
-test("ioredis Cluster: a release that is sent again is no loss", async () => {
-  const client = new Cluster([cluster.urls[0]]);
-  client.on("error", () => {});
-  await (await acquireLock(client, "again")).release();
-  const value = await withLock(client, "again", () => {
-    // The answers to what is sent from here on are never heard.
-    for (const { stream } of client.nodes("master")) {
-      stream?.removeAllListeners("data");
-    }
-    void until(
-      "it was released",
-      async () => await cluster.commandFor("again", "EXISTS", "again") === 0,
-    ).then(() => {
-      for (const { stream } of client.nodes("master")) stream?.destroy();
+test(
+  "ioredis Cluster: a resent release is not reported as a loss",
+  async () => {
+    const client = new Cluster([cluster.urls[0]]);
+    client.on("error", () => {});
+    await (await acquireLock(client, "again")).release();
+    const value = await withLock(client, "again", () => {
+      // Drop the replies to all further commands.
+      for (const { stream } of client.nodes("master")) {
+        stream?.removeAllListeners("data");
+      }
+      void until(
+        "the server has run the release",
+        async () => await cluster.commandFor("again", "EXISTS", "again") === 0,
+      ).then(() => {
+        for (const { stream } of client.nodes("master")) stream?.destroy();
+      });
+      return "done";
     });
-    return "done";
-  });
-  assertEquals(value, "done");
-  client.disconnect();
-}, PATIENT);
+    assertEquals(value, "done");
+    client.disconnect();
+  },
+  PATIENT,
+);
 
 for (const kind of ["ioredis", "redis"]) {
   test(
-    `${kind}: what is kept beside a key is found behind a prefix, too`,
+    `${kind}: fencing, waiting and several keys work with a keyPrefix`,
     async () => {
       const open = async (): Promise<[LockTarget, () => unknown]> => {
         if (kind === "ioredis") {
@@ -249,7 +255,7 @@ for (const kind of ["ioredis", "redis"]) {
         const plain = await acquireLock(on, key);
         assertEquals(await plain.release(), true);
       }
-      // Of one slot by their tags, and not with what is put before them.
+      // These keys share a slot only without the prefix.
       const both = await acquireLock(on, ["alike", "{alike}"], { waitMs: 500 });
       assertEquals(await both.release(), true);
       await close();
@@ -259,13 +265,13 @@ for (const kind of ["ioredis", "redis"]) {
 }
 
 test(
-  "ioredis Cluster: scripts reach their keys where an older version gathers them",
+  "ioredis Cluster: scripts reach their keys despite the auto-pipelining of older versions",
   async () => {
     const client = new Cluster([cluster.urls[0]], {
       enableAutoPipelining: true,
     });
-    // Before version 5.11 it does so by their first argument, which is no key, and
-    // refuses those that do not belong together.
+    // Before version 5.11, ioredis groups scripts by their first argument, which is not a key, and
+    // rejects a group whose keys belong to different masters.
     const refuse = () => Promise.reject(new Error("All keys should belong …"));
     Object.assign(client, { eval: refuse, evalsha: refuse });
     try {

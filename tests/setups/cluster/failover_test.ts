@@ -39,19 +39,19 @@ for (const fault of ["crashes", "hangs"]) {
     async () => {
       await using cluster = await startCluster();
       await using replica = await startNode();
-      // It has the hash tag `a`.
+      // The third master serves the hash tag `a`.
       const [first, second, former] = cluster.masters;
       const id = String(await former.command("CLUSTER", "MYID"));
       await former.command("CONFIG", "SET", "repl-diskless-sync-delay", 0);
       for (const master of cluster.masters) await meet(replica, master);
       await until(
-        "it is a replica",
+        "the new node is a replica",
         () => replica.command("CLUSTER", "REPLICATE", id).catch(() => false),
       );
       const all = await Promise.all([
         openNodeRedis("redis4", cluster.urls),
         openNodeRedis("redis5", cluster.urls),
-        // It stays with one that hangs.
+        // GLIDE never switches away from a master that hangs.
         ...fault === "crashes" ? [glide.open(cluster.urls)] : [],
       ]);
       try {
@@ -60,19 +60,22 @@ for (const fault of ["crashes", "hangs"]) {
             acquireLock(client, `${i}:{a}`, { ttl: 600 })
           ),
         );
-        await until("all know it, and it has the locks", async () => {
-          const nodes = await Promise.all(
-            [first, second].map((it) => it.command("CLUSTER", "NODES")),
-          );
-          return nodes.every((it) => /slave/.test(String(it))) &&
-            await replica.command("DBSIZE").catch(() => 0) === all.length;
-        });
+        await until(
+          "the masters know the replica, and it has the locks",
+          async () => {
+            const nodes = await Promise.all(
+              [first, second].map((it) => it.command("CLUSTER", "NODES")),
+            );
+            return nodes.every((it) => /slave/.test(String(it))) &&
+              await replica.command("DBSIZE").catch(() => 0) === all.length;
+          },
+        );
         if (fault === "hangs") former.freeze();
         else await former.kill();
         await replica.command("CLUSTER", "FAILOVER", "TAKEOVER");
         await Promise.all(locks.map(async (lock, i) => {
           await until(
-            "it is extended",
+            "the lock is extended",
             () => lock.extend().then(() => true, () => false),
           );
           assertEquals(await keysOf(all[i].client, `${i}:*`), [lock.key]);
@@ -83,18 +86,18 @@ for (const fault of ["crashes", "hangs"]) {
         for (const { close } of all) await close();
       }
     },
-    { allowTimers: "commands without an answer are waited for" },
+    { allowTimers: "commands that got no reply still have their timeouts" },
   );
 }
 
 for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
-  test(`${name}: a lock whose slot the client has lost is acquired`, async () => {
+  test(`${name}: a lock is acquired although its slot is missing from the client's map`, async () => {
     await using cluster = await startCluster();
     const [away, seed] = cluster.masters;
     const { createCluster } = await import(name);
     const client = createCluster({ rootNodes: [{ url: seed.url }] });
     client.on("error", () => {});
-    // For a moment in each failover, the others don't know who has its slots.
+    // During a failover, the other masters briefly don't know who serves these slots.
     away.freeze();
     await seed.command("CLUSTER", "DELSLOTS", ...slotRange(0, 5_462));
     await client.connect();

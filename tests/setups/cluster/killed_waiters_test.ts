@@ -17,14 +17,14 @@ import { until } from "../../support/until.ts";
 
 const WAITER = new URL("../../support/programs/waiter.ts", import.meta.url);
 const PATIENT = { ttl: 30, waitMs: 25_000, localTurns: 0 } as const;
-/** Less than a lease, which is what one of the dead must not cost. */
+/** Less than a lease, because a killed waiter must not hold up the queue for that long. */
 const LIMIT_MS = 20_000;
 
 let cluster: RedisCluster;
 before(async () => void (cluster = await startCluster()));
 after(() => cluster.stop());
 
-/** Who can't listen asks, and may have died: that costs the others a lease. */
+/** Leave out clients that poll, because their killed waiters can hold up the queue for a lease. */
 const called = clusterClients.filter(({ isCalled }) => isCalled);
 
 const runs = called.map(({ name, open }) =>
@@ -35,7 +35,7 @@ const runs = called.map(({ name, open }) =>
       const key = `dead:${name}`;
       const untilQueueHas = (count: number) =>
         until(
-          `${count} in line`,
+          `the queue has ${count} waiter(s)`,
           async () =>
             areInLine(
               await cluster.commandFor(key, "ZRANGE", `{${key}}:line`, 0, -1),
@@ -63,12 +63,15 @@ const runs = called.map(({ name, open }) =>
       const lock = await next;
       const tookMs = performance.now() - releasedAt;
       if (process.env.LINE_DELAYS) {
-        const summary = `two killed in line (${name}): ${
+        const summary = `two killed waiters (${name}): ${
           Math.round(tookMs)
         } ms`;
         process.stderr.write(`DELAY ${summary}\n`);
       }
-      assert(tookMs < LIMIT_MS, `${tookMs} ms after two dead ones`);
+      assert(
+        tookMs < LIMIT_MS,
+        `skipping two killed waiters took ${tookMs} ms`,
+      );
       assertEquals(await lock.release(), true);
       await untilQueueHas(0);
     },
@@ -94,7 +97,7 @@ test("a waiter that one master skips is not notified through another", async () 
     fencing: false,
   }));
   assert((await on.tryAcquire(hold)).granted);
-  // As one that has lost its connection to the master of the key, and no other.
+  // Imitate a waiter that has lost only its connection to the master of the key.
   const replies = await Promise.allSettled(
     cluster.masters.map((master) => master.command("GET", key)),
   );
@@ -108,10 +111,10 @@ test("a waiter that one master skips is not notified through another", async () 
   await on.queue!.enqueue([second]);
   assertEquals((await on.queue!.release(hold, undefined)).verdict, "done");
   assertEquals((await on.inquire!(second)).verdict, "done");
-  // Behind whatever was called out before.
+  // This message arrives after any notification that was published earlier.
   await cluster.masters[home].command("PUBLISH", channel, "the end");
-  await until("it hears that", () => messages.includes("the end"));
-  assertEquals(messages, ["the end"], "two have the key");
+  await until("the last message arrives", () => messages.includes("the end"));
+  assertEquals(messages, ["the end"], "two waiters were granted the lock");
   assertEquals(await on.release(second), "done");
   subscriber.disconnect();
 });

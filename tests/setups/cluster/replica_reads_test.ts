@@ -1,4 +1,7 @@
-/** Clients of a Cluster that read from replicas: a former master redirects none of their scripts. */
+/**
+ * Cluster clients that read from replicas follow a failover, although the former master doesn't
+ * redirect their scripts.
+ */
 import { assertEquals } from "@std/assert";
 
 import { acquireLock, type LockTarget } from "@dreamer/utils/lock";
@@ -23,7 +26,7 @@ before(async () => {
   await meet(replica, master);
   const id = String(await master.command("CLUSTER", "MYID"));
   await until(
-    "it is a replica",
+    "the new node is a replica",
     () => replica.command("CLUSTER", "REPLICATE", id).catch(() => false),
   );
   await settled();
@@ -35,10 +38,10 @@ async function addUser(node: RedisServer): Promise<void> {
   await node.command("ACL", "SETUSER", "locks", "+readonly");
 }
 
-/** Resolves once both nodes tell of both, the master first. */
+/** Resolves once both nodes list the master first and the replica second. */
 function settled(): Promise<void> {
   const both = new RegExp(`,${master.port},.*,${replica.port},`);
-  return until("the replica follows", async () => {
+  return until("both nodes agree on their roles", async () => {
     // A replica is not listed before it has replicated something.
     await master.command("SET", "written", "").catch(() => {});
     const link = String(await replica.command("INFO", "replication"));
@@ -56,10 +59,10 @@ function settled(): Promise<void> {
 async function failOver(): Promise<void> {
   await master.command("SET", "written", "");
   await until(
-    "it has all",
+    "the replica has caught up",
     async () => await master.command("WAIT", 1, 100) === 1,
   );
-  // Without votes, as a node gives none soon after the last failover.
+  // TAKEOVER needs no votes, which a node refuses to give soon after a failover.
   await replica.command("CLUSTER", "FAILOVER", "TAKEOVER");
   [master, replica] = [replica, master];
   await settled();
@@ -116,7 +119,7 @@ for (const timeoutMs of isFull ? [500, 30_000] : []) {
       await failOver();
       // GLIDE looks for new masters by itself, but only once a minute.
       await until(
-        "it is extended",
+        "the lock is extended",
         () => lock.extend().then(() => true, () => false),
         10_000,
       );
@@ -127,8 +130,8 @@ for (const timeoutMs of isFull ? [500, 30_000] : []) {
   });
 }
 
-test("redis: an idle client finds the successor of a former master that was stopped", async () => {
-  // With other masters, which can redirect it.
+test("redis: an idle client finds the new master after the former one is killed", async () => {
+  // This needs other masters, which can redirect the client.
   await using cluster = await startCluster();
   await using next = await startNode();
   const [former, ...others] = cluster.masters;
@@ -138,7 +141,7 @@ test("redis: an idle client finds the successor of a former master that was stop
   for (const node of cluster.masters) await meet(next, node);
   const id = String(await former.command("CLUSTER", "MYID"));
   await until(
-    "it is a replica",
+    "the new node is a replica",
     () => next.command("CLUSTER", "REPLICATE", id).catch(() => false),
   );
   const { client, close } = await openNodeRedis("redis", former.url);
@@ -148,19 +151,19 @@ test("redis: an idle client finds the successor of a former master that was stop
   try {
     await (await acquireLock(client, "lock:{b}:earlier")).release();
     await until(
-      "it has replicated",
+      "the replica is connected to its master",
       async () => /link_status:up/.test(`${await next.command("INFO")}`),
     );
     for (const node of cluster.masters) {
       await until(
-        "it knows the replica",
+        "the master knows the replica",
         async () => /slave/.test(`${await node.command("CLUSTER", "NODES")}`),
       );
     }
     await next.command("CLUSTER", "FAILOVER", "TAKEOVER");
     const inOrder = new RegExp(`,${next.port},.*,${former.port},`);
     for (const node of [next, ...others]) {
-      await until("it knows that they have swapped", async () => {
+      await until("the node knows about the failover", async () => {
         await next.command("SET", "{b}", "").catch(() => {});
         const slots = String(await node.command("CLUSTER", "SLOTS"));
         const state = String(await node.command("CLUSTER", "INFO"));
@@ -168,8 +171,11 @@ test("redis: an idle client finds the successor of a former master that was stop
       });
     }
     await former.kill();
-    await until("the client has noticed", () => !known.client.isReady);
-    // This one stays in the queue of the former master, which the client keeps.
+    await until(
+      "the client has noticed the broken connection",
+      () => !known.client.isReady,
+    );
+    // This attempt gets stuck in the client's command queue for the former master.
     await acquireLock(client, "lock:{b}:first", { ttl: 2 }).catch(() => {});
     assertEquals(await (await acquireLock(client, "lock:{b}")).release(), true);
   } finally {

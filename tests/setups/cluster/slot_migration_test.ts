@@ -1,8 +1,7 @@
 /**
- * A Cluster gives slots from one master to another while locks are held and
- * waited for. Between the two, a script of several keys is refused (TRYAGAIN)
- * unless all of them are there, and those that don't exist are not: so nobody is
- * granted a lock that is waited for until the slot is closed.
+ * A Cluster migrates slots while locks are held and waited for. A slot is "open" during its
+ * migration. Redis then refuses a script with several keys (TRYAGAIN) unless all of them exist on
+ * one master, so no waiter is granted a lock until the migration has finished.
  */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 import { Cluster } from "ioredis";
@@ -39,7 +38,7 @@ const PATIENT = { ttl: 30, waitMs: 25_000, localTurns: 0 } as const;
 let cluster: RedisCluster;
 before(async () => {
   cluster = await startCluster();
-  // A slot that is not served is one story's, and not everybody's.
+  // An unassigned slot in one test must not take the Cluster down for the others.
   await cluster.command("CONFIG", "SET", "cluster-require-full-coverage", "no");
 });
 after(() => cluster.stop());
@@ -51,10 +50,10 @@ const PREFIXES = {
 };
 
 for (const [what, options] of Object.entries(PREFIXES)) {
-  test(`ioredis with ${what} asks for the replicas of no other master than that of the lock`, async () => {
+  test(`ioredis with ${what} sends WAIT only to the master of the lock`, async () => {
     const client = new Cluster([cluster.urls[0]], options);
     try {
-      await until("it is connected", () => client.status === "ready");
+      await until("the client is ready", () => client.status === "ready");
       const port = ioredis(client);
       const key = `confirmed with ${what}`;
       const name = (what === "no prefix" ? "" : "app:") + key;
@@ -79,7 +78,7 @@ interface Scene {
   readonly key: string;
   readonly queueKey: string;
   readonly fence: string;
-  /** Two clients, as of two processes. */
+  /** Two clients, which stand for two processes. */
   readonly on: readonly [LockTarget, LockTarget];
 }
 
@@ -95,7 +94,7 @@ function scenario(sentence: string, fn: (scene: Scene) => Promise<void>): void {
       await fn({ name, key, queueKey, fence, on: [here.client, there.client] });
       await until("no key is left", async () => {
         for (const master of cluster.masters) {
-          // Whoever has not got the slot answers MOVED.
+          // A master that doesn't serve the slot replies with MOVED.
           const left = await master.command("EXISTS", key, queueKey).catch(() =>
             0
           );
@@ -107,18 +106,18 @@ function scenario(sentence: string, fn: (scene: Scene) => Promise<void>): void {
   }
 }
 
-/** Lets those who ask meet with a slot that is between two masters. */
+/** How long a slot stays open, so that the calls in progress are refused. */
 const REFUSED_MS = 150;
 const pass = (ms: number) => new Promise<void>((go) => setTimeout(go, ms));
 
 function untilQueueHas(queueKey: string, count: number): Promise<void> {
   return until(
-    `${count} in line`,
+    `the queue has ${count} waiter(s)`,
     async () => await cluster.commandFor(queueKey, "ZCARD", queueKey) === count,
   );
 }
 
-/** Waits for `key`, and is looked at later. */
+/** Starts waiting for `key`. The test can await the result later. */
 function wait(on: LockTarget, key: string, options: LockOptions = {}) {
   const all = { ...PATIENT, ...options, throwOnFail: true } as const;
   const waiting = acquireLock(on, key, all);
@@ -144,14 +143,14 @@ scenario("a lock moves together with its waiters", async (scene) => {
   await move.keys(queueKey);
   await move.keys(fence);
   await pass(REFUSED_MS);
-  assertEquals(order, [], "the slot is open");
+  assertEquals(order, [], "a waiter was served during the migration");
   await move.finish();
   assertEquals(await released, true);
   let token = holder.fencingToken!;
   for (const [nth, waiting] of all.entries()) {
     const lock = await waiting;
     assertEquals(order.length, nth + 1, "two holders");
-    assert(lock.fencingToken! > token, "the tokens fell");
+    assert(lock.fencingToken! > token, "the fencing token did not increase");
     token = lock.fencingToken!;
     lock.assertHeld();
     assertEquals(await lock.release(), true);
@@ -178,7 +177,7 @@ scenario(
   },
 );
 
-/** GLIDE repeats a refused script until it is too late. The background releases it. */
+/** GLIDE retries a refused script until release() times out, so a clean-up releases the lock. */
 async function releaseAfter(
   move: { finish(): Promise<unknown> },
   lock: DistributedLock,
@@ -199,12 +198,12 @@ scenario(
     const second = await acquireLock(on[1], key, options);
     const refused = { throwOnFail: false, ttl: 30 } as const;
     assertEquals(await acquireLock(on[0], key, refused), null);
-    // Nobody can stand in line there: that is no word on who has the lock.
+    // A waiter can't join the queue of an open slot, so it may fail instead of returning null.
     const end = await acquireLock(on[0], key, { ...refused, waitMs: 1_500 })
       .catch((error) => error);
     assert(end === null || end instanceof LockBackendError, String(end));
     await second.extend();
-    // Who waits is to know of so short a lease: that is another command.
+    // Waiters must be notified of such a short lease, which takes another command.
     await second.extend(1);
     await second.extend();
     assertEquals(await second.release(), true);
@@ -223,7 +222,7 @@ scenario("a renewed lock stays held during a migration", async (scene) => {
     lock.signal.addEventListener("abort", () => losses++);
     const renewal = async () => {
       const { length } = renewals;
-      await until("it is renewed", () => renewals.length > length);
+      await until("the lock is renewed", () => renewals.length > length);
     };
     const move = await cluster.move(key);
     await renewal();
@@ -271,21 +270,24 @@ scenario(
   },
 );
 
-scenario("no release is half done where all keys exist", async (scene) => {
-  const { key, queueKey, on } = scene;
-  const options = { ttl: 600, shared: true, fencing: true } as const;
-  const first = await acquireLock(on[0], key, options);
-  const last = await acquireLock(on[0], key, options);
-  await first.release();
-  const next = wait(on[1], key);
-  await untilQueueHas(queueKey, 1);
-  const move = await cluster.move(key);
-  const releasing = last.release().catch(() => {});
-  await pass(REFUSED_MS);
-  await move.finish();
-  await releasing;
-  assertEquals(await (await next).release(), true);
-});
+scenario(
+  "a release in an open slot is not left half done when all of the lock's keys exist",
+  async (scene) => {
+    const { key, queueKey, on } = scene;
+    const options = { ttl: 600, shared: true, fencing: true } as const;
+    const first = await acquireLock(on[0], key, options);
+    const last = await acquireLock(on[0], key, options);
+    await first.release();
+    const next = wait(on[1], key);
+    await untilQueueHas(queueKey, 1);
+    const move = await cluster.move(key);
+    const releasing = last.release().catch(() => {});
+    await pass(REFUSED_MS);
+    await move.finish();
+    await releasing;
+    assertEquals(await (await next).release(), true);
+  },
+);
 
 scenario("a result is replaced in an open slot", async ({ key, on }) => {
   const options = { keep: 0.05, stale: 30 };
@@ -299,7 +301,7 @@ scenario("a result is replaced in an open slot", async ({ key, on }) => {
 });
 
 scenario(
-  "a lock is inspected and released after a short move",
+  "inspectLock() and forceRelease() wait for a short migration",
   async ({ key, on }) => {
     await acquireLock(on[0], key, { ttl: 600 });
     const move = await cluster.move(key);
@@ -314,7 +316,7 @@ scenario(
 );
 
 scenario(
-  "a value is written and a result forgotten after a short move",
+  "fencedSet() and forgetResult() wait for a short migration",
   async ({ key, on }) => {
     await once(on[0], key, () => 1, { keep: 600 });
     const move = await cluster.move(key);
@@ -339,19 +341,19 @@ scenario(
     const work = async (nth: number) => {
       while (isMoving) {
         await withLock(on[nth % 2], key, async (lock) => {
-          assertEquals(++inside, 1, "two inside");
+          assertEquals(++inside, 1, "two holders");
           await pass(nth % 3);
           lock.assertHeld();
           inside--;
           done++;
         }, { ...PATIENT, fencing: true, localTurns: nth < 3 ? 16 : 0 }).catch(
           (error) => {
-            // GLIDE gives up by itself after a quarter of a second.
+            // GLIDE has its own timeout, which is 250 ms by default.
             const isItsOwn = error instanceof LockBackendError &&
               error.reply === undefined;
             if (name.startsWith("glide") && isItsOwn) return;
-            // A release that is refused on its way is sent again, and may find the
-            // next one there; that nobody was beside it is seen above.
+            // A redirected release is resent, and may then find the next holder. The count of
+            // holders above shows that the two didn't overlap.
             if (!(error instanceof LockLostError)) throw error;
           },
         );
@@ -362,7 +364,7 @@ scenario(
     try {
       for (let times = 0; times < 6; times++) {
         const before = done;
-        await until("it goes on", () => done > before);
+        await until("another worker has held the lock", () => done > before);
         const move = await cluster.move(key);
         await pass(times * 10);
         if (times % 2 === 0) await move.keys(queueKey);
@@ -371,8 +373,8 @@ scenario(
         await move.finish();
       }
     } finally {
-      // Whatever went wrong: a client that is closed then refuses at once, and
-      // who tries it again and again lets nobody else run.
+      // Stop the workers even after a failure. A closed client rejects immediately, so their loops
+      // would starve the event loop.
       isMoving = false;
     }
     await all;
@@ -380,7 +382,7 @@ scenario(
 );
 
 scenario(
-  "a slot that nobody serves for a while loses nothing",
+  "the holder and its waiters survive while their slot is unassigned",
   async (scene) => {
     const { key, queueKey, on } = scene;
     const slot = Number(
@@ -394,7 +396,7 @@ scenario(
         );
         if (slots) return master;
       }
-      throw new Error("Nobody has it");
+      throw new Error("No master serves the key");
     })();
     const holder = await acquireLock(on[0], key, { ttl: 30 });
     const next = wait(on[1], key);
@@ -405,7 +407,7 @@ scenario(
       () => acquireLock(on[1], key, options),
       LockBackendError,
     );
-    // ioredis tells of the last of many tries, at whichever master that was.
+    // ioredis reports the error of its last retry, which may come from any master.
     assert(/^(CLUSTERDOWN|MOVED|ASK)$/.test(error.reply!), error.reply);
     const later = wait(on[0], key);
     const released = holder.release();

@@ -21,7 +21,7 @@ let cluster: RedisCluster;
 before(async () => void (cluster = await startCluster()));
 after(() => cluster.stop());
 
-/** One for each master. */
+/** Returns one key for each master. */
 const keysOf = (name: string) =>
   ["a", "b", "c"].map((tag) => `${name}:{${tag}}`);
 
@@ -35,7 +35,7 @@ async function listed(
   return keys.sort();
 }
 
-test("ioredis lists the locks of all masters also before it has connected", async () => {
+test("ioredis lists the locks of all masters even before it has connected", async () => {
   const keys = keysOf("early");
   for (const key of keys) {
     await cluster.commandFor(key, "SET", key, "somebody", "EX", 600);
@@ -69,10 +69,10 @@ test("node-redis 4 sends each script to the master of its key", async () => {
 });
 
 test(
-  "node-redis 4 still reconnects after a lock was asked for while a master was away",
+  "node-redis 4 still reconnects after an attempt during a master's outage",
   async () => {
     const { createCluster } = await import("redis4");
-    // `b` is at the first master.
+    // The first master serves the hash tag `b`.
     const [away, ...others] = cluster.masters;
     await using proxy = await startProxy(away.port);
     const client = createCluster({
@@ -89,16 +89,16 @@ test(
         client.masters.map((it) => client.nodeClient(it)),
       );
       await proxy.stop();
-      await until("it is cut off", () => errors > 0);
+      await until("the client has lost its connection", () => errors > 0);
       const acquiring = acquireLock(client, "away:{b}", { waitMs: 30_000 });
       errors = 0;
-      await until("it has tried to reconnect", () => errors > 2);
+      await until("the client has tried to reconnect", () => errors > 2);
       await using _back = await startProxy(away.port, proxy.port);
       await (await acquiring).release();
       for (const node of others) {
         await node.command("CLIENT", "KILL", "TYPE", "normal");
       }
-      await until("all have reconnected, or given up", async () => {
+      await until("each connection has recovered or given up", async () => {
         await Promise.allSettled(nodes.map((node) => node.ping()));
         return nodes.every((node) => node.isReady || !node.isOpen);
       });
@@ -107,7 +107,7 @@ test(
       await client.disconnect();
     }
   },
-  { allowTimers: "who waited listens on for a second" },
+  { allowTimers: "a subscription outlives its last waiter by a second" },
 );
 
 for (const name of isFull ? ["ioredis", "ioredis5"] : ["ioredis"]) {
@@ -142,7 +142,7 @@ for (const name of isFull ? ["ioredis", "ioredis5"] : ["ioredis"]) {
 }
 
 for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis4"]) {
-  test(`${name}: commands wait for room in the limited queue of a node`, async () => {
+  test(`${name}: commands wait for room in a node's limited command queue`, async () => {
     const { createCluster } = await import(name);
     const client = createCluster({
       rootNodes: [{ url: cluster.urls[0] }],
@@ -162,8 +162,8 @@ for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis4"]) {
   });
 }
 
-test("GLIDE lists the locks of a node that does not tell its address", async () => {
-  // Alone, it has nobody to learn it from.
+test("GLIDE lists the locks of a node that does not announce its address", async () => {
+  // A node without peers can't learn its own address.
   const args = ["--cluster-enabled", "yes"];
   await using node = await startRedis({
     args,
@@ -171,7 +171,7 @@ test("GLIDE lists the locks of a node that does not tell its address", async () 
   });
   await node.command("CLUSTER", "ADDSLOTS", ...slotRange());
   await until(
-    "it serves",
+    "the node accepts commands",
     () => node.command("SET", "k", "somebody", "EX", 600).catch(() => false),
   );
   const { open } = allClusterClients.find(({ name }) =>
@@ -182,11 +182,11 @@ test("GLIDE lists the locks of a node that does not tell its address", async () 
 });
 
 test("locks are listed behind a proxy that refuses keys of several slots", async () => {
-  // A plain client takes this node for one server, as it would such a proxy.
+  // To a plain client, this node looks like such a proxy: one server that checks slots.
   await using node = await startNode();
   await node.command("CLUSTER", "ADDSLOTS", ...slotRange());
   await until(
-    "it serves",
+    "the node accepts commands",
     () => node.command("DEL", "k").then(() => true, () => false),
   );
   const client = new Redis(node.url);
@@ -209,11 +209,11 @@ test("locks are listed on a master that has joined since the client connected", 
       assertEquals(await listed(client, "late:*"), []);
     }
     await using node = await startNode();
-    // With the greatest epoch, it keeps the slot that it claims.
+    // The highest epoch lets the new node keep the slot that it claims.
     await node.command("CLUSTER", "SET-CONFIG-EPOCH", 99);
     await node.command("CLUSTER", "ADDSLOTS", slotOf("late:1"));
     for (const master of cluster.masters) await meet(node, master);
-    await until("all know of it", async () => {
+    await until("every master knows the new node", async () => {
       const slotMaps = await cluster.command("CLUSTER", "SLOTS");
       return slotMaps.every((slots) =>
         String(slots).includes(`,${node.port},`)
@@ -233,7 +233,7 @@ test("locks are listed on a master that has joined since the client connected", 
   }
 });
 
-test("an ASKING of ioredis whose connection is closed ends no process", async () => {
+test("ioredis does not crash the process when it sends ASKING on a closed connection", async () => {
   const client = new Cluster([cluster.urls[0]], {
     slotsRefreshTimeout: 30_000,
   });
@@ -241,8 +241,8 @@ test("an ASKING of ioredis whose connection is closed ends no process", async ()
   await (await acquireLock(client, "asking")).release();
   const [node] = client.nodes("master");
   client.disconnect();
-  await until("it is closed", () => node.status === "end");
-  // As ioredis calls it. The test fails at a rejection that nobody handles.
+  await until("the connection is closed", () => node.status === "end");
+  // Like ioredis, ignore the promise. An unhandled rejection fails the test.
   node.asking();
   await assertRejects(() => node.ping(), Error, "Connection is closed");
   await new Promise((next) => setTimeout(next, 0));

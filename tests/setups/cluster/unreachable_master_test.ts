@@ -1,4 +1,4 @@
-/** One master of a Cluster is out of reach. The others go on, and so does its replica. */
+/** One master of a Cluster is unreachable. Locks keep working on the others and on its replica. */
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, releaseAll } from "@dreamer/utils/lock";
@@ -13,9 +13,11 @@ import {
 import { after, before, isFull, test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
-const LATE = { allowTimers: "who waited listens on for a second" };
+const LATE = {
+  allowTimers: "a subscription outlives its last waiter by a second",
+};
 
-/** Hash tags of the first master, and of the last. */
+/** Hash tags that the first and the last master serve. */
 const [HEALTHY, HANGING] = ["{b}", "{a}"];
 
 let cluster: RedisCluster;
@@ -29,9 +31,9 @@ const isQueued = async (key: string) =>
   await cluster.commandFor(key, "EXISTS", `{${key}}:line`) === 1;
 
 test(
-  "while a master hangs, locks at the others are renewed, and waiters served",
+  "while one master hangs, locks on the others are renewed and their waiters are served",
   async () => {
-    // That of @db/redis sends one command after the other.
+    // Leave out @db/redis, whose Cluster client sends one command at a time.
     const kinds = clusterClients.filter(({ name }) => !/^deno/.test(name));
     const all = await Promise.all(kinds.map(({ open }) => open(cluster.urls)));
     const [healthy, , hanging] = cluster.masters;
@@ -50,7 +52,7 @@ test(
         const waits = keys.map((key) =>
           acquireLock(client, key, { waitMs: 40_000 }).catch((error) => error)
         );
-        await until("both wait", async () => {
+        await until("both waiters are queued", async () => {
           const lines = await cluster.command("KEYS", `*wanted:${i}:*line*`);
           return lines.flat().length === 2;
         });
@@ -59,13 +61,13 @@ test(
       hanging.freeze();
       await Promise.all(runs.map(async ({ lock, key, waiting }) => {
         let leastMs = Infinity;
-        await until("it is renewed, or lost", () => {
+        await until("the lock is renewed or lost", () => {
           const { remainingMs } = lock;
           leastMs = Math.min(leastMs, remainingMs);
           return remainingMs === 0 || remainingMs > leastMs + 1_000;
         });
         lock.assertHeld();
-        // Nobody is notified of that: the waiter has to ask.
+        // DEL sends no notification, so the waiter has to poll.
         await healthy.command("DEL", key);
         assertEquals((await waiting).isAcquired?.(), true);
       }));
@@ -78,7 +80,7 @@ test(
   LATE,
 );
 
-test("the first call of a client does not wait for those at a master that hangs", async () => {
+test("a new client's call to a healthy master does not wait for its calls to a master that hangs", async () => {
   await using it = await clusterClients[0].open(cluster.urls);
   const hanging = cluster.masters[2];
   hanging.freeze();
@@ -95,7 +97,7 @@ test("the first call of a client does not wait for those at a master that hangs"
 
 for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis"]) {
   test(
-    `${name}: a waiter is passed over where its client gave up reconnecting`,
+    `${name}: a waiter is skipped once its client gives up reconnecting to the lock's master`,
     async () => {
       const { createCluster } = await import(name) as typeof import("redis");
       const client = createCluster({
@@ -112,18 +114,18 @@ for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis"]) {
         const holder = await acquireLock(other.client, key);
         const options = { waitMs: Infinity, signal: end.signal };
         acquireLock(client, key, options).catch(() => {});
-        await until("it waits", () => isQueued(key));
+        await until("the waiter is queued", () => isQueued(key));
         const node = await client.nodeClient(client.slots[slotOf(key)].master);
         await send("CLIENT", "KILL", "ID", String(await node.clientId()));
         await until(
-          "it is subscribed there no more",
+          "the subscription on that master has ended",
           async () => String(await send("PUBSUB", "CHANNELS", "lock:*")) === "",
         );
         assert(await holder.release());
         assertEquals(await send("EXISTS", key), 0);
       } finally {
         end.abort();
-        // They throw for the node that is closed.
+        // disconnect() would throw for the node that is already closed.
         for (const { client: node } of client.masters) {
           if (node?.isOpen) await node.disconnect();
         }
@@ -135,7 +137,7 @@ for (const name of isFull ? ["redis", "redis5", "redis4"] : ["redis"]) {
 }
 
 test(
-  "clients leave a master that hangs, when its replica has taken over, and repeat the releases that it missed",
+  "clients switch from a hanging master to its promoted replica, and repeat the releases that it missed",
   async () => {
     await using own = await startCluster();
     await using replica = await startNode();
@@ -144,7 +146,7 @@ test(
     await hanging.command("CONFIG", "SET", "repl-diskless-sync-delay", 0);
     for (const master of own.masters) await meet(replica, master);
     await until(
-      "it is a replica",
+      "the new node is a replica",
       () => replica.command("CLUSTER", "REPLICATE", id).catch(() => false),
     );
     const kinds = clusterClients.filter(({ isCalled }) => isCalled);
@@ -160,16 +162,19 @@ test(
           acquireLock(client, `missed:${i}:${HANGING}`, { ttl: 600 })
         ),
       );
-      await until("all know it, and it has the locks", async () => {
-        const nodes = [first, second].map((it) =>
-          it.command("CLUSTER", "NODES")
-        );
-        const isKnown = (await Promise.all(nodes)).every((it) =>
-          /slave/.test(String(it))
-        );
-        return isKnown &&
-          await replica.command("DBSIZE").catch(() => 0) === 2 * all.length;
-      });
+      await until(
+        "the masters know the replica, and it has the locks",
+        async () => {
+          const nodes = [first, second].map((it) =>
+            it.command("CLUSTER", "NODES")
+          );
+          const isKnown = (await Promise.all(nodes)).every((it) =>
+            /slave/.test(String(it))
+          );
+          return isKnown &&
+            await replica.command("DBSIZE").catch(() => 0) === 2 * all.length;
+        },
+      );
       await replica.command("CONFIG", "SET", "masterauth", "wrong");
       await hanging.command("CLIENT", "KILL", "TYPE", "replica");
       for (const lock of missed) assert(await lock.release());
@@ -178,14 +183,14 @@ test(
       await replica.command("CLUSTER", "FAILOVER", "TAKEOVER");
       for (const lock of locks) {
         await until(
-          "it is extended",
+          "the lock is extended",
           () => lock.extend().then(() => true, () => false),
         );
         assert(await lock.release());
       }
       for (const [i, { client }] of all.entries()) {
         await until(
-          "its lock is free",
+          "the lock whose release was missed is free",
           () => acquireLock(client, missed[i].key, { throwOnFail: false }),
         );
       }
@@ -194,5 +199,5 @@ test(
       await Promise.all(all.map((it) => it.close()));
     }
   },
-  { allowTimers: "copies of commands are expected for some seconds" },
+  { allowTimers: "the library watches for resent commands for a few seconds" },
 );

@@ -34,7 +34,7 @@ class World implements AsyncDisposable {
   on!: Backend;
   readonly #opened: OpenClient[] = [];
 
-  /** @param args More of each server's command line. */
+  /** @param args Extra command-line arguments for each server. */
   static async open(args: string[] = []): Promise<World> {
     const world = new World();
     const starting = KINDS.map(() => startRedis({ args }));
@@ -43,7 +43,7 @@ class World implements AsyncDisposable {
     return world;
   }
 
-  /** A quorum by clients of its own, as another process would have it. */
+  /** Opens a quorum with its own clients, like that of another process. */
   async quorum(): Promise<Backend> {
     const opened = await Promise.all(
       this.servers.map(({ url }, i) =>
@@ -67,7 +67,7 @@ class World implements AsyncDisposable {
   /** Waits until exactly `count` servers have `key`. */
   async untilOn(key: string, count: number, among?: RedisServer[]) {
     await until(
-      `${key} on ${count}`,
+      `${count} server(s) have ${key}`,
       async () => await this.countServersWith(key, among) === count,
     );
   }
@@ -79,7 +79,7 @@ class World implements AsyncDisposable {
   }
 }
 
-/** All that can be done with a lock, by who has it and by others. */
+/** Acquires, extends, inspects, waits for and releases a lock. */
 async function live(on: Backend, key: string): Promise<void> {
   const lock = await acquireLock(on, key, { fencing: true, label: "first" });
   const taken = await acquireLock(on, key, { throwOnFail: false });
@@ -96,7 +96,7 @@ async function live(on: Backend, key: string): Promise<void> {
 }
 
 for (const killed of [1, 2]) {
-  test(`${killed} of five servers killed: locks keep working, and the votes are reclaimed`, async () => {
+  test(`with ${killed} of five servers killed, locks keep working and regain their votes after a restart`, async () => {
     await using world = await World.open();
     const { servers, on } = world;
     const [away, here] = [servers.slice(0, killed), servers.slice(killed)];
@@ -105,7 +105,7 @@ for (const killed of [1, 2]) {
     await world.untilOn("k", 0, here);
     const lock = await acquireLock(on, "k", { ttl: 3, autoExtend: true });
     for (const server of away) await server.restart();
-    // By the claim that waited for it, or by a renewal.
+    // A queued attempt or a renewal restores the missing votes.
     await world.untilOn("k", 5);
     assert(lock.isAcquired());
     assertEquals(await lock.release(), true);
@@ -113,7 +113,7 @@ for (const killed of [1, 2]) {
   });
 }
 
-test("three of five servers killed: an error with a cause per server", async () => {
+test("with three of five servers killed, the error has a cause for each of them", async () => {
   await using world = await World.open();
   const { servers, on } = world;
   const lock = await acquireLock(on, "held", { ttl: 2, autoExtend: true });
@@ -121,7 +121,7 @@ test("three of five servers killed: an error with a cause per server", async () 
   for (const server of servers.slice(0, 3)) await server.kill();
   for (const options of [{}, { throwOnFail: false }, { waitMs: 3_000 }]) {
     const error = await assertRejects(
-      // The clean-up at the killed servers goes on for as long as the lease.
+      // Clean-ups on the killed servers are retried until the lease ends.
       () => acquireLock(on, "k", { ttl: 6, ...options }),
       LockBackendError,
     );
@@ -135,11 +135,11 @@ test("three of five servers killed: an error with a cause per server", async () 
     for (const each of cause.errors) assertInstanceOf(each, LockBackendError);
   }
   await world.untilOn("k", 0, servers.slice(3));
-  // What is held can't be renewed, and ends in time.
-  await until("it is lost", () => signal.aborted);
+  // The held lock can't be renewed, so it is lost when its lease ends.
+  await until("the lock is lost", () => signal.aborted);
   assertEquals(signal.reason.reason, "unreachable");
   assert(world.events.some(({ type }) => type === "extend-failed"));
-  // The last extension had no answer yet: nobody waits for it for long.
+  // The last extension is still waiting for replies, but soon times out.
   await timersEnd();
 });
 
@@ -155,17 +155,17 @@ test("calls finish while one server is paused", async () => {
     const held = await acquireLock(on, key, { ttl: 30 });
     await withLock(on, `${key}:with`, () => {}, { fencing: true });
     await held.release();
-    assert(isStopped, "somebody waited for it");
+    assert(isStopped, "a call waited for the paused server");
     isStopped = false;
     stopped.thaw();
-    // What it was asked all the while is done by now, in vain.
+    // By the time of this reply, the server has run the commands that it got while paused.
     await stopped.command("PING");
     await world.untilOn(key, 0);
     await world.untilOn(`${key}:with`, 0);
   }
 });
 
-test("a server that comes back empty takes no lock away", async () => {
+test("a lock survives when a minority of the servers lose their data", async () => {
   await using world = await World.open();
   const { servers, on } = world;
   const other = await world.quorum();
@@ -200,9 +200,9 @@ test("a lost reply leaves no key behind", async () => {
     lock.assertHeld();
     assertEquals(await lock.release(), true);
     await world.untilOn(key, 0);
-    // Not every client shows that it was closed: what is asked behind the last
-    // attempt is answered after it.
-    await until("all is cleaned up", async () => {
+    // Some clients don't report that they were closed, so finish the clean-ups first. The reply to
+    // inspectLock() arrives after the reply to the last clean-up.
+    await until("the clean-ups have finished", async () => {
       await inspectLock(far.client, key);
       return timersLeft() === 0;
     });
@@ -212,7 +212,7 @@ test("a lost reply leaves no key behind", async () => {
   await timersEnd();
 });
 
-test("a fence is raised by the owner only, in full digits, for a day", async () => {
+test("only the owner can raise a fence, which keeps all its digits and lasts for a day", async () => {
   await using server = await startRedis();
   for (const kind of clients) {
     await using opened = await kind.open(server.url);
@@ -241,9 +241,9 @@ test("a fence is raised by the owner only, in full digits, for a day", async () 
 });
 
 test(
-  "a contended lock has one holder, whatever happens to a server",
+  "a contended lock has one holder while servers pause and restart",
   async () => {
-    // One that came back empty would take a vote of the holder along.
+    // A server that restarted without its data would lose its vote for the holder.
     const keeping = ["--appendonly", "yes", "--appendfsync", "always"];
     await using world = await World.open(keeping);
     const { servers } = world;

@@ -1,4 +1,4 @@
-/** What a server of a quorum cleans up must never be a vote for a lock that is held. */
+/** A clean-up on one server of a quorum must never remove a vote for a lock that is held. */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
@@ -21,7 +21,7 @@ import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
-/** A client whose first request for the key `k` is carried out, and has no answer. */
+/** Returns a client that runs its first request for the key `k`, but loses the reply. */
 function losingFirst(server: RedisServer): CommandFunction {
   let isLost = false;
   return async ([name, ...args]) => {
@@ -32,7 +32,7 @@ function losingFirst(server: RedisServer): CommandFunction {
   };
 }
 
-/** Acquires `k` with a third server that `hasVoted`, but could not say so. */
+/** Acquires `k` while the third server's reply is lost, and checks that its vote stays. */
 async function keepsVote(
   third: CommandFunction | Backend,
   hasVoted: () => Promise<boolean>,
@@ -45,9 +45,12 @@ async function keepsVote(
   const lock = await acquireLock(quorum, "k", { ttl: 600 });
   await assertRejects(() => attempt!, LockBackendError);
   await quorum.discarded!();
-  assert(await hasVoted(), "an extension may have counted it");
+  assert(
+    await hasVoted(),
+    "the vote must stay, because an extension may count it",
+  );
   assert(await lock.release());
-  await until("it is given back", async () => !await hasVoted());
+  await until("the vote is released", async () => !await hasVoted());
 }
 
 test("Redis keeps a vote whose reply was lost, until the lock is released", async () => {
@@ -72,30 +75,33 @@ test("PostgreSQL keeps a vote whose reply was lost, until the lock is released",
   await third.discarded();
 });
 
-test("a vote without a reply is given back if there is no majority", async () => {
+test("a vote whose reply was lost is released if there is no majority", async () => {
   await using server = await startRedis();
   const others = [memory(), memory()];
   for (const other of others) await acquireLock(other, "k");
   const quorum = redlock([...others, losingFirst(server)]);
   const options = { ttl: 600, throwOnFail: false } as const;
   assertEquals(await acquireLock(quorum, "k", options), null);
-  await until("it was asked", async () => {
+  await until("the server has run the attempt", async () => {
     const stats = String(await server.command("INFO", "commandstats"));
     return stats.includes("cmdstat_set");
   });
-  await until("it is free", async () => !await server.command("EXISTS", "k"));
-  // Without its last answer, the clean-up would go on for the whole lease.
+  await until(
+    "the lock is free",
+    async () => !await server.command("EXISTS", "k"),
+  );
+  // If the server stopped before its last reply, the clean-up would last for the whole lease.
   await quorum.discarded!();
 });
 
-test("a late vote is not given back once its owner has asked again", async () => {
+test("a late vote is not released once its owner has acquired the lock again", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const [, , slow] = servers;
   const after = (ms: number) =>
     new Promise<void>((go) => clock.setTimer(go, ms));
   const { tryAcquire, release } = slow;
-  // The release overtakes the request, and is answered last.
+  // The release overtakes the attempt, but its reply arrives last.
   slow.tryAcquire = (claim) =>
     after(10).then(() => tryAcquire.call(slow, claim));
   slow.release = (hold) => release.call(slow, hold).finally(() => after(50));
@@ -109,7 +115,7 @@ test("a late vote is not given back once its owner has asked again", async () =>
   assertEquals((await slow.inquire(claim)).verdict, "done");
 });
 
-test("a vote that comes after the first lease stays if an extension is under way", async () => {
+test("a vote that arrives after the first lease stays if an extension is in flight", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const [, down, slow] = servers;
@@ -142,7 +148,7 @@ test("a late vote stays if a longer extension follows a shorter one", async () =
     after(400).then(() => tryAcquire.call(slow, claim));
   const quorum = redlock(servers, { serverTimeoutMs: 5_000 });
   const { key, owner } = await acquireLock(quorum, "k", { ttl: 30 });
-  // The shorter lease is answered at once, the longer one much later.
+  // The shorter extension gets its replies quickly, and the longer one much later.
   for (const server of [first, second]) {
     server.extend = ([{ ttlMs }]) =>
       after(ttlMs < 1_000 ? 10 : 1_000).then(() => ["done"]);
@@ -156,16 +162,16 @@ test("a late vote stays if a longer extension follows a shorter one", async () =
   assertEquals((await slow.inquire({ key, owner })).verdict, "done");
 });
 
-test("no release is repeated of an owner that has the lock again", async () => {
+test("a release is not repeated if its owner has acquired the lock again", async () => {
   await using server = await startRedis();
   await using third = await clients[0].open(server.url);
   const quorum = redlock([memory(), memory(), third.client]);
   const has = (key: string) => server.command("EXISTS", key);
   const take = async (key: string) => {
     const lock = await acquireLock(quorum, key, { ttl: 600 });
-    await until("it has voted", () => has(key));
+    await until("the server has voted", () => has(key));
     await lock.release();
-    await until("it is free", async () => !await has(key));
+    await until("the lock is free", async () => !await has(key));
     return lock.owner;
   };
   assert(
@@ -210,7 +216,7 @@ test("a uuid that is used again keeps its votes while a server is unresponsive",
   assertEquals(await lock.getStatus(), "ACQUIRED");
 });
 
-test("holds are told apart whose owner and key are the same text together", async () => {
+test("two holds are not confused when their owner and key concatenate to the same string", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const back = new Promise<void>((go) => clock.setTimer(go, 20));

@@ -1,6 +1,6 @@
 /**
- * A lock that counts as acquired only once replicas have it: with one that is
- * there, that is stopped, cut off, or was promoted behind everybody's back.
+ * With `replicas`, a lock is granted only once replicas have confirmed it. The replica in these
+ * tests is healthy, paused, slow, or promoted without the clients' knowledge.
  */
 import {
   assert,
@@ -37,11 +37,11 @@ const scenarios: [name: string, fn: () => Promise<void>][] = [];
 let shared: Promise<RedisGroup> | undefined;
 const group = () => shared ??= startGroup();
 
-/** Who can send WAIT behind a write on the same connection. */
+/** Whether a client can send WAIT after a write on the same connection. */
 const canSendWait = ({ name }: { name: string }) =>
   /^(io)?redis(?!3)/.test(name);
 
-/** The ways to a primary with a replica that can ask it. */
+/** The clients that can send WAIT, connected directly or through a Sentinel. */
 const ways = [
   ...clients.filter(canSendWait).map(({ name, open }) => ({
     name,
@@ -50,7 +50,7 @@ const ways = [
   ...sentinelClients,
 ];
 
-/** The error of one who wants more than there are, for a third of the ttl. */
+/** Requires more replicas than can confirm the lock, and returns the resulting error. */
 async function notReplicated(
   on: LockTarget,
   key: string,
@@ -81,14 +81,14 @@ for (const { name, open } of ways) {
       const options = { ttl: 15, replicas: 1, waitMs: 25_000 };
       const lock = await acquireLock(on, key, options);
       assertEquals(await replica.command("GET", key), lock.owner);
-      // A turn in line, and two keys.
+      // The same applies to a waiter, and to a lock on two keys.
       const next = withLock(on, key, async (lock) => {
         assertEquals(await replica.command("GET", key), lock.owner);
         lock.assertHeld();
         return "done";
       }, options);
       await until(
-        "it stands in line",
+        "the waiter is queued",
         async () => await primary.command("ZCARD", `{${key}}:line`) === 1,
       );
       assertEquals(await lock.release(), true);
@@ -98,19 +98,19 @@ for (const { name, open } of ways) {
       assertEquals(await replica.command("EXISTS", ...keys), 2);
       assertEquals(await both.release(), true);
 
-      // One more than there are; and an abort on the way.
+      // Both attempts require more replicas than exist. One is aborted, and the other fails.
       const ending = new AbortController();
       const { signal } = ending;
       const ended = acquireLock(on, keys[0], { ttl: 15, replicas: 2, signal })
         .catch((error) => error);
       const refused = notReplicated(on, key, 2);
       await until(
-        "they are there",
+        "the primary has both keys",
         async () => await primary.command("EXISTS", key, keys[0]) === 2,
       );
       ending.abort("enough");
       assertStrictEquals(await ended, "enough");
-      // Its process may end right after that.
+      // The key must be gone already, because the process may exit right after the abort.
       assertEquals(await primary.command("EXISTS", keys[0]), 0);
       assertEquals((await refused).confirmed, 1);
       assertEquals(await primary.command("EXISTS", key, keys[0]), 0);
@@ -118,53 +118,56 @@ for (const { name, open } of ways) {
   ]);
 }
 
-scenarios.push(["a replica that is stopped has confirmed nothing", async () => {
-  await using own = await startGroup();
-  own.replica.freeze();
-  await Promise.all(
-    clients.filter(canSendWait).map(async ({ name, open }) => {
-      if (/[45]$/.test(name)) return;
-      await using wire = await startProxy(own.primary.port);
-      await using it = await open(wire.url);
-      const refused = notReplicated(it.client, `stopped:${name}`, 1);
-      // Who asks for none of that is not held up.
-      await withLock(it.client, `plain:${name}`, () => {});
-      assertEquals((await refused).confirmed, 0);
+scenarios.push([
+  "no lock is granted while the only replica is paused",
+  async () => {
+    await using own = await startGroup();
+    own.replica.freeze();
+    await Promise.all(
+      clients.filter(canSendWait).map(async ({ name, open }) => {
+        if (/[45]$/.test(name)) return;
+        await using wire = await startProxy(own.primary.port);
+        await using it = await open(wire.url);
+        const refused = notReplicated(it.client, `stopped:${name}`, 1);
+        // A call without `replicas` still succeeds.
+        await withLock(it.client, `plain:${name}`, () => {});
+        assertEquals((await refused).confirmed, 0);
 
-      // A new connection has written nothing, and all replicas have that: sent
-      // again on one, WAIT would say so. So it is cut while it waits.
-      let seen = wire.requests.length;
-      const cutting = setInterval(() => {
-        const isWaiting = wire.requests.slice(seen)
-          .some(([word]) => /^wait$/i.test(word));
-        if (isWaiting) wire.cut();
-        seen = wire.requests.length;
-      }, 6);
-      try {
-        for (let nth = 0; nth < 2; nth++) {
-          const options = { replicas: 1, ttl: 1.5 };
-          await assertRejects(
-            () => acquireLock(it.client, `cut:${name}:${nth}`, options),
-            LockBackendError,
-          );
+        // Cut the connection during WAIT. A resent WAIT would succeed immediately, because the new
+        // connection has written nothing that needs to be confirmed.
+        let seen = wire.requests.length;
+        const cutting = setInterval(() => {
+          const isWaiting = wire.requests.slice(seen)
+            .some(([word]) => /^wait$/i.test(word));
+          if (isWaiting) wire.cut();
+          seen = wire.requests.length;
+        }, 6);
+        try {
+          for (let nth = 0; nth < 2; nth++) {
+            const options = { replicas: 1, ttl: 1.5 };
+            await assertRejects(
+              () => acquireLock(it.client, `cut:${name}:${nth}`, options),
+              LockBackendError,
+            );
+          }
+        } finally {
+          clearInterval(cutting);
         }
-      } finally {
-        clearInterval(cutting);
-      }
-    }),
-  );
-  own.replica.thaw();
-}]);
+      }),
+    );
+    own.replica.thaw();
+  },
+]);
 
 scenarios.push([
-  "a replica far away is waited for, longer each time",
+  "a slow replica confirms a lock, because each WAIT allows more time",
   async () => {
     await using primary = await startRedis();
     await using replica = await startRedis();
     await using wire = await startProxy(primary.port);
     await replica.command("REPLICAOF", wire.host, wire.port);
     await until(
-      "it has all",
+      "the replica has caught up",
       async () =>
         /master_link_status:up/.test(
           await replica.command("INFO", "replication") as string,
@@ -183,40 +186,49 @@ scenarios.push([
   },
 ]);
 
-scenarios.push(["a former primary grants nothing", async () => {
-  await using own = await startGroup();
-  const { primary, replica, sentinel } = own;
-  const { open } = clients.find(({ name }) => name === "ioredis")!;
-  await using here = await open(primary.url);
-  await using there = await open(replica.url);
-  await sentinel.command("SENTINEL", "FAILOVER", GROUP);
-  await own.promoted();
-  // The old one goes on for seconds, as it has not been told yet.
-  const plain = await acquireLock(here.client, "old");
-  const second = await acquireLock(there.client, "old");
-  assert(plain.isAcquired() && second.isAcquired(), "no two holders?");
-  const error = await notReplicated(here.client, "new", 1);
-  assertEquals(error.confirmed, 0);
-}]);
+scenarios.push([
+  "a former primary grants no lock that requires a replica",
+  async () => {
+    await using own = await startGroup();
+    const { primary, replica, sentinel } = own;
+    const { open } = clients.find(({ name }) => name === "ioredis")!;
+    await using here = await open(primary.url);
+    await using there = await open(replica.url);
+    await sentinel.command("SENTINEL", "FAILOVER", GROUP);
+    await own.promoted();
+    // The former primary accepts writes for a few seconds, until the Sentinel demotes it.
+    const plain = await acquireLock(here.client, "old");
+    const second = await acquireLock(there.client, "old");
+    assert(
+      plain.isAcquired() && second.isAcquired(),
+      "both servers should grant a plain lock",
+    );
+    const error = await notReplicated(here.client, "new", 1);
+    assertEquals(error.confirmed, 0);
+  },
+]);
 
-scenarios.push(["a Cluster's keys are confirmed where they are", async () => {
-  await using cluster = await startCluster();
-  await Promise.all(
-    clusterClients.filter(canSendWait).map(async ({ name, open }) => {
-      await using it = await open(cluster.urls);
-      const keys = ["a", "b", "c"].map((key) => `${name}:${key}`);
-      await Promise.all(keys.map(async (key) => {
-        assertEquals((await notReplicated(it.client, key, 1)).confirmed, 0);
-      }));
-      const options = { replicas: 1, ttl: 9 };
-      await assertRejects(
-        () => acquireLock(it.client, keys, options),
-        LockReplicationError,
-      );
-    }),
-  );
-  assertEquals(await cluster.command("DBSIZE"), [0, 0, 0]);
-}]);
+scenarios.push([
+  "in a Cluster, a lock that no replica confirms fails and is removed from its master",
+  async () => {
+    await using cluster = await startCluster();
+    await Promise.all(
+      clusterClients.filter(canSendWait).map(async ({ name, open }) => {
+        await using it = await open(cluster.urls);
+        const keys = ["a", "b", "c"].map((key) => `${name}:${key}`);
+        await Promise.all(keys.map(async (key) => {
+          assertEquals((await notReplicated(it.client, key, 1)).confirmed, 0);
+        }));
+        const options = { replicas: 1, ttl: 9 };
+        await assertRejects(
+          () => acquireLock(it.client, keys, options),
+          LockReplicationError,
+        );
+      }),
+    );
+    assertEquals(await cluster.command("DBSIZE"), [0, 0, 0]);
+  },
+]);
 
 scenarios.push([
   "confirmation is requested again after the primary was a replica",
@@ -230,9 +242,9 @@ scenarios.push([
         await using it = await open(primary.url);
         const options = { ttl: 90, waitMs: 30_000, replicas: 1 };
         const acquiring = acquireLock(it.client, "k", options);
-        // Or it would be an unhandled rejection meanwhile.
+        // Prevent an unhandled rejection until the test awaits it.
         acquiring.catch(() => {});
-        await until("it is waited for a replica", async () => {
+        await until("the client is blocked in WAIT", async () => {
           const info = String(await primary.command("INFO", "clients"));
           return info.includes("blocked_clients:1");
         });

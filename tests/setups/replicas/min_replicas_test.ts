@@ -1,6 +1,6 @@
 /**
- * A server that wants more replicas than there are takes no writes. Redis before
- * 6.2.7 forgets that in scripts: there is one to be had by `PATH`.
+ * A server with fewer replicas than `min-replicas-to-write` refuses writes. Before 6.2.7, Redis
+ * skips that check in scripts. To test such a server, put it first on `PATH`.
  */
 import { assertEquals, assertRejects } from "@std/assert";
 
@@ -21,7 +21,7 @@ const want = (replicas: number) =>
   server.command("CONFIG", "SET", "min-replicas-to-write", replicas);
 
 for (const { name, open } of clients) {
-  test(`${name}: with too few replicas nothing is granted`, async () => {
+  test(`${name}: no lock is granted while the server has too few replicas`, async () => {
     const key = `few:${name}`;
     await want(1);
     try {
@@ -38,7 +38,7 @@ for (const { name, open } of clients) {
       const waiting = withLock(it.client, key, () => 7, { waitMs: 10_000 });
       await want(0);
       assertEquals(await waiting, 7);
-      // Whoever gave up waiting is taken out of the queue by now.
+      // Wait until the waiter that gave up has been removed from the queue.
       await timersEnd();
     } finally {
       await want(0);
@@ -46,7 +46,7 @@ for (const { name, open } of clients) {
   });
 }
 
-/** Redis 7 without what tells its scripts that it is no older one. */
+/** Imitates an old server by hiding the Redis version from scripts. */
 function oldServer(sent: string[]): Partial<RedisAdapter> {
   return {
     setIfAbsent(key, value, unit, amount) {
@@ -61,20 +61,20 @@ function oldServer(sent: string[]): Partial<RedisAdapter> {
   };
 }
 
-test("an old server that wants no replicas gets each command at once, and no other", async () => {
+test("an old server that requires no replicas gets each command immediately, and no extra one", async () => {
   const sent: string[] = [];
   const backend = direct(server, oldServer(sent));
   const claim = claimOf("at-once");
   await backend.tryAcquire(claim);
   const releasing = backend.release(claim);
-  // The client may be closed next, or be asked for the same lock.
+  // The release can't be deferred: the caller may now close the client or lock the key again.
   assertEquals(sent, ["EVAL", "EVAL"]);
   assertEquals((await backend.tryAcquire(claimOf("at-once"))).granted, true);
   assertEquals(await releasing, "done");
   assertEquals(sent, ["EVAL", "EVAL", "SET at-once"]);
 });
 
-test("an old server runs scripts by their hash, also after it forgot them", async () => {
+test("an old server runs scripts by their hash, even after SCRIPT FLUSH", async () => {
   const sent: string[] = [];
   const backend = direct(server, {
     ...oldServer(sent),
@@ -101,11 +101,11 @@ test("an old server runs scripts by their hash, also after it forgot them", asyn
   }
 });
 
-test("an old server that wants replicas is asked by a plain write first", async () => {
+test("an old server that requires replicas is checked with a plain write before a script", async () => {
   const sent: string[] = [];
   const port = oldServer(sent);
   const backend = direct(server, port);
-  // Its plain attempts are scripts, too.
+  // An unverified client uses scripts even for plain attempts.
   const unproven = direct(server, { ...port, unverified: { client: {} } });
   const { now } = performance;
   let passedMs = 0;
@@ -125,7 +125,7 @@ test("an old server that wants replicas is asked by a plain write first", async 
           .then(([reply]) => reply),
       () => backend.tryAcquireFenced(claimOf("k")).catch((error) => error),
     ];
-    // Set after the first lock of this client.
+    // The setting changes after the client's first lock.
     await want(1);
     for (const operation of operations.slice(0, 2)) {
       assertEquals((await operation()).reply, "NOREPLICAS");
@@ -142,7 +142,7 @@ test("an old server that wants replicas is asked by a plain write first", async 
         assertEquals(sent.splice(0), ["SET {k}:check", ...script]);
       }
     }
-    // The server counts its replicas once a second: so often it is asked.
+    // The server counts its replicas once a second, so one check per second is enough.
     await want(0);
     await operations[0]();
     await operations[0]();
@@ -154,7 +154,7 @@ test("an old server that wants replicas is asked by a plain write first", async 
 });
 
 for (const first of ["rename", "shorten"] as const) {
-  test(`an old server is asked so also by a client that begins with ${first}()`, async () => {
+  test(`an old server is also checked when a client's first call is ${first}()`, async () => {
     const [given, next] = [claimOf(first), claimOf(first)];
     await direct(server).tryAcquire(given);
     const sent: string[] = [];
@@ -171,7 +171,7 @@ for (const first of ["rename", "shorten"] as const) {
   });
 }
 
-test("an old server is not sent one more guard for each backend of a client", async () => {
+test("scripts for an old server don't grow with each backend that shares a client", async () => {
   const port = oldServer([]) as RedisAdapter;
   for (let i = 0; i < 200; i++) {
     const backend = new RedisBackend(port);
@@ -182,7 +182,7 @@ test("an old server is not sent one more guard for each backend of a client", as
 });
 
 for (const word of ["OOM", "NOPERM"]) {
-  test(`an old server without replicas gets no renewal if the write meets ${word}`, async () => {
+  test(`an old server with too few replicas gets no renewal if the plain write fails with ${word}`, async () => {
     const old = oldServer([]);
     let renewals = 0;
     const backend = direct(server, {

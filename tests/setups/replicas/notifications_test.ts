@@ -1,6 +1,6 @@
 /**
- * After a managed failover with open connections, processes are subscribed at a server
- * that is a replica now. What its primary publishes reaches them, but isn't counted there.
+ * A managed failover can keep connections open, which leaves processes subscribed on a server that
+ * is now a replica. They receive the primary's messages, but the primary doesn't count them.
  */
 import { assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
@@ -11,14 +11,14 @@ import { startRedis } from "../../support/redis_server.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
-/** How version 0.2.0 of the first day notifies a waiter: it returns how many heard it. */
+/** The script with which an earlier release notifies a waiter. It returns the receiver count. */
 const FORMER_NOTIFY = `local inbox, message = ARGV[1], ARGV[2]
 local channel = "lock:inbox:" .. inbox
 if string.sub(inbox, -1) == "*" and
   redis.pcall("PUBSUB", "NUMSUB", channel)[2] == 0 then return 0 end
 return redis.pcall("PUBLISH", channel, message)`;
 
-test("a waiter that the server does not see is not told that it has the lock", async () => {
+test("a waiter that is subscribed on a replica is skipped, and not notified of a grant", async () => {
   await using primary = await startRedis({
     args: ["--repl-diskless-sync-delay", "0"],
   });
@@ -44,8 +44,8 @@ test("a waiter that the server does not see is not told that it has the lock", a
       assertEquals(await backend.release(holder), "done");
       assertEquals(await primary.command("EXISTS", key), 0, key);
     }
-    // It comes behind all that was published before.
-    await until("it hears the primary", async () => {
+    // This message arrives after any notification that was published earlier.
+    await until("a message from the primary arrives", async () => {
       await primary.command("PUBLISH", CHANNEL + inbox, "last");
       return received.includes("last");
     });
@@ -55,7 +55,7 @@ test("a waiter that the server does not see is not told that it has the lock", a
   }
 });
 
-test("an earlier version does not notify that waiter either", async () => {
+test("an earlier version does not notify a waiter that is subscribed on a replica", async () => {
   await using primary = await startRedis();
   await using replica = await startRedis({
     args: ["--replicaof", "127.0.0.1", `${primary.port}`],
@@ -66,14 +66,14 @@ test("an earlier version does not notify that waiter either", async () => {
     const received: string[] = [];
     subscriber.on("message", (_, message) => received.push(message));
     await subscriber.subscribe(CHANNEL + inbox);
-    await until("it hears the primary", async () => {
+    await until("a message from the primary arrives", async () => {
       await primary.command("PUBLISH", CHANNEL + inbox, "first");
       return received.length > 0;
     });
     const notify = ["EVAL", FORMER_NOTIFY, 0, inbox, "turn"] as const;
     assertEquals(await primary.command(...notify), 0);
     await primary.command("PUBLISH", CHANNEL + inbox, "last");
-    await until("it hears the last", () => received.includes("last"));
+    await until("the last message arrives", () => received.includes("last"));
     assertEquals(received.filter((message) => message === "turn"), []);
   } finally {
     subscriber.disconnect();

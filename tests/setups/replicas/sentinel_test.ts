@@ -8,7 +8,9 @@ import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { after, before, isFull, test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
-const LATE = { allowTimers: "who waited listens on for a second" };
+const LATE = {
+  allowTimers: "a subscription outlives its last waiter by a second",
+};
 
 let primary: RedisServer;
 let sentinel: RedisServer;
@@ -22,7 +24,8 @@ before(async () => {
     sentinel: [`sentinel monitor locks 127.0.0.1 ${toPrimary.port} 1`],
   });
   toSentinel = await startProxy(sentinel.port);
-  // If the client is not connected again by the answer, it reports a new primary.
+  // Delay the Sentinel's reply, because the client reports a new primary unless it has reconnected
+  // to the old one by then.
   toSentinel.delayReplies(20);
 });
 after(async () => {
@@ -44,7 +47,7 @@ async function open(name: string, settings: object = {}) {
 for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
   test(`${name}: a release reports a loss, unless it was sent twice`, async () => {
     await using it = await open(name);
-    // The server learns the script.
+    // Load the script into the server's cache.
     await (await acquireLock(it.client, name)).release();
     const held = await acquireLock(it.client, name);
     const dropped = toPrimary.dropRepliesAfter(/^evalsha /i);
@@ -55,7 +58,7 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
     assertEquals(await deleted.release(), false);
   });
 
-  test(`${name}: commands wait for room in a limited queue`, async () => {
+  test(`${name}: commands wait for room in a limited command queue`, async () => {
     await using it = await open(name, {
       reserveClient: true,
       nodeClientOptions: { commandsQueueMaxLength: 10 },
@@ -68,7 +71,7 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
     assertEquals(released, keys.map(() => true));
   });
 
-  test(`${name}: a release is repeated that the same primary has lost`, async () => {
+  test(`${name}: a release is repeated after a reconnect if the same primary has lost it`, async () => {
     await using it = await open(name);
     const key = `undone:${name}`;
     const lock = await acquireLock(it.client, key);
@@ -78,34 +81,40 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
     await primary.command("SET", key, lock.owner, "EX", 600);
     toPrimary.cut();
     await until(
-      "it is free",
+      "the lock is free",
       async () => await primary.command("EXISTS", key) === 0,
     );
   });
 
-  test(`${name}: waiters poll if the client shows no primary`, async () => {
-    await using it = await open(name);
-    // As a later version might, since `_execute` is not documented.
-    const hiding = new Proxy(it.client, {
-      get(client, member) {
-        if (member === "_execute") return undefined;
-        const value = Reflect.get(client, member);
-        return typeof value === "function" ? value.bind(client) : value;
-      },
-    });
-    let hasFailed = false;
-    const on = redis(hiding, {
-      onEvent: ({ type }) => hasFailed ||= type === "push-failed",
-    });
-    const holder = await acquireLock(it.client, `hidden:${name}`, { ttl: 600 });
-    const waiting = acquireLock(on, holder.key, { waitMs: 50_000 });
-    await until("it polls", () => hasFailed);
-    await holder.release();
-    assertEquals(await (await waiting).release(), true);
-  }, LATE);
+  test(
+    `${name}: waiters poll if the client does not expose its primary`,
+    async () => {
+      await using it = await open(name);
+      // A later version might remove `_execute`, which is undocumented.
+      const hiding = new Proxy(it.client, {
+        get(client, member) {
+          if (member === "_execute") return undefined;
+          const value = Reflect.get(client, member);
+          return typeof value === "function" ? value.bind(client) : value;
+        },
+      });
+      let hasFailed = false;
+      const on = redis(hiding, {
+        onEvent: ({ type }) => hasFailed ||= type === "push-failed",
+      });
+      const holder = await acquireLock(it.client, `hidden:${name}`, {
+        ttl: 600,
+      });
+      const waiting = acquireLock(on, holder.key, { waitMs: 50_000 });
+      await until("the waiter falls back to polling", () => hasFailed);
+      await holder.release();
+      assertEquals(await (await waiting).release(), true);
+    },
+    LATE,
+  );
 
   test(
-    `${name}: a subscription that is cut again and again gives way to polling`,
+    `${name}: a waiter falls back to polling if its subscription keeps breaking`,
     async () => {
       await using it = await open(name);
       const failures: LockEvent[] = [];
@@ -118,9 +127,9 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
       const isSubscribed = async () =>
         String(await primary.command("PUBSUB", "CHANNELS", "lock:*")) !== "";
       for (let cuts = 0; failures.length === 0; cuts++) {
-        assert(cuts < 20, "it goes on");
+        assert(cuts < 20, "the waiter keeps resubscribing");
         await until(
-          "it is subscribed, or polls",
+          "the waiter has subscribed, or polls",
           async () => failures.length > 0 || await isSubscribed(),
         );
         await primary.command("CLIENT", "KILL", "TYPE", "pubsub");
@@ -133,7 +142,7 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
 }
 
 test(
-  "redis5: a waiter is notified though the client has a cache",
+  "redis5: a waiter is notified although the client has a client-side cache",
   async () => {
     await using it = await open("redis5", {
       RESP: 3,
@@ -141,7 +150,7 @@ test(
     });
     const holder = await acquireLock(it.client, "cache");
     const waiting = acquireLock(it.client, holder.key, { waitMs: 50_000 });
-    await until("it is subscribed", async () => {
+    await until("the client has subscribed", async () => {
       const channels = await primary.command("PUBSUB", "CHANNELS", "lock:*");
       return String(channels) !== "";
     });
@@ -159,11 +168,11 @@ test("a lock leaves all connections of its pool to the application", async () =>
   for (let i = 0; i < 2; i++) {
     it.client.acquire().then((lease) => leases.push(lease), () => {});
   }
-  await until("both are leased", () => leases.length === 2, 10_000);
+  await until("both connections are leased", () => leases.length === 2, 10_000);
   for (const lease of leases) await lease.release();
 });
 
-test("subscriptions add no listeners to the clients of its pool", async () => {
+test("subscriptions add no listeners to the pooled clients", async () => {
   await using it = await open("redis", { masterPoolSize: 2 });
   const port = nodeRedis(it.client);
   for (let i = 0; i < 6; i++) {
@@ -183,5 +192,8 @@ test("subscriptions add no listeners to the clients of its pool", async () => {
     false,
     (found) => Promise.resolve(found.listenerCount("error")),
   );
-  assert(count <= 2, `${count}: more than that of the sentinel, and ours`);
+  assert(
+    count <= 2,
+    `${count} listeners, but only the Sentinel's and ours are expected`,
+  );
 });
