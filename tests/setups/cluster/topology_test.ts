@@ -201,6 +201,8 @@ test("locks are listed behind a proxy that refuses keys of several slots", async
 });
 
 test("locks are listed on a master that has joined since the client connected", async () => {
+  // The new master is stopped at the end, which would take the shared Cluster down.
+  await using cluster = await startCluster();
   const clients = await Promise.all(
     allClusterClients.map(({ open }) => open(cluster.urls)),
   );
