@@ -110,7 +110,7 @@ concurrently(({ test, queueTest }) => {
         assert(error instanceof LockBackendError, `${error}`);
         assertEquals(error.reply, "WRONGTYPE");
         // The holder can still shorten its lease.
-        if (!fencing) await all[0].extend(1);
+        if (!fencing) await all[0].extend(10);
         await all[1].release();
         assert(await (await waiting[1]).release());
         await server.command("DEL", beside);

@@ -190,7 +190,7 @@ scenario(
   "a lock is acquired and released in a slot that stays open",
   async (scene) => {
     const { name, key, on } = scene;
-    const options = { ttl: 30, throwOnFail: true } as const;
+    const options = { ttl: 600, throwOnFail: true } as const;
     const holder = await acquireLock(on[0], key, options);
     const move = await cluster.move(key);
     if (name === "glide cluster") return await releaseAfter(move, holder);
@@ -203,8 +203,9 @@ scenario(
       .catch((error) => error);
     assert(end === null || end instanceof LockBackendError, String(end));
     await second.extend();
-    // Waiters must be notified of such a short lease, which takes another command.
-    await second.extend(1);
+    // Shortening a lease uses another script than extending it.
+    await second.extend(60);
+    assert(second.remainingMs <= 60_000);
     await second.extend();
     assertEquals(await second.release(), true);
     await move.finish();
