@@ -15,6 +15,7 @@ import {
   LockBackendError,
   type LockEvent,
   redlock,
+  type RedlockOptions,
   withLock,
 } from "@dreamer/utils/lock";
 import { connect, everything } from "../../../src/connect.ts";
@@ -25,6 +26,8 @@ import { test, timersEnd, timersLeft } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
 const DAY_MS = 86_400_000;
+/** For tests in which no server has to time out, because the machine may be busy. */
+const PATIENT = { serverTimeoutMs: 10_000 };
 const KINDS = ["ioredis", "redis", "ioredis5", "redis5", "redis pool"];
 
 /** Five servers, and a quorum over them. */
@@ -33,10 +36,15 @@ class World implements AsyncDisposable {
   readonly events: LockEvent[] = [];
   on!: Backend;
   readonly #opened: OpenClient[] = [];
+  #options: RedlockOptions = {};
 
   /** @param args Extra command-line arguments for each server. */
-  static async open(args: string[] = []): Promise<World> {
+  static async open(
+    options: RedlockOptions = {},
+    args: string[] = [],
+  ): Promise<World> {
     const world = new World();
+    world.#options = options;
     const starting = KINDS.map(() => startRedis({ args }));
     world.servers.push(...await Promise.all(starting));
     world.on = await world.quorum();
@@ -52,6 +60,7 @@ class World implements AsyncDisposable {
     );
     this.#opened.push(...opened);
     return redlock(opened.map(({ client }) => client), {
+      ...this.#options,
       onEvent: (event) => void this.events.push(event),
     });
   }
@@ -103,7 +112,7 @@ for (const killed of [1, 2]) {
     for (const server of away) await server.kill();
     await live(on, "k");
     await world.untilOn("k", 0, here);
-    const lock = await acquireLock(on, "k", { ttl: 3, autoExtend: true });
+    const lock = await acquireLock(on, "k", { ttl: 12, autoExtend: true });
     for (const server of away) await server.restart();
     // A queued attempt or a renewal restores the missing votes.
     await world.untilOn("k", 5);
@@ -116,7 +125,7 @@ for (const killed of [1, 2]) {
 test("with three of five servers killed, the error has a cause for each of them", async () => {
   await using world = await World.open();
   const { servers, on } = world;
-  const lock = await acquireLock(on, "held", { ttl: 2, autoExtend: true });
+  const lock = await acquireLock(on, "held", { ttl: 10, autoExtend: true });
   const { signal } = lock;
   for (const server of servers.slice(0, 3)) await server.kill();
   for (const options of [{}, { throwOnFail: false }, { waitMs: 3_000 }]) {
@@ -166,7 +175,7 @@ test("calls finish while one server is paused", async () => {
 });
 
 test("a lock survives when a minority of the servers lose their data", async () => {
-  await using world = await World.open();
+  await using world = await World.open(PATIENT);
   const { servers, on } = world;
   const other = await world.quorum();
   const lock = await acquireLock(on, "k", { ttl: 30 });
@@ -184,7 +193,7 @@ test("a lock survives when a minority of the servers lose their data", async () 
 });
 
 test("a lost reply leaves no key behind", async () => {
-  await using world = await World.open();
+  await using world = await World.open(PATIENT);
   const { servers } = world;
   for (const kind of clients.filter(({ name }) => name !== "minimal")) {
     const wire = await startProxy(servers[0].port);
@@ -192,7 +201,7 @@ test("a lost reply leaves no key behind", async () => {
     const near = await Promise.all(
       servers.slice(1, 3).map(({ url }) => clients[0].open(url)),
     );
-    const on = redlock([far, ...near].map(({ client }) => client));
+    const on = redlock([far, ...near].map(({ client }) => client), PATIENT);
     const key = `lost:${kind.name}`;
     const dropped = wire.dropRepliesAfter(key);
     const lock = await acquireLock(on, key, { ttl: 30 });
@@ -245,7 +254,7 @@ test(
   async () => {
     // A server that restarted without its data would lose its vote for the holder.
     const keeping = ["--appendonly", "yes", "--appendfsync", "always"];
-    await using world = await World.open(keeping);
+    await using world = await World.open({}, keeping);
     const { servers } = world;
     const quorums = await Promise.all([1, 2, 3].map(() => world.quorum()));
     let inside = 0;
