@@ -101,12 +101,19 @@ for (const { name, open } of ways) {
       // Both attempts require more replicas than exist. One is aborted, and the other fails.
       const ending = new AbortController();
       const { signal } = ending;
-      const ended = acquireLock(on, keys[0], { ttl: 15, replicas: 2, signal })
-        .catch((error) => error);
-      const refused = notReplicated(on, key, 2);
+      const patient = { ttl: 600, replicas: 2, waitMs: 200_000, signal };
+      const ended = acquireLock(on, keys[0], patient).catch((error) => error);
       await until(
-        "the primary has both keys",
-        async () => await primary.command("EXISTS", key, keys[0]) === 2,
+        "the primary has the first key",
+        () => primary.command("EXISTS", keys[0]),
+      );
+      const refused = notReplicated(on, key, 2);
+      // The second key exists for only a second, which a busy machine can miss.
+      let isOver = false;
+      refused.catch(() => {}).then(() => isOver = true);
+      await until(
+        "the second attempt has reached the primary",
+        async () => isOver || await primary.command("EXISTS", key),
       );
       ending.abort("enough");
       assertStrictEquals(await ended, "enough");

@@ -108,8 +108,10 @@ test("an old server that requires replicas is checked with a plain write before 
   // An unverified client uses scripts even for plain attempts.
   const unproven = direct(server, { ...port, unverified: { client: {} } });
   const { now } = performance;
+  // Stop the clock, so that only the test decides when the next check is due.
+  const startedAt = Math.ceil(performance.now());
   let passedMs = 0;
-  performance.now = () => now.call(performance) + passedMs;
+  performance.now = () => startedAt + passedMs;
   try {
     const first = { ...claimOf("k"), fencing: false };
     assertEquals((await backend.tryAcquire(first)).granted, true);
