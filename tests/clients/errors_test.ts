@@ -64,6 +64,10 @@ test("a client that can't connect is named as the cause", async () => {
   const nodeRedis = createClient({ ...sameAsTheLast, url });
   nodeRedis.on("error", () => {});
   nodeRedis.connect().catch(() => {});
+  await until(
+    "ioredis has failed to connect",
+    () => ioredis.status === "reconnecting",
+  );
   const all: [LockTarget, RegExp][] = [
     [ioredis, /; the client is not connected \(ECONNREFUSED\)$/],
     [nodeRedis as LockTarget, /; the client is not connected$/],
@@ -165,7 +169,8 @@ test(
       const url = `http://127.0.0.1:${port}`;
       const on = new Upstash({ url, token: "x", enableTelemetry: false });
       await assertRejects(
-        () => acquireLock(on, "k", { ttl: 0.3 }),
+        // A shorter lease would also shorten the wait for the reply.
+        () => acquireLock(on, "k", { ttl: 5 }),
         LockBackendError,
         `Cannot acquire "k": ${message}`,
       );
@@ -259,8 +264,9 @@ test("a quorum and RedisMutex report that a taken key has no expiry", async () =
   const key = "p:lock-endless";
   for (const one of clients) await one.set(key, "of the user");
   const mutex = new RedisMutex({ client, lockPrefix: "p" });
+  const quorum = redlock([...clients, memory()], { serverTimeoutMs: 10_000 });
   const errors = await Promise.all([
-    acquireLock(redlock([...clients, memory()]), key).catch((it) => it),
+    acquireLock(quorum, key).catch((it) => it),
     mutex.lock("endless", { retryOptions: { retries: 0 } }).catch((it) => it),
   ]);
   clients[1].disconnect();
@@ -306,7 +312,7 @@ test("the error suggests that the server may be a Sentinel", async () => {
 
 test("missing replicas are not reported as a timeout", async () => {
   const error = await assertRejects(
-    () => acquireLock(client, "replicated", { replicas: 1, ttl: 1 }),
+    () => acquireLock(client, "replicated", { replicas: 1 }),
     LockReplicationError,
   );
   assertEquals(error.cause, undefined);

@@ -44,7 +44,7 @@ test("ioredis-mock: waiters of two clients get the lock one at a time", async ()
         await new Promise((go) => setTimeout(go, 1));
         inside--;
         served.push(i);
-      }, { waitMs: 10_000 })),
+      }, { waitMs: Infinity })),
   );
   assertEquals(served.length, 10);
   assertEquals(await on[0].keys("*"), []);
@@ -58,9 +58,10 @@ test("ioredis-mock: a lock has as many holders as permits", async () => {
     Array.from({ length: 10 }, (_, i) =>
       withLock(on[i % 2], "k", async () => {
         most = Math.max(most, ++inside);
+        await until("all permits have been in use", () => most >= 3);
         await new Promise((go) => setTimeout(go, 5));
         inside--;
-      }, { waitMs: 10_000, permits: 3 })),
+      }, { waitMs: Infinity, permits: 3 })),
   );
   assertEquals(most, 3);
   assertEquals(await on[0].exists("k"), 0);

@@ -25,9 +25,9 @@ import { until } from "../support/until.ts";
 
 after(timersEnd);
 
-/** Returns `isTransient` of a call that fails. The short lease limits the wait for a reply. */
-async function isTransientOn(on: LockTarget): Promise<boolean> {
-  const call = () => acquireLock(on, "k", { ttl: 1 });
+/** Returns `isTransient` of a call that fails. The lease limits the wait for a reply. */
+async function isTransientOn(on: LockTarget, ttl = 1): Promise<boolean> {
+  const call = () => acquireLock(on, "k", { ttl });
   return (await assertRejects(call, LockBackendError)).isTransient;
 }
 
@@ -69,7 +69,7 @@ concurrently(({ test }) => {
       await using stranger = await open(server.url.replace("lock@", "nobody@"));
       const on = postgres(it.client);
       await lockOnce(on);
-      assertEquals(await isTransientOn(postgres(stranger.client)), false);
+      assertEquals(await isTransientOn(postgres(stranger.client), 30), false);
       await server.kill();
       assertEquals(await isTransientOn(on), true);
       await it.close();

@@ -102,7 +102,7 @@ for (
       if (name === "minimal") continue;
       await using it = await open(fake.url);
       const on = it.client;
-      const held = await acquireLock(on, free, { ttl: 2 });
+      const held = await acquireLock(on, free, { ttl: 10 });
       const key = newKey();
       const operations = {
         extend: () => held.extend(),

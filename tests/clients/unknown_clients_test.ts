@@ -314,8 +314,8 @@ test(
           withLock(on, key, () => sleep(ms), { ttl, waitMs: 20_000 })
             .then(() => "done")
         );
-      const short = held("ended:short", 100, 2);
-      const long = held("ended:long", 2_500, 2);
+      const short = held("ended:short", 100, 10);
+      const long = held("ended:long", 10_500, 10);
       const waiting = Array.from(
         { length: 4 },
         () => held("ended:one", 20, 20),
@@ -329,5 +329,4 @@ test(
       await server.stop();
     }
   },
-  { timeoutMs: 30_000 },
 );

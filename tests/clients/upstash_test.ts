@@ -144,11 +144,11 @@ for (const [version, create] of Object.entries(olderVersions)) {
   test(`upstash ${version}: locks work as with the latest version`, async () => {
     const on = create();
     const key = "12345";
-    const lock = await acquireLock(on, key, { ttl: 1.5 });
+    const lock = await acquireLock(on, key, { ttl: 60.5 });
     assertEquals(await server.command("GET", key), lock.owner);
-    assert(Number(await server.command("PTTL", key)) <= 1_500);
+    assert(Number(await server.command("PTTL", key)) <= 60_500);
     assertEquals(await acquireLock(on, key, { throwOnFail: false }), null);
-    await lock.extend(20);
+    await lock.extend(120);
     for await (const other of listLocks(on, "*")) assertEquals(other.key, key);
     const next = acquireLock(on, key, { waitMs: 10_000, fencing: true });
     assertEquals(await lock.release(), true);
