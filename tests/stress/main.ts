@@ -1,4 +1,4 @@
-/** The command line; `tools/faults.mjs` starts it. */
+/** The command line of `npm run faults`, which `tools/faults.mjs` starts. */
 import { readFileSync, writeFileSync } from "node:fs";
 import process from "node:process";
 import { parseArgs } from "node:util";
@@ -19,26 +19,26 @@ const README = new URL("../../README.md", import.meta.url);
 
 const options = parseArgs({
   options: {
-    /** Names of libraries, separated by commas. */
+    /** The names of the libraries to compare, separated by commas. */
     library: { type: "string", default: Object.keys(compared).join() },
-    /** Only scenarios with this text in their title. */
+    /** Runs only the scenarios that have this text in their title. */
     scenario: { type: "string", default: "" },
-    /** Whether to print what is behind each cell. */
+    /** Prints the full result behind each cell of the table. */
     details: { type: "boolean", default: false },
-    /** Whether to put the table into the documentation. */
+    /** Writes the tables into the documentation. */
     write: { type: "boolean", default: false },
-    /** Random faults for so long, instead of the scenarios. */
+    /** Runs a soak with random faults for this long, instead of the scenarios. */
     seconds: { type: "string" },
-    /** Where the locks are meanwhile: `redis` or `postgres`. */
+    /** The backend of the soak: `redis` or `postgres`. */
     on: { type: "string", default: "redis" },
-    /** What the first round of them follows from. */
+    /** The seed of the soak's first round. */
     seed: { type: "string" },
-    /** The history of a failed round, to be judged again. */
+    /** Checks the saved history of a failed round again. */
     judge: { type: "string" },
   },
 }).values;
 
-// On exit, the servers and processes are ended, too.
+// Exiting also stops the servers and the child processes.
 for (const signal of ["SIGINT", "SIGTERM"]) {
   process.on(signal, () => process.exit(1));
 }
@@ -50,14 +50,14 @@ const isFine = options.judge !== undefined
   : await soak(siteIn(options.on), numberIn("seconds") ?? 0, numberIn("seed"));
 process.exit(isFine ? 0 : 1);
 
-/** Prints the violations in a history; gives whether there are none. */
+/** Prints the violations in a saved history, and returns whether there are none. */
 function checkSavedHistory(file: string): boolean {
   const found = checkHistory(readHistory(file));
   console.log(found.join("\n") || "no violation");
   return found.length === 0;
 }
 
-/** Prints the table; gives whether our column is without failures. */
+/** Prints the table, and returns whether this library passed every scenario. */
 async function compareAll(): Promise<boolean> {
   const { library, scenario: part, write } = options;
   const names = library.split(",");
@@ -100,14 +100,14 @@ async function compareAll(): Promise<boolean> {
   return isFine;
 }
 
-/** The place with that name. */
+/** Returns `name` if it is a valid value for `--on`, and throws otherwise. */
 function siteIn(name: string): keyof typeof sites {
   if (Object.hasOwn(sites, name)) return name as keyof typeof sites;
   const names = Object.keys(sites).join(" or ");
   throw new Error(`--on must be ${names}, got "${name}"`);
 }
 
-/** The number that an option gives. */
+/** Parses a numeric option. Returns `undefined` if the option is absent. */
 function numberIn(name: "seconds" | "seed"): number | undefined {
   const text = options[name];
   if (text === undefined) return undefined;

@@ -1,4 +1,4 @@
-/** A PostgreSQL server that can fail. */
+/** Implements the `Server` interface for PostgreSQL. */
 import { Client } from "pg";
 
 import { SETUP } from "../../../src/postgres.ts";
@@ -9,7 +9,7 @@ import {
 import { until } from "../../support/until.ts";
 import type { Replica, Server } from "./server.ts";
 
-/** A standby that was away goes on where it was, and at once. */
+/** Settings that let a standby resume replication quickly after an interruption. */
 export const REPLICATING = {
   wal_keep_size: "64MB",
   wal_retrieve_retry_interval: "100ms",
@@ -17,7 +17,7 @@ export const REPLICATING = {
 
 type Row = Record<string, unknown>;
 
-/** Sends statements as an administrator; gives the rows of the last one. */
+/** Runs statements as the superuser, and returns the rows of the last one. */
 export async function adminQuery(
   { host, port }: { readonly host: string; readonly port: number },
   ...statements: string[]
@@ -34,14 +34,14 @@ export async function adminQuery(
   }
 }
 
-/** Has every commit wait for the standby from now on. */
+/** Makes replication synchronous, and waits until the standby has caught up. */
 export async function awaitStandby(server: PostgresServer): Promise<void> {
   await adminQuery(
     server,
     "ALTER SYSTEM SET synchronous_standby_names = '*'",
     "SELECT pg_reload_conf()",
   );
-  await until("the standby has all data", async () => {
+  await until("the standby has caught up", async () => {
     const [row] = await adminQuery(
       server,
       `SELECT FROM pg_stat_replication
@@ -51,14 +51,14 @@ export async function awaitStandby(server: PostgresServer): Promise<void> {
   });
 }
 
-/** Starts a server in which the schema is installed, as by a migration. */
+/** Starts a server and installs the schema, as a migration would. */
 export async function startDatabase(): Promise<PostgresServer> {
   const server = await startPostgres({ settings: REPLICATING });
   await adminQuery(server, SETUP, "GRANT USAGE ON SCHEMA dreamer_lock TO lock");
   return server;
 }
 
-/** The same server, as scenarios use it. */
+/** Wraps `server` in the interface that scenarios use. */
 export function postgresServer(server: PostgresServer): Server {
   const { port, freeze, thaw, kill, restart } = server;
   return {
@@ -99,7 +99,7 @@ async function startReplica(
     port,
     freeze,
     thaw,
-    // The lock was granted only when the standby had it.
+    // Replication is synchronous, so the standby already has every granted lock.
     caughtUp: () => Promise.resolve(),
     promote,
     async takeOver() {

@@ -1,15 +1,15 @@
-/** A Redis server that can fail. */
+/** Implements the `Server` interface for Redis. */
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { until } from "../../support/until.ts";
 import { follow, handOver } from "../comparison/group.ts";
 import type { Replica, Server } from "./server.ts";
 
-/** What makes locks survive a restart. */
+/** The server arguments that make locks survive a restart. */
 export const DURABLE: readonly string[] = [
   ...["--appendonly", "yes", "--appendfsync", "always"],
 ];
 
-/** The same server, as scenarios use it. */
+/** Wraps `server` in the interface that scenarios use. */
 export function redisServer(server: RedisServer): Server {
   const { port, freeze, thaw, kill, restart } = server;
   return {
@@ -19,7 +19,7 @@ export function redisServer(server: RedisServer): Server {
     kill,
     restart,
     async refuseWrites(on) {
-      // As a primary does that has lost its replicas.
+      // The server then behaves like a primary that has lost its replicas.
       await server.command(
         "CONFIG",
         "SET",
@@ -56,7 +56,7 @@ async function startReplica(
       await replica.command("REPLICAOF", "NO", "ONE");
     },
     async takeOver() {
-      // So it holds all writes back until its replica has the last one.
+      // Give the replica a write to catch up on, so that FAILOVER blocks writes until it has.
       await primary.command("SET", "last", "", "PX", 1);
       await handOver(primary, replica);
     },

@@ -1,37 +1,37 @@
-/** A server with locks, and how it can fail, whether it is Redis or PostgreSQL. */
+/** The interface through which scenarios cause faults in a Redis or PostgreSQL server. */
 
 /** A running server. */
 export interface Server extends AsyncDisposable {
   readonly port: number;
-  /** Suspends it: connections stay up, and nothing is answered. */
+  /** Suspends the server. Its connections stay open, but it doesn't reply. */
   freeze(): void;
   /** Undoes `freeze()`. */
   thaw(): void;
-  /** Ends it at once, as a crash does. */
+  /** Kills the server, as in a crash. */
   kill(): Promise<void>;
-  /** The same, and starts it again on the same port. */
+  /** Kills the server, and starts it again on the same port. */
   restart(): Promise<void>;
-  /** Whether to refuse all writes from now on. */
+  /** Makes the server refuse all writes, or accept them again. */
   refuseWrites(on: boolean): Promise<void>;
-  /** Deletes all locks, and whatever else is remembered of them. */
+  /** Deletes all locks and their related data. */
   deleteLocks(): Promise<void>;
   /**
-   * Starts a server that can take over.
+   * Starts a replica of this server.
    *
-   * @param isBehind Whether it gets nothing of what is written from now on.
+   * @param isBehind If true, the replica receives none of the later writes.
    */
   startReplica(isBehind?: boolean): Promise<Replica>;
 }
 
-/** A server that gets what another one, its primary, writes. */
+/** A replica that can take over from its primary. */
 export interface Replica extends AsyncDisposable {
   readonly port: number;
   freeze(): void;
   thaw(): void;
-  /** Resolves once it has all that the primary has. */
+  /** Resolves when the replica has caught up. */
   caughtUp(): Promise<void>;
-  /** Makes it the primary, after the other one was killed. */
+  /** Promotes the replica after the primary was killed. */
   promote(): Promise<void>;
-  /** The same, while the other one runs: nothing is lost. */
+  /** Takes over from a running primary in a planned failover, which loses no data. */
   takeOver(): Promise<void>;
 }

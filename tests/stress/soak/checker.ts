@@ -1,23 +1,23 @@
-/** Finds more holders at once than a lock allows, in the writes of a register. */
+/** Checks the writes in a register for violations, such as too many concurrent holders. */
 import type { Entry, Write } from "../comparison/register.ts";
 
 /** What a holder writes in a soak. */
 export interface SoakEntry extends Entry {
   /**
-   * How many holders its lock allows, itself included: 1 for an exclusive lock,
-   * and `null` for a shared one, which allows any number of other shared ones.
+   * How many holders the lock allows in total. It is 1 for an exclusive lock, and `null` for a
+   * shared lock, which allows any number of other shared holders.
    */
   readonly limit: number | null;
-  /** The owner of the lock, which tells processes apart. */
+  /** The owner of the lock, which identifies the process. */
   readonly owner?: string;
   /**
-   * In the note of a caller that got the result of this hold from `once()`: until when
-   * nobody may compute it again, in ms on the register's clock.
+   * Only present if the entry records that a caller of `once()` received this hold's result. Nobody
+   * may compute the result again before this time, in ms on the register's clock.
    */
   readonly keptUntil?: number;
 }
 
-/** How much two clocks of one machine may differ, in ms. */
+/** How far the clocks of two processes on this machine may differ, in ms. */
 const CLOCK_MS = 10;
 
 interface Hold {
@@ -28,8 +28,8 @@ interface Hold {
 }
 
 /**
- * Describes each violation in the writes for one key: too many holders, a fencing
- * token that is not greater than those before, or a result that is computed again.
+ * Describes each violation in the writes for one key: too many holders, a fencing token that
+ * doesn't increase, or a result that is computed again while it is still kept.
  */
 export function violations(writes: readonly (SoakEntry & Write)[]): string[] {
   const holds = new Map<string, Hold>();

@@ -1,4 +1,4 @@
-/** What a soak takes for a violation. */
+/** Tests which histories the soak's checker reports as violations. */
 import { rmSync } from "node:fs";
 
 import { assertEquals } from "@std/assert";
@@ -9,7 +9,7 @@ import { test } from "../../support/test.ts";
 
 type Written = SoakEntry & { isRefused: boolean };
 
-/** Holds from one time to another: `[from, to, limit, token]`. */
+/** Returns the violations among holds, each given as `[from, to, limit, token]`. */
 function found(
   ...holds: [from: number, to: number, limit: number | null, token?: number][]
 ): string[] {
@@ -21,31 +21,31 @@ function found(
   return violations(writes);
 }
 
-test("exclusive locks one after the other are fine", () => {
+test("the soak accepts consecutive exclusive holders", () => {
   assertEquals(found([0, 10, 1], [11, 20, 1]), []);
 });
 
-test("an exclusive lock allows nobody else", () => {
+test("the soak reports any holder that overlaps with an exclusive holder", () => {
   const two = "2 holders where 1 may be, for 5.0 ms";
   assertEquals(found([0, 10, 1], [5, 20, 1]), [two]);
   assertEquals(found([0, 10, null], [5, 20, 1]), [two]);
   assertEquals(found([0, 10, 1], [5, 20, null]), [two]);
 });
 
-test("shared locks allow each other, and permits as many as there are", () => {
+test("the soak accepts overlapping shared holders, but no more holders than permits", () => {
   assertEquals(found([0, 10, null], [5, 20, null], [6, 7, null]), []);
   assertEquals(found([0, 10, 2], [5, 20, 2]), []);
   const three = "3 holders where 2 may be, for 1.0 ms";
   assertEquals(found([0, 10, 2], [5, 20, 2], [6, 7, 2]), [three]);
 });
 
-test("fencing tokens have to increase", () => {
+test("the soak reports a fencing token that doesn't increase", () => {
   assertEquals(found([0, 1, 1, 7], [2, 3, 1, 8]), []);
   const equal = "fencing token 7 after 7";
   assertEquals(found([0, 1, 1, 7], [2, 3, 1, 7]), [equal]);
 });
 
-test("a result is not computed again while it is kept", () => {
+test("the soak reports a result that is computed again while it is kept", () => {
   const write = (hold: string, at: number, keptUntil?: number): Written => ({
     hold,
     at,
@@ -55,13 +55,13 @@ test("a result is not computed again while it is kept", () => {
   });
   const stored = write("a", 20, 220);
   assertEquals(violations([write("a", 0), stored, write("b", 230)]), []);
-  // One that began before anybody had the result.
+  // The second run is allowed here, because it started before any caller had the result.
   assertEquals(violations([write("a", 0), write("b", 10), stored]), []);
   const again = "a result computed again 120.0 ms before its end";
   assertEquals(violations([write("a", 0), stored, write("b", 100)]), [again]);
 });
 
-test("the history of a failed round is judged the same from its file", () => {
+test("a saved history shows the same violations when it is read back", () => {
   const write = { hold: "a", at: 1, limit: 1, token: 5, isRefused: false };
   const writes = { "soak:fenced:0": [write, { ...write, hold: "b", at: 2 }] };
   const history = { seed: -1, seconds: 1, faults: [], writes };

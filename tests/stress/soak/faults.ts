@@ -1,24 +1,24 @@
-/** The faults of a soak. Each is over when it resolves. */
+/** The network and process faults of a soak. A fault is over when its promise resolves. */
 import { pick, type Random } from "./kinds.ts";
 import type { Fault } from "./site.ts";
 import type { Worker } from "./worker.ts";
 
-/** A fault that happened; times are in ms on the register's clock. */
+/** The record of one fault. Times are in ms on the register's clock. */
 export interface FaultRecord {
   readonly fault: string;
   readonly from: number;
   readonly to: number;
 }
 
-/** Longer than any lease. */
+/** The maximum duration of a fault, which is longer than any lease in a soak. */
 export const LONGEST_MS = 2_500;
 
-/** Resolves after so many milliseconds. */
+/** Resolves after `ms` milliseconds. */
 export function sleep(ms: number): Promise<void> {
   return new Promise((done) => setTimeout(done, ms));
 }
 
-/** The faults between the workers and the servers. */
+/** Returns the faults of the network between the workers and the servers. */
 export function networkFaults(workers: readonly Worker[]): readonly Fault[] {
   return [
     function cut(random) {
@@ -44,9 +44,9 @@ export function networkFaults(workers: readonly Worker[]): readonly Fault[] {
 }
 
 /**
- * The faults of the workers.
+ * Returns the faults of the worker processes.
  *
- * @param replace Kills one, and starts another one in its place.
+ * @param replace Kills a worker, and starts a new one in its place.
  */
 export function processFaults(
   workers: readonly Worker[],
@@ -70,7 +70,7 @@ export function processFaults(
   ];
 }
 
-/** Causes one random fault of a list after the other; gives what happened. */
+/** Causes random faults from the list, one at a time, until `endsAt`. Returns their records. */
 export async function causeFaults(
   faults: readonly Fault[],
   random: Random,
@@ -84,7 +84,7 @@ export async function causeFaults(
     const fault = pick(faults, random);
     const from = now();
     await fault(random);
-    // A bundler may have added a number.
+    // A bundler may have appended a number to the function's name.
     const name = fault.name.replace(/\d+$/, "");
     records.push({ fault: name, from, to: now() });
   }

@@ -1,4 +1,4 @@
-/** What happened in a round, as a file that can be judged again. */
+/** Checks the history of a round, and saves it so that it can be checked again later. */
 import { readFileSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -7,23 +7,23 @@ import type { Write } from "../comparison/register.ts";
 import { type SoakEntry, violations } from "./checker.ts";
 import type { FaultRecord } from "./faults.ts";
 
-/** All that holders wrote, and all faults. Times are in ms on the register's clock. */
+/** All writes and faults of a round. Times are in ms on the register's clock. */
 export interface History {
   readonly seed: number;
   readonly seconds: number;
   readonly faults: readonly FaultRecord[];
-  /** By key, in the order of arrival. */
+  /** The writes for each key, in order of arrival. */
   readonly writes: Readonly<Record<string, readonly (SoakEntry & Write)[]>>;
 }
 
-/** Describes each violation. */
+/** Describes each violation in a history. */
 export function checkHistory({ writes }: History): string[] {
   return Object.entries(writes).flatMap(([key, entries]) =>
     violations(entries).map((text) => `${key}: ${text}`)
   );
 }
 
-/** How many locks were held, by kind. */
+/** Counts the holds of each kind of lock. */
 export function countHolds({ writes }: History): Record<string, number> {
   const counts: Record<string, number> = {};
   for (const [key, entries] of Object.entries(writes)) {
@@ -34,7 +34,7 @@ export function countHolds({ writes }: History): Record<string, number> {
   return counts;
 }
 
-/** Saves it with what went wrong; gives the name of the file. */
+/** Saves a history and its problems in a temporary file, and returns the file's path. */
 export function saveHistory(
   history: History,
   problems: readonly string[],

@@ -1,22 +1,22 @@
-/** The kinds of locks that a soak takes. */
+/** The kinds of locks that a soak acquires. */
 import type { LockOptions } from "../../../mod.ts";
 import type { Protocol } from "../comparison/libraries/clients.ts";
 
-/** Numbers in [0, 1). */
+/** Returns a random number in [0, 1). */
 export type Random = () => number;
 
-/** One lock to be taken. */
+/** Describes one lock to acquire. */
 export interface Choice {
   readonly kind: string;
   readonly keys: readonly string[];
   readonly options: LockOptions;
   /** See `SoakEntry`. */
   readonly limit: number | null;
-  /** Whether it is a lock over several servers. */
+  /** Whether the lock is on a quorum of servers. */
   readonly isQuorum: boolean;
-  /** Whether its work is a guarded transaction. */
+  /** Whether the holder works in a guarded transaction. */
   readonly isGuarded: boolean;
-  /** For how many seconds `once()` remembers the result; without it, it is a lock. */
+  /** If set, the call uses `once()`, which keeps its result for this many seconds. */
   readonly keep: number | undefined;
 }
 
@@ -36,13 +36,13 @@ const EVERYWHERE: Readonly<Record<string, Kind>> = {
     ),
   }),
   permits: () => ({ limit: 3, options: { permits: 3 } }),
-  // Readers, and a writer now and then.
+  // Mostly readers, with an occasional writer.
   shared: (random) =>
     random() < 0.3 ? {} : { limit: null, options: { shared: true } },
   once: (random) => ({ keep: random() < 0.5 ? 0 : random() }),
 };
 
-/** The kinds by what the locks are on. */
+/** The kinds of locks for each backend. */
 const KINDS: Partial<Record<Protocol, Readonly<Record<string, Kind>>>> = {
   redis: {
     ...EVERYWHERE,
@@ -56,7 +56,7 @@ const KINDS: Partial<Record<Protocol, Readonly<Record<string, Kind>>>> = {
   },
 };
 
-/** Draws a lock to take on a server with that protocol. */
+/** Chooses a random lock for the backend that `protocol` names. */
 export function choose(protocol: Protocol, random: Random): Choice {
   const kinds = KINDS[protocol]!;
   const kind = pick(Object.keys(kinds), random);
@@ -77,12 +77,12 @@ export function choose(protocol: Protocol, random: Random): Choice {
   };
 }
 
-/** One of them. */
+/** Returns a random element of `from`. */
 export function pick<T>(from: readonly T[], random: Random): T {
   return from[upTo(from.length, random)];
 }
 
-/** A whole number from 0, less than `end`. */
+/** Returns a random integer in [0, `end`). */
 export function upTo(end: number, random: Random): number {
   return Math.floor(random() * end);
 }

@@ -1,4 +1,4 @@
-/** A PostgreSQL server with a synchronous standby. */
+/** The servers of a soak on PostgreSQL: a primary with a synchronous standby. */
 import process from "node:process";
 
 import { startPostgres } from "../../support/postgres_server.ts";
@@ -13,13 +13,13 @@ import {
 import { LONGEST_MS, sleep } from "./faults.ts";
 import type { Site } from "./site.ts";
 
-/** How long it may take until all leases are over. */
+/** How long to wait for all leases to end after a round. */
 const LEFT_MS = 60_000;
 
-/** Who is connected, but for us. */
+/** Selects the workers' sessions. Our own queries use another role. */
 const OTHERS = "FROM pg_stat_activity WHERE usename = 'lock'";
 
-/** Starts it. */
+/** Starts the primary and its standby. */
 export async function startPostgresSite(): Promise<Site> {
   let primary = await startDatabase();
   const startStandby = () =>
@@ -80,7 +80,7 @@ export async function startPostgresSite(): Promise<Site> {
     ],
     async nothingLeft() {
       let left: string[] = [];
-      await until("nothing is left", async () => {
+      await until("no lock or waiter is left", async () => {
         const rows = await adminQuery(
           primary,
           `SELECT dreamer_lock.sweep('{"idleMs": 0}')`,
@@ -101,11 +101,11 @@ export async function startPostgresSite(): Promise<Site> {
   };
 }
 
-/** It may have ended by itself. */
+/** Sends a signal to a process that may already have exited. */
 function signal(pid: number, name: NodeJS.Signals): void {
   try {
     process.kill(pid, name);
   } catch {
-    // It has.
+    // The process has exited, so there is nothing to do.
   }
 }

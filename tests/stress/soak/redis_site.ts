@@ -1,4 +1,4 @@
-/** Redis servers: one for single locks, which has a replica, and three for a quorum. */
+/** The servers of a soak on Redis: a primary with a replica, and three more for a quorum. */
 import { startProxy } from "../../support/proxy.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { until } from "../../support/until.ts";
@@ -9,18 +9,18 @@ import { pick } from "./kinds.ts";
 import type { Site } from "./site.ts";
 
 const SERVERS = 4;
-/** How long it may take until the servers are empty. */
+/** How long to wait for the servers to become empty after a round. */
 const LEFT_MS = 60_000;
 
-/** Starts them. */
+/** Starts all five servers. */
 export async function startRedisSite(): Promise<Site> {
-  // What is written survives a restart: no lock may be lost by one.
+  // The servers persist every write, so a restart must not lose a lock.
   const start = () => startRedis({ args: [...DURABLE] });
   const servers: RedisServer[] = [];
   for (let i = 0; i < SERVERS; i++) servers.push(await start());
   let replica = await start();
   await follow(replica, servers[0]);
-  // Leads to the one of the two that is the primary.
+  // This proxy always points to the current primary.
   const endpoint = await startProxy(servers[0].port);
   return {
     protocol: "redis",
@@ -48,7 +48,7 @@ export async function startRedisSite(): Promise<Site> {
         await handOver(primary, replica);
         [servers[0], replica] = [replica, primary];
         endpoint.moveTo(servers[0].port);
-        // Meanwhile connections stay at the other one.
+        // During this delay, existing connections stay with the former primary.
         await sleep(random() < 0.5 ? 0 : LONGEST_MS * random());
         endpoint.cut();
       },
@@ -61,13 +61,13 @@ export async function startRedisSite(): Promise<Site> {
   };
 }
 
-/** What outlives a lock, until it expires. */
+/** Matches the keys that may outlive a lock, provided that they have an expiry. */
 const KEPT = /:(fence|result|since)$/;
 
 async function nothingLeft(servers: readonly RedisServer[]): Promise<void> {
   for (const server of servers) {
     let left: string[] = [];
-    await until("nothing is left", async () => {
+    await until("no lock or waiter is left", async () => {
       left = [];
       for (const name of await server.command("KEYS", "*") as string[]) {
         const expires = await server.command("PTTL", name) !== -1;

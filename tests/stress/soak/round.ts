@@ -1,4 +1,4 @@
-/** One round of a soak: everything that it uses is its own. */
+/** Runs one round of a soak, with its own servers and processes. */
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { openRegister, type Register } from "../comparison/register.ts";
 import type { SoakEntry } from "./checker.ts";
@@ -10,24 +10,24 @@ import { startWorker, type Worker } from "./worker.ts";
 import { seededRandom } from "../../support/random.ts";
 
 const WORKERS = 3;
-/** How long calls may take to end once all faults are over. */
+/** How long the remaining calls may take to finish after the last fault. */
 const FINISH_MS = 120_000;
 
 /** What happened in a round. */
 export interface Round {
   readonly history: History;
-  /** What should not have happened. */
+  /** A description of everything that went wrong. */
   readonly problems: readonly string[];
   /**
-   * By how many milliseconds the clock of this machine was set meanwhile. Leases end sooner
-   * or later then, and the times of the processes can't be compared.
+   * How far this machine's clock was stepped during the round, in ms. After a step, leases end
+   * early or late, and times from different processes can't be compared.
    */
   readonly clockSetMs: number;
 }
 
 /**
- * Runs it on servers that `startSite` starts; the choices of all processes and the faults
- * follow from `seed`.
+ * Runs a round on the servers that `startSite` starts. `seed` determines the faults and the random
+ * choices of all workers.
  */
 export async function runRound(
   startSite: () => Promise<Site>,
@@ -53,7 +53,8 @@ export async function runRound(
       workers[workers.indexOf(worker)] = await start(random);
     };
     const endsAt = performance.now() + seconds * 1_000;
-    // One of each list may be under way: two of one could undo each other.
+    // Each list has one active fault at a time, because two from the same list could undo each
+    // other.
     const lists = [
       networkFaults(workers),
       processFaults(workers, replace),
@@ -78,7 +79,7 @@ export async function runRound(
   }
 }
 
-/** What was written for each key. */
+/** Reads the writes for every key from the register. */
 async function readAll(
   server: RedisServer,
   register: Register<SoakEntry>,

@@ -1,17 +1,17 @@
-/** Where the locks of a soak are. */
+/** The interface of the servers that store the locks of a soak. */
 import type { Protocol } from "../comparison/libraries/clients.ts";
 import type { Random } from "./kinds.ts";
 
-/** A fault, whose name is that of its function. */
+/** Causes a fault. The history records it under the function's name. */
 export type Fault = (random: Random) => unknown;
 
-/** Running servers. */
+/** A set of running servers. */
 export interface Site extends AsyncDisposable {
   readonly protocol: Protocol;
-  /** The one for single locks, then those of a quorum. */
+  /** The port of the server for ordinary locks, followed by the ports of the quorum, if any. */
   readonly ports: readonly number[];
-  /** How the servers fail. */
+  /** The faults that these servers can have. */
   readonly faults: readonly Fault[];
-  /** Resolves once all locks are gone, with what is left of them. */
+  /** Resolves when all locks and queues are gone, and rejects if any are left behind. */
   nothingLeft(): Promise<void>;
 }

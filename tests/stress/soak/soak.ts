@@ -1,4 +1,4 @@
-/** Random faults for as long as wanted, in rounds that can be repeated. */
+/** Runs a soak: random locks under random faults, in rounds that each have their own seed. */
 import process from "node:process";
 
 import { countHolds, saveHistory } from "./history.ts";
@@ -6,20 +6,19 @@ import { startPostgresSite } from "./postgres_site.ts";
 import { startRedisSite } from "./redis_site.ts";
 import { runRound } from "./round.ts";
 
-/** How long a round is, in seconds: what a failure takes to repeat. */
+/** The length of a round, and so the time that it takes to repeat a failed one. */
 const ROUND_SECONDS = 60;
 
-/** A round in which the clock of this machine was set by more than this proves nothing. */
+/** A round doesn't count if this machine's clock was stepped by more than this. */
 const MOST_SET_MS = 10;
 
-/** Where the locks may be. */
+/** The function that starts the servers of each backend. */
 export const sites = { redis: startRedisSite, postgres: startPostgresSite };
 
 /**
- * Runs rounds for `seconds`. The first follows from `seed`, each
- * further one from the next number.
+ * Runs rounds for `seconds`. The first round uses `seed`, and each later round adds 1 to it.
  *
- * @returns Whether a round counted, and nothing went wrong.
+ * @returns Whether at least one round counted and none failed.
  */
 export async function soak(
   on: keyof typeof sites,

@@ -1,22 +1,24 @@
-/** The work of a holder as a transaction that is bound to its lock. */
+/** Runs a holder's work in a transaction that its lock guards. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Pool, PoolClient } from "pg";
 
 import { type DistributedLock, LockLostError } from "../../../mod.ts";
 import { guard } from "../../../src/postgres.ts";
 
-/** The server ended the connection, or the network did. */
+/** Matches the errors of a connection that the server or the network has closed. */
 const LOST =
   /terminat|closed|connection|ECONN|EPIPE|starting up|shutting down/i;
-/** The transaction has to be run again. */
+/** The SQLSTATE of a serialization failure, which rolls the transaction back. */
 const UNDONE = "40001";
 const LEVELS = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 
 /**
- * Runs it for `workMs`, whether the lease ends meanwhile or not.
+ * Keeps a guarded transaction open for `workMs`, even if the lease ends in the meantime.
  *
- * @param now The time of the register.
- * @returns Times at which it was open; none if it was not committed.
+ * @param now Returns the time on the register's clock.
+ *
+ * @returns When the guarded work started and finished, or an empty array if the commit wasn't
+ * confirmed.
  */
 export async function transact(
   pool: Pool,
@@ -47,7 +49,10 @@ export async function transact(
   }
 }
 
-/** An error may come with the end of the login, before a promise has resolved. */
+/**
+ * Checks out a client. It uses the callback form, because the client can emit an error right after
+ * its login, before a promise would let us add a listener.
+ */
 function connectTo(pool: Pool): Promise<PoolClient> {
   return new Promise((resolve, reject) =>
     pool.connect((error: unknown, client?: PoolClient) =>

@@ -1,4 +1,4 @@
-/** A process of a soak, as seen from the program that runs it. */
+/** Starts and controls a worker process of a soak. */
 import { spawnScript } from "../../support/process.ts";
 import { type Proxy, startProxy } from "../../support/proxy.ts";
 import { START_MS } from "../comparison/client.ts";
@@ -7,26 +7,26 @@ import type { Order } from "./worker_process.ts";
 
 const PROCESS = new URL("./worker_process.ts", import.meta.url);
 
-/** How a worker is started. */
+/** The settings of a worker. */
 export interface WorkerSettings {
-  /** What its choices follow from. */
+  /** The seed for the worker's random choices. */
   readonly seed: number;
   readonly registerUrl: string;
   readonly site: Site;
 }
 
-/** A running worker, with a network link of its own to each server. */
+/** A running worker, which reaches each server through its own proxy. */
 export interface Worker extends AsyncDisposable {
   readonly links: readonly Proxy[];
   suspend(): void;
   resume(): void;
-  /** Blocks its event loop for so long. */
+  /** Blocks the worker's event loop for `ms`. */
   block(ms: number): void;
-  /** Has it finish what it does; rejects if that takes longer than `limitMs`. */
+  /** Tells the worker to finish its calls, and rejects if that takes longer than `limitMs`. */
   finish(limitMs: number): Promise<void>;
 }
 
-/** Starts a worker, which reports each problem that it meets. */
+/** Starts a worker, which reports its problems to `onProblem`. */
 export async function startWorker(
   { seed, registerUrl, site: { protocol, ports } }: WorkerSettings,
   onProblem: (text: string) => void,

@@ -1,4 +1,4 @@
-/** A process of a soak: several callers take random locks, one after the other. */
+/** A worker process of a soak. Each of its callers acquires one random lock after another. */
 import process from "node:process";
 
 import {
@@ -23,14 +23,14 @@ import { choose, type Random } from "./kinds.ts";
 import { transact } from "./transaction.ts";
 import { seededRandom } from "../../support/random.ts";
 
-/** What it is told. */
+/** A command from the parent process. */
 export type Order =
   | { readonly do: "stop" }
   | { readonly do: "block"; readonly ms: number };
 
 const CALLERS = 6;
 const WRITE_EVERY_MS = 10;
-/** A call may take so much longer than its `waitMs`, faults included. */
+/** How far a call may exceed its `waitMs`, including the time that faults cost. */
 const GRACE_MS = 30_000;
 
 const [seed, registerUrl, serverUrl, ...quorumUrls] = args;
@@ -42,7 +42,7 @@ const quorum = pool ? undefined : redlock(quorumUrls.map(openIoredis));
 const sleep = (ms: number) => new Promise((done) => setTimeout(done, ms));
 let isStopping = false;
 
-/** Takes one lock, and works under it for a moment. */
+/** Acquires one random lock, and works under it for a random time. */
 async function takeOne(random: Random): Promise<void> {
   const choice = choose(protocol, random);
   const { keys, limit, isQuorum, isGuarded, keep, options } = choice;
@@ -56,7 +56,7 @@ async function takeOne(random: Random): Promise<void> {
   const hold = crypto.randomUUID();
   const sentAt = performance.now();
   let enteredAt: number | undefined;
-  /** Works under the lock; gives which hold it was, and until when that is kept. */
+  /** Works under the lock. Returns the hold's ID, and until when `once()` must keep it. */
   const work = async (lock: DistributedLock) => {
     enteredAt = performance.now();
     const { owner } = lock;
@@ -75,7 +75,8 @@ async function takeOne(random: Random): Promise<void> {
       const keptUntil = at + (keep ?? 0) * 1_000;
       if (lock.signal.aborted) return { hold, keptUntil };
       await write(at);
-      // One more write after the last sleep: it may have taken longer.
+      // Finish only after a write, so that the register sees the whole hold even if the last sleep
+      // ran long.
       if (isOver) return { hold, keptUntil };
       isOver = performance.now() > enteredAt + workMs;
     }
@@ -97,7 +98,10 @@ async function takeOne(random: Random): Promise<void> {
   clearTimeout(timer);
   const waitedMs = (enteredAt ?? performance.now()) - sentAt;
   if (waitedMs > (options.waitMs ?? 0) + GRACE_MS) {
-    say({ type: "problem", text: `${keys}: no answer for ${waitedMs | 0} ms` });
+    say({
+      type: "problem",
+      text: `${keys}: the call waited for ${waitedMs | 0} ms`,
+    });
   }
 }
 
