@@ -11,14 +11,14 @@ import {
 } from "../../support/redis_server.ts";
 import { test } from "../../support/test.ts";
 
-/** Each has three processes or so, which mostly sleep. */
+/** How many scenarios run concurrently. Each has about three processes, which mostly sleep. */
 const CONCURRENCY = 8;
 
 export type NamedTest = [name: string, fn: () => Promise<void>];
 
 let register: Promise<RedisServer> | undefined;
 
-/** Runs a scenario with a library, by its name. */
+/** Runs a scenario with the library of that name. */
 export async function run(
   scenario: Scenario,
   library: string,
@@ -29,12 +29,12 @@ export async function run(
   return result;
 }
 
-/** The test that our lock has no failure in it. */
+/** Returns a test that this library passes `scenario` on Redis. */
 export function survives(scenario: Scenario): NamedTest {
   return testOf(scenario, "ours");
 }
 
-/** The same on PostgreSQL, for those that can happen there. */
+/** Returns such tests for PostgreSQL, leaving out the scenarios that only apply to Redis. */
 export function surviveOnPostgres(all: readonly Scenario[]): NamedTest[] {
   return all.filter(({ redisOnly }) => redisOnly === undefined)
     .map((scenario) => testOf(scenario, "ours on PostgreSQL"));
@@ -48,7 +48,7 @@ function testOf(scenario: Scenario, library: string): NamedTest {
   }];
 }
 
-/** Runs the tests of a file, some at a time. */
+/** Runs the tests of a file, several at a time. */
 export function runAll(name: string, tests: readonly NamedTest[]): void {
   const missing = redisMissing();
   if (missing === undefined) {

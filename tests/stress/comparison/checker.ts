@@ -1,21 +1,21 @@
-/** Finds two holders at once in the writes of a register. */
+/** Finds overlapping holders in the writes of a register. */
 import type { Write } from "./register.ts";
 
 /** What the writes for one exclusive lock show. */
 export interface Findings {
   /**
-   * Writes by a holder whose successor had begun to write, ordered by the
-   * writers' common clock: two processes that both believed to hold the lock.
+   * The number of writes that a holder made after its successor's first write, according to the
+   * writers' common clock. Each means that two processes believed that they held the lock.
    */
   readonly stale: number;
   /**
-   * The same in the order in which the register accepted them: what a resource
-   * behind the lock would have suffered.
+   * The number of writes that the register accepted after it had accepted one from a later holder.
+   * These writes would have damaged a resource that the lock protects.
    */
   readonly accepted: number;
 }
 
-/** Judges the writes for one exclusive lock, in their order of arrival. */
+/** Checks the writes for one exclusive lock, which must be in order of arrival. */
 export function check(writes: readonly Write[]): Findings {
   return {
     stale: countStale([...writes].sort((a, b) => a.at - b.at)),
@@ -23,7 +23,7 @@ export function check(writes: readonly Write[]): Findings {
   };
 }
 
-/** Counts writes that come after the first one of a later hold. */
+/** Counts the writes that come after the first write of a later hold. */
 function countStale(writes: readonly Write[]): number {
   const holds = new Set<string>();
   let latest: string | undefined;

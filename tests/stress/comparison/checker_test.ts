@@ -1,4 +1,4 @@
-/** What the checker takes for two holders, and what not. */
+/** Tests which writes the comparison's checker counts as evidence of two holders. */
 import { assertEquals } from "@std/assert";
 
 import { check } from "./checker.ts";
@@ -7,8 +7,8 @@ import { failureOf } from "./verdict.ts";
 import { test } from "../../support/test.ts";
 
 /**
- * Writes in their order of arrival: `"a1 b2 A3"` is one by `a` at 1 ms, and so on;
- * upper case is refused.
+ * Parses writes in order of arrival. In `"a1 b2 A3"`, holder `a` writes at 1 ms and `b` at 2 ms. A
+ * capital letter marks a write that the register refused.
  */
 function writes(text: string): Write[] {
   return text.split(" ").map((word) => ({
@@ -19,19 +19,28 @@ function writes(text: string): Write[] {
 }
 
 const CASES: Record<string, [text: string, stale: number, accepted: number]> = {
-  "holders one after the other are fine": ["a1 a2 b3 b4 c5", 0, 0],
-  "a write after the successor's first is stale": ["a1 b2 a3 b4", 1, 1],
-  "each of them counts": ["a1 b2 a3 b4 a5 c6 b7", 3, 3],
-  "a refused write is stale, but not accepted": ["a1 b2 A3 A4 b5", 2, 0],
-  "a write that only arrives late is accepted": ["a1 b3 a2 b4", 0, 1],
-  "a write that arrives early hides nothing": ["a1 a4 b3 b5", 1, 0],
+  "consecutive holders have no stale writes": ["a1 a2 b3 b4 c5", 0, 0],
+  "a write after the successor's first write is stale": ["a1 b2 a3 b4", 1, 1],
+  "every stale write is counted": ["a1 b2 a3 b4 a5 c6 b7", 3, 3],
+  "a late write that the register refused counts as stale, but not as accepted":
+    ["a1 b2 A3 A4 b5", 2, 0],
+  "a timely write that arrives late counts as accepted, but not as stale": [
+    "a1 b3 a2 b4",
+    0,
+    1,
+  ],
+  "a stale write is found even if it arrives before the successor's writes": [
+    "a1 a4 b3 b5",
+    1,
+    0,
+  ],
 };
 
 for (const [name, [text, stale, accepted]] of Object.entries(CASES)) {
   test(name, () => assertEquals(check(writes(text)), { stale, accepted }));
 }
 
-test("a write that was checked in time fails a lock only where it can be refused", () => {
+test("a timely write that arrives late fails a library only in a scenario that needs fencing", () => {
   const scenario = { title: "", run: () => Promise.resolve() };
   const result = {
     ...check(writes("a1 b3 a2 b4")),

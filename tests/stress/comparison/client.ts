@@ -1,4 +1,4 @@
-/** A process that takes the lock, as the scenario controls and observes it. */
+/** Starts a client process, and lets a scenario control and observe it. */
 import { type Script, spawnScript } from "../../support/process.ts";
 import { type Proxy, startProxy } from "../../support/proxy.ts";
 import type { Order } from "./client_process.ts";
@@ -6,47 +6,47 @@ import type { Protocol } from "./libraries/clients.ts";
 
 const PROCESS = new URL("./client_process.ts", import.meta.url);
 
-/** How a client asks for the lock. */
+/** The options of a client's call to acquire the lock. */
 export interface AcquireOptions {
-  /** How long to wait for it, in milliseconds. Default: 20,000. */
+  /** How long to wait for the lock, in milliseconds. Default: 20,000. */
   readonly waitMs?: number;
   /** Whether to write without checking the lock. Default: `false`. */
   readonly isUnchecked?: boolean;
 }
 
-/** What became of a request; times are in ms on the register's clock. */
+/** The outcome of a call. Times are in ms on the register's clock. */
 export interface Outcome {
-  /** When the client first acted as the holder. */
+  /** When the client started to work under the lock. */
   enteredAt?: number;
-  /** When it last did. */
+  /** When the client stopped working. */
   leftAt?: number;
-  /** Whether it left as the library said that the lock was lost. */
+  /** Whether the library reported the lock as lost before the client stopped working. */
   isLost?: boolean;
-  /** When the library's call had settled, and its error. */
+  /** When the library's call settled, and its error if it rejected. */
   doneAt?: number;
   error?: string;
-  /** Whether its process ended by itself. */
+  /** Whether the process exited unexpectedly. */
   hasCrashed?: boolean;
 }
 
-/** One process, with a network link of its own to each server. */
+/** A client process, which reaches each server through its own proxy. */
 export interface Client extends AsyncDisposable {
   readonly links: readonly Proxy[];
   readonly outcome: Readonly<Outcome>;
-  /** Asks for the lock; resolves once the client has it, or has failed. */
+  /** Requests the lock, and resolves when the client has acquired it or has failed to. */
   acquire(options?: AcquireOptions): Promise<void>;
-  /** Stops working and releases; resolves once the library's call has settled. */
+  /** Stops working and releases the lock. Resolves when the library's call has settled. */
   release(): Promise<void>;
   /** Cancels the wait. */
   cancel(): void;
-  /** Suspends the process, and resumes it. */
+  /** Suspends the process until `resume()` is called. */
   suspend(): void;
   resume(): void;
   /** Kills the process. */
   kill(): Promise<void>;
-  /** Blocks its event loop for so long. */
+  /** Blocks the process's event loop for `ms`. */
   block(ms: number): void;
-  /** Sets its wall clock forward, or back. */
+  /** Sets the process's wall clock forward by `ms`, or back if `ms` is negative. */
   setClock(ms: number): void;
 }
 
@@ -60,9 +60,9 @@ export interface ClientSettings {
   readonly ports: readonly number[];
 }
 
-/** How long a process may take to start, on a machine that is busy. */
+/** How long a process may take to start on a busy machine. */
 export const START_MS = 120_000;
-/** How much longer than it should a call may take, before it counts as hung. */
+/** How long a call may be overdue before it counts as hung. */
 const GRACE_MS = 10_000;
 
 /** Starts a client. */
@@ -118,7 +118,7 @@ export async function startClient(settings: ClientSettings): Promise<Client> {
   };
 }
 
-/** Notes what the process reports until the library's call has settled. */
+/** Records the process's reports in `outcome`, until the library's call has settled. */
 async function observe(
   script: Script,
   outcome: Outcome,
@@ -139,18 +139,18 @@ async function observe(
   }
 }
 
-/** The line of a crashed process that names the error. */
+/** Returns the line that names the error in the output of a crashed process. */
 function reasonOf(error: unknown): string {
   const [first, ...output] = String(error).split("\n");
   return output.find((line) => /^\w*Error: /.test(line)) ?? first;
 }
 
-/** Resolves after so many milliseconds. */
+/** Resolves after `ms` milliseconds. */
 export function sleep(ms: number): Promise<void> {
   return new Promise((done) => setTimeout(done, ms));
 }
 
-/** Resolves with `promise`, or after so many milliseconds without it. */
+/** Waits for `promise`, but for no longer than `ms`. */
 async function atMost(ms: number, promise: Promise<void>): Promise<void> {
   let timer: ReturnType<typeof setTimeout>;
   const limit = new Promise<void>((done) => timer = setTimeout(done, ms));

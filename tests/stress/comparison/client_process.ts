@@ -1,6 +1,6 @@
 /**
- * A process that takes the lock when it is told to. While the library says that the
- * lock is held, it writes to the register every 10 ms.
+ * A client process, which acquires the lock on command. It writes to the register every 10 ms for
+ * as long as the library reports the lock as held.
  */
 import process from "node:process";
 
@@ -9,7 +9,7 @@ import { stall } from "../../support/stall.ts";
 import { libraryNamed } from "./libraries/all.ts";
 import { openRegister } from "./register.ts";
 
-/** What a scenario tells it. */
+/** A command from the scenario. */
 export type Order =
   | {
     readonly do: "acquire";
@@ -17,8 +17,10 @@ export type Order =
     readonly key: string;
     readonly leaseMs: number;
     readonly waitMs: number;
-    /** Whether to write without checking the lock, as code does that was stopped
-     * between its check and its write. */
+    /**
+     * Whether to keep writing after the lock is lost, like code that was paused between checking
+     * its lock and writing.
+     */
     readonly isUnchecked: boolean;
   }
   | { readonly do: "release" | "cancel" }
@@ -42,7 +44,8 @@ async function acquire(order: Order & { do: "acquire" }): Promise<void> {
     await withLock(request, async ({ isHeld, token }) => {
       let isLost = false;
       for (let writes = 0; !isToRelease; writes++) {
-        // Read before the check, so that it never claims a time after it.
+        // Read the time before checking the lock, so that a pause after the check can't make the
+        // write look stale.
         const at = register.now();
         isLost = !isHeld();
         if (isLost && !isUnchecked) break;
@@ -59,7 +62,7 @@ async function acquire(order: Order & { do: "acquire" }): Promise<void> {
   }
 }
 
-/** Makes `Date` tell another time, as after the system's clock was set. */
+/** Shifts `Date` by `ms`, as if the system clock had been set. */
 function setClock(ms: number): void {
   const RealDate = Date;
   globalThis.Date = class extends RealDate {

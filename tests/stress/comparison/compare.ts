@@ -1,18 +1,18 @@
-/** Runs scenarios with libraries, some at a time. */
+/** Runs the scenarios with each library, several at a time. */
 import type { RedisServer } from "../../support/redis_server.ts";
 import { type Result, runScenario } from "./run_scenario.ts";
 import type { Scenario } from "./scenario.ts";
 
-/** What happened in each scenario, by library; `undefined` if it does not apply. */
+/** The result of each scenario for each library, or `undefined` where it doesn't apply. */
 export type Results = ReadonlyMap<
   Scenario,
   Readonly<Record<string, Result | undefined>>
 >;
 
-/** Scenarios mostly sleep; more at once would slow each other down. */
+/** Scenarios mostly sleep, but more concurrent runs than this would slow each other down. */
 const CONCURRENCY = 6;
 
-/** Runs each of `scenarios` with each of `libraries`, and reports them one by one. */
+/** Runs every scenario with every library, and passes each result to `onResult`. */
 export async function compare(
   scenarios: readonly Scenario[],
   libraries: readonly string[],
@@ -20,7 +20,7 @@ export async function compare(
   onResult: (scenario: Scenario, library: string, result?: Result) => void,
 ): Promise<Results> {
   const results = new Map(scenarios.map((scenario) => {
-    // In the order of the columns, whichever is done first.
+    // Create the columns first, so that their order doesn't depend on which run finishes first.
     const columns = libraries.map((name) => [name, undefined]);
     const row: Record<string, Result | undefined> = Object.fromEntries(columns);
     return [scenario, row];

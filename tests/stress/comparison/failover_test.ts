@@ -1,4 +1,4 @@
-/** Our column of the fault comparison where another server takes over. */
+/** Tests that this library passes the failover scenarios of the fault comparison. */
 import { failover } from "./scenarios/failover.ts";
 import { runAll, surviveOnPostgres, survives } from "./as_tests.ts";
 import { isFull } from "../../support/test.ts";

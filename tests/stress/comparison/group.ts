@@ -1,4 +1,4 @@
-/** Servers of which one can take over from another, and how clients find it. */
+/** Starts a Redis primary and its replica, under Sentinel or as a Cluster, and fails them over. */
 import { meet, slotRange, startNode } from "../../support/redis_cluster.ts";
 import { GROUP, startGroup } from "../../support/redis_sentinel.ts";
 import type { RedisServer } from "../../support/redis_server.ts";
@@ -7,13 +7,13 @@ import type { GroupKind } from "./libraries/clients.ts";
 
 /** A primary and its replica. */
 export interface Group extends AsyncDisposable {
-  /** The server that clients ask for the primary. */
+  /** The server from which clients learn the primary's address. */
   readonly entry: RedisServer;
-  /** Makes the replica the primary, as an administrator does; nothing is lost. */
+  /** Promotes the replica in a planned failover, which loses no data. */
   failOver(): Promise<void>;
 }
 
-/** Starts one for clients that find the primary that way. */
+/** The function that starts each kind of group. */
 export const groups: Readonly<Record<GroupKind, () => Promise<Group>>> = {
   async sentinel() {
     const group = await startGroup();
@@ -51,18 +51,18 @@ export const groups: Readonly<Record<GroupKind, () => Promise<Group>>> = {
   },
 };
 
-/** Makes `replica` a replica of `primary`; resolves once it has all its data. */
+/** Makes `replica` replicate `primary`, and resolves when it has caught up. */
 export async function follow(
   replica: RedisServer,
   primary: RedisServer,
 ): Promise<void> {
   await replica.command("REPLICAOF", primary.host, primary.port);
-  await until("the replica has all data", () => hasAllData(replica));
+  await until("the replica has caught up", () => hasAllData(replica));
 }
 
 /**
- * Hands over by Redis' own `FAILOVER`, which holds writes back until the replica has
- * all data. The former primary is a replica then.
+ * Swaps the roles of the two servers with Redis's `FAILOVER` command, which blocks writes until the
+ * replica has caught up.
  */
 export async function handOver(
   primary: RedisServer,
@@ -72,7 +72,7 @@ export async function handOver(
   await becomesPrimary(replica);
 }
 
-/** Resolves once `replica` has all data of `primary`, on disk as well. */
+/** Resolves when `replica` has caught up with `primary` and has saved the data to disk. */
 export function isReady(
   primary: RedisServer,
   replica: RedisServer,
@@ -92,14 +92,14 @@ async function makeCluster(
   await primary.command("CLUSTER", "ADDSLOTS", ...slotRange());
   await meet(replica, primary);
   const id = String(await primary.command("CLUSTER", "MYID"));
-  // It has to have heard of the other one.
+  // The command fails until the replica has learned about the primary.
   await until(
-    "the replica is one",
+    "the second node becomes a replica",
     () =>
       replica.command("CLUSTER", "REPLICATE", id).then(() => true, () => {}),
   );
-  await until("the replica has all data", () => hasAllData(replica));
-  await until("clients are told of both", async () => {
+  await until("the replica has caught up", () => hasAllData(replica));
+  await until("the Cluster is up and lists both nodes", async () => {
     const slots = String(await primary.command("CLUSTER", "SLOTS"));
     const state = String(await replica.command("CLUSTER", "INFO"));
     return slots.includes(`${replica.port}`) && /cluster_state:ok/.test(state);
@@ -117,7 +117,7 @@ function becomesPrimary(server: RedisServer): Promise<void> {
     () =>
       server.command("INFO", "replication").then(
         (info) => /role:master/.test(String(info)),
-        // It hangs up on everybody as it becomes one.
+        // The server closes all connections during its promotion.
         () => false,
       ),
   );

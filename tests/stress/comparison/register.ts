@@ -1,31 +1,31 @@
 /**
- * The evidence: a register on a server of its own, which no fault touches. Every
- * holder writes to it every 10 ms, so two holders at once are seen by what they
- * do, not by what a library says.
+ * The register is the resource that the locks protect. It has its own server, which no fault
+ * affects. Every holder writes to it every 10 ms, so it reveals overlapping holders whatever their
+ * library reports.
  */
 import { Redis } from "ioredis";
 
 /** What a holder writes. */
 export interface Entry {
-  /** Which hold of the lock it belongs to. */
+  /** Identifies the hold, which lasts from one acquisition to its release. */
   readonly hold: string;
-  /** When the writer began to check its lock, in ms on the register's clock. */
+  /** When the writer started to check its lock, in ms on the register's clock. */
   readonly at: number;
   /** The fencing token, if the lock has one. */
   readonly token?: number | undefined;
 }
 
-/** A write as the register has it. */
+/** A write that the register has recorded. */
 export interface Write extends Entry {
-  /** Whether it was refused, as the register had seen a greater token. */
+  /** Whether the register refused the write, because it had already seen a greater token. */
   readonly isRefused: boolean;
 }
 
 /** An open register. */
 export interface Register<T extends Entry = Entry> {
-  /** Milliseconds on the register's clock, computed locally. */
+  /** Returns the time on the register's clock in ms, without a round trip. */
   now(): number;
-  /** By how many milliseconds the clock of this machine was set since it was opened. */
+  /** Returns how far this machine's clock was stepped since the register was opened, in ms. */
   clockSetMs(): Promise<number>;
   /** Writes as a holder of `key`. */
   write(key: string, entry: T): Promise<void>;
@@ -34,7 +34,7 @@ export interface Register<T extends Entry = Entry> {
   close(): void;
 }
 
-/** What a refused write begins with. */
+/** The prefix that marks a refused write. */
 const REFUSED = "refused ";
 
 const WRITE = `local greatest = tonumber(redis.call("GET", KEYS[2]) or "0")
@@ -74,8 +74,8 @@ export async function openRegister<T extends Entry = Entry>(
 }
 
 /**
- * What to add to `performance.now()` to get the server's time: from the fastest
- * of some answers, so that it is right to a fraction of a millisecond.
+ * Returns what to add to `performance.now()` to get the server's time. It uses the fastest of
+ * several round trips, which is accurate to a fraction of a millisecond.
  */
 async function clockOffset(redis: Redis): Promise<number> {
   let best = { offset: 0, tookMs: Infinity };

@@ -16,23 +16,23 @@ import { postgresServer, startDatabase } from "../servers/postgres.ts";
 import { DURABLE, redisServer } from "../servers/redis.ts";
 import type { Server } from "../servers/server.ts";
 
-/** What happened. */
+/** The result of one run. */
 export interface Result extends Findings {
   /** When the fault happened, in ms on the register's clock. */
   readonly faultAt: number;
   readonly holder: Outcome;
   readonly waiter: Outcome;
-  /** Why the scenario could not go on. */
+  /** The error that stopped the scenario early. */
   readonly error?: string;
 }
 
-/** How short leases are where nothing has to outlive a busy machine. */
+/** The default lease, for scenarios in which the holder doesn't have to keep its lock. */
 const LEASE_MS = 2_000;
 
 /**
- * Runs it on servers and processes of its own.
+ * Runs a scenario with its own servers and processes.
  *
- * @returns `undefined` if the library, or its server, lacks what the scenario is about.
+ * @returns `undefined` if the scenario doesn't apply to the library or its backend.
  */
 export async function runScenario(
   scenario: Scenario,

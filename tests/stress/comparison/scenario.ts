@@ -1,55 +1,55 @@
-/** What a scenario is, and what it can use. */
+/** Defines a scenario, and the servers and clients that it can use. */
 import type { RedisServer } from "../../support/redis_server.ts";
 import type { Server } from "../servers/server.ts";
 import type { Client } from "./client.ts";
 import type { GroupKind } from "./libraries/clients.ts";
 
-/** The servers and processes of one run; nobody else uses them. */
+/** The servers and processes of one run, which no other run shares. */
 export interface Stage {
   /** The server with the lock, or the first of several. */
   readonly server: Server;
   readonly servers: readonly Server[];
-  /** The first one, in scenarios with `redisOnly`. */
+  /** The first server as a `RedisServer`, in scenarios with `redisOnly`. */
   readonly redis: RedisServer;
-  /** Gets the lock first. */
+  /** The client that gets the lock first. */
   readonly holder: Client;
-  /** Is to get it next. */
+  /** The client that should get the lock next. */
   readonly waiter: Client;
   /** A third client, in scenarios with `hasThird`. */
   readonly third: Client;
-  /** All of them. */
+  /** All two or three clients. */
   readonly clients: readonly Client[];
   readonly key: string;
   readonly leaseMs: number;
   /** Makes the replica the primary, in scenarios with a `topology`. */
   failOver(): Promise<void>;
-  /** Marks the moment of the fault, from which the report counts. */
+  /** Records the time of the fault, from which the table measures its durations. */
   markFault(): void;
   sleep(ms: number): Promise<void>;
 }
 
-/** One fault. */
+/** A scenario, which tests one fault. */
 export interface Scenario {
-  /** What happens, as the table says it. */
+  /** The description of the fault in the table. */
   readonly title: string;
-  /** The lease of all locks. Default: 2,000. */
+  /** The lease of all locks, in milliseconds. Default: 2,000. */
   readonly leaseMs?: number;
   /** How many independent servers the lock is spread over. Default: 1. */
   readonly servers?: number;
-  /** How clients find the server, which has a replica. Default: by its address. */
+  /** How clients discover the primary. By default, they connect to a fixed address. */
   readonly topology?: GroupKind;
-  /** Whether the servers have their data again after a restart. */
+  /** Whether the servers keep their data across a restart. */
   readonly isDurable?: boolean;
-  /** Why it can't happen with PostgreSQL, in a few words. */
+  /** Limits the scenario to Redis. The table shows this short reason in PostgreSQL's column. */
   readonly redisOnly?: string;
   readonly hasThird?: boolean;
-  /** Whether it is only for libraries that can cancel a wait. */
+  /** Whether the scenario only applies to libraries that can cancel a wait. */
   readonly needsCancel?: boolean;
-  /** Whether the fault is one that the holder's lock has to survive. */
+  /** Whether the holder must keep its lock through the fault. */
   readonly isSurvivable?: boolean;
   /**
-   * Whether no lock can prevent a second holder here. Then the writes that the
-   * register accepts count, and not what the holders believed.
+   * Whether a second holder is unavoidable. If so, a library fails only if the register accepts a
+   * stale write.
    */
   readonly needsFencing?: boolean;
   run(stage: Stage): Promise<void>;

@@ -1,16 +1,16 @@
-/** Says what a result means, in the few words of a table cell. */
+/** Decides whether a library passed a scenario, and formats the result as a table cell. */
 import type { Result } from "./run_scenario.ts";
 import type { Scenario } from "./scenario.ts";
 
-/** How a lock failed in a scenario, or `undefined` if it did not. */
+/** Describes how the library failed the scenario, or returns `undefined` if it passed. */
 export function failureOf(
   scenario: Scenario,
   { stale, accepted, holder, waiter, error }: Result,
 ): string | undefined {
   if (error !== undefined) return error;
   if (holder.hasCrashed || waiter.hasCrashed) return "process crashed";
-  // A holder may be stopped between its check and its write: what then arrives late,
-  // only fencing can refuse.
+  // A holder can be paused between its check and its write, and only fencing can reject that write.
+  // So the order of arrival only counts in scenarios that need fencing.
   const writes = scenario.needsFencing ? accepted : stale;
   if (writes > 0) return `two holders (${count(writes, "write")})`;
   if (scenario.isSurvivable && holder.isLost !== false) return "lock lost";
@@ -20,7 +20,7 @@ export function failureOf(
     : "next client got no lock";
 }
 
-/** The result as a cell of the table. */
+/** Formats the result as a cell of the table. */
 export function describe(scenario: Scenario, result: Result): string {
   const { faultAt, holder, waiter, stale } = result;
   const failure = failureOf(scenario, result);
@@ -39,7 +39,7 @@ export function describe(scenario: Scenario, result: Result): string {
   return `${failure === undefined ? "✓" : "✗"} ${parts.join(", ")}`;
 }
 
-/** `12 ms`, `1.9 s` */
+/** Formats a duration, such as `12 ms` or `1.9 s`. */
 function duration(ms: number): string {
   const shown = Math.max(0, ms);
   return shown < 995
@@ -47,7 +47,7 @@ function duration(ms: number): string {
     : `${(shown / 1_000).toFixed(1)} s`;
 }
 
-/** `1 write`, `2 writes` */
+/** Formats a count, such as `1 write` or `2 writes`. */
 function count(number: number, noun: string): string {
   return `${number} ${noun}${number === 1 ? "" : "s"}`;
 }

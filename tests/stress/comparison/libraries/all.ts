@@ -1,4 +1,4 @@
-/** Every lock that can be tested, by the name that the report gives it. */
+/** Lists the libraries that can be tested, under the names that the table uses. */
 import { simpleLock } from "./flawed.ts";
 import type { Library } from "./library.ts";
 import { ours, oursOnPostgres } from "./ours.ts";
@@ -17,7 +17,7 @@ export const compared: Readonly<Record<string, Library>> = {
   "@redis-kit/lock": redisKit,
 };
 
-/** What the checker is tested with: a correct lock, and three flawed ones. */
+/** A correct lock and three flawed ones, for testing the scenarios and the checker. */
 export const flawed: Readonly<Record<string, Library>> = {
   "simple lock": simpleLock(),
   "no owner check": simpleLock({ noOwnerCheck: true }),
@@ -25,7 +25,7 @@ export const flawed: Readonly<Record<string, Library>> = {
   "no clock": simpleLock({ noClock: true }),
 };
 
-/** The library of that name. */
+/** Returns the library with that name, or throws if there is none. */
 export function libraryNamed(name: string): Library {
   const library = { ...compared, ...flawed }[name];
   if (library === undefined) {

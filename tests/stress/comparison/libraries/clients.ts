@@ -1,18 +1,18 @@
-/** The clients, with their default settings. */
+/** Opens Redis and PostgreSQL clients with their default settings. */
 import { Cluster, Redis } from "ioredis";
 import { Pool } from "pg";
 
 import { GROUP } from "../../../support/redis_sentinel.ts";
 
-/** What a client asks for the server that has the lock: a sentinel, or a node of a Cluster. */
+/** How a client discovers the primary: through a sentinel, or through a node of a Cluster. */
 export type GroupKind = "sentinel" | "cluster";
 
-/** What is at an address: a server with locks, or what to ask for it. */
+/** The kind of server at an address, which is also the scheme of its URL. */
 export type Protocol = "redis" | "postgres" | GroupKind;
 
 /**
- * A client of ioredis that keeps quiet about broken connections. Libraries know no other
- * type than `Redis`; they use what both have.
+ * Opens an ioredis client that doesn't log connection errors. A `Cluster` is cast to `Redis`,
+ * because the libraries only accept that type, although they only use methods that both have.
  */
 export function openIoredis(url: string): Redis {
   const client = clientFor(new URL(url));
@@ -24,7 +24,7 @@ function clientFor({ protocol, hostname: host, port }: URL): Redis | Cluster {
   const node = { host, port: Number(port) };
   switch (protocol) {
     case "sentinel:":
-      // Without it, a client stays at the old primary for some seconds.
+      // Without `failoverDetector`, the client stays with the old primary for several seconds.
       return new Redis({
         sentinels: [node],
         name: GROUP,
@@ -37,7 +37,7 @@ function clientFor({ protocol, hostname: host, port }: URL): Redis | Cluster {
   }
 }
 
-/** A pool for the database `lock` that keeps quiet about broken connections. */
+/** Opens a pool for the database `lock`, and ignores the errors of its idle connections. */
 export function openPool(url: string): Pool {
   const { hostname: host, port } = new URL(url);
   const who = { user: "lock", database: "lock" };
@@ -47,8 +47,8 @@ export function openPool(url: string): Pool {
 }
 
 /**
- * Imports a package by a computed name, so that type checks and our own column
- * need none of the other libraries.
+ * Imports a package dynamically, so that the type check and the tests of this library work without
+ * the other libraries installed.
  */
 export async function load<Package>(name: string): Promise<Package> {
   return await import(name);

@@ -1,15 +1,12 @@
-/**
- * A plain `SET NX PX` lock, and the same with a known flaw each. The scenarios and
- * the checker have to catch the flaws.
- */
+/** A plain `SET NX PX` lock, with optional flaws that the scenarios and the checker must detect. */
 import { openIoredis } from "./clients.ts";
 import type { Library } from "./library.ts";
 
-/** What is left out. */
+/** The flaws to plant. */
 export interface Flaw {
   /** The release deletes the key, whoever owns it. */
   readonly noOwnerCheck?: boolean;
-  /** The key of a dead holder stays. */
+  /** The key never expires, so a dead holder keeps the lock. */
   readonly noExpiry?: boolean;
   /** The holder never checks how much of its lease is left. */
   readonly noClock?: boolean;
@@ -20,7 +17,7 @@ const RELEASE = `if redis.call("GET", KEYS[1]) == ARGV[1] then
 end
 return 0`;
 
-/** The lock, polled every 20 ms and never renewed. */
+/** Returns a lock that polls every 20 ms and is never renewed. */
 export function simpleLock(flaw: Flaw = {}): Library {
   return {
     packages: ["ioredis"],

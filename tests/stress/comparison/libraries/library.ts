@@ -1,6 +1,6 @@
 /** The common interface through which every lock library is tested. */
 
-/** How a lock is asked for. */
+/** A request for a lock. */
 export interface Request {
   readonly key: string;
   readonly leaseMs: number;
@@ -11,13 +11,13 @@ export interface Request {
 
 /** A held lock. */
 export interface Held {
-  /** Whether it is still held, asked as the library's documentation shows. */
+  /** Checks whether the lock is still held, in the way that the library's documentation shows. */
   isHeld(): boolean;
-  /** The fencing token, where the library has them. */
+  /** The fencing token, if the library supports fencing. */
   readonly token?: number | undefined;
 }
 
-/** Runs `work` under the lock; rejects if it can't be acquired. */
+/** Runs `work` under the lock, or rejects if the lock can't be acquired. */
 export type WithLock = (
   request: Request,
   work: (lock: Held) => Promise<void>,
@@ -25,11 +25,11 @@ export type WithLock = (
 
 /** A library, used as its own documentation shows. */
 export interface Library {
-  /** The npm packages whose versions the report names. */
+  /** The npm packages whose versions are listed below the table. */
   readonly packages: readonly string[];
-  /** What is called, with every setting that is not a default. */
+  /** Describes how the library is called, including every setting that isn't a default. */
   readonly usage: string;
-  /** What has the locks. Default: Redis. */
+  /** The backend that stores the locks. Default: Redis. */
   readonly server?: "postgres";
   /** Whether a caller can cancel its wait. */
   readonly canCancel?: boolean;

@@ -1,4 +1,4 @@
-/** This library, on each of its servers. */
+/** Adapts this library to the comparison, on both backends. */
 import {
   inspectLock,
   type LockTarget,
@@ -12,7 +12,7 @@ import type { Library, WithLock } from "./library.ts";
 const CALL = "`withLock(…, { ttl, waitMs, signal, fencing: true })`, " +
   "`lock.signal.aborted`";
 
-/** On Redis. */
+/** This library on Redis. */
 export const ours: Library = {
   packages: ["ioredis"],
   usage: `${CALL}; over \`redlock([…])\` for several servers`,
@@ -20,7 +20,7 @@ export const ours: Library = {
   connect: (urls) => Promise.resolve(lockOn(urls.map(openIoredis))),
 };
 
-/** On PostgreSQL. */
+/** This library on PostgreSQL. */
 export const oursOnPostgres: Library = {
   packages: ["pg"],
   usage: "the same, over `postgres(pool)`; standbys are synchronous",
@@ -28,10 +28,10 @@ export const oursOnPostgres: Library = {
   canCancel: true,
   async connect(urls) {
     const pools = urls.map(openPool);
-    // As the clients of Redis do it by themselves.
+    // Connect in advance, as the Redis clients do by themselves.
     await Promise.all(pools.map((pool) => pool.query("SELECT 1")));
     const all = pools.map((pool) => postgres(pool));
-    // This installs the schema, which may take longer than a quorum waits for a server.
+    // Install the schema now, because that can take longer than a quorum waits for a server.
     if (all.length > 1) {
       await Promise.all(all.map((on) => inspectLock(on, "-")));
     }

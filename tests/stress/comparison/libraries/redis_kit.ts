@@ -1,4 +1,4 @@
-/** @redis-kit/lock, by its "auto-extension for long operations". */
+/** Adapts @redis-kit/lock, following its example "auto-extension for long operations". */
 import { GROUP } from "../../../support/redis_sentinel.ts";
 import { load } from "./clients.ts";
 import type { Library } from "./library.ts";
@@ -38,7 +38,7 @@ export const redisKit: Library = {
     for (const client of clients) client.on("error", () => {});
     await Promise.all(clients.map((client) => client.connect()));
     return async ({ key, leaseMs, waitMs }, work) => {
-      // It tries again after at least 200 ms.
+      // The library waits at least 200 ms between attempts.
       const maxRetryAttempts = Math.ceil(waitMs / 200);
       const redlock = new Redlock(clients, { maxRetryAttempts });
       const lock = await redlock.acquire(key, leaseMs);

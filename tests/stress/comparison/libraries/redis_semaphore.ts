@@ -1,4 +1,4 @@
-/** redis-semaphore, by its "example with lost lock handling". */
+/** Adapts redis-semaphore, following its "example with lost lock handling". */
 import type { Redis } from "ioredis";
 
 import { load, openIoredis } from "./clients.ts";

@@ -1,4 +1,4 @@
-/** redlock 5, by its `using()`. */
+/** Adapts redlock 5, through its `using()` method. */
 import type { Redis } from "ioredis";
 
 import { load, openIoredis } from "./clients.ts";
@@ -23,7 +23,7 @@ export const redlock: Library = {
     const { default: Redlock } = await load<Package>("redlock");
     const clients = urls.map(openIoredis);
     return ({ key, leaseMs, waitMs }, work) => {
-      // It tries again after 200 ms on average.
+      // The library waits 200 ms on average between attempts.
       const redlock = new Redlock(clients, {
         retryCount: Math.ceil(waitMs / 200),
       });

@@ -1,4 +1,4 @@
-/** redlock-universal, by the `using()` that it recommends. */
+/** Adapts redlock-universal, through the `using()` method that it recommends. */
 import type { Redis } from "ioredis";
 
 import { load, openIoredis } from "./clients.ts";
@@ -24,7 +24,7 @@ export const redlockUniversal: Library = {
     );
     const adapters = urls.map((url) => new IoredisAdapter(openIoredis(url)));
     return ({ key, leaseMs: ttl, waitMs }, work) => {
-      // It tries again after 100 ms, over several servers after 200.
+      // The library waits 100 ms between attempts, or 200 ms with several servers.
       const lock = adapters.length === 1
         ? createLock({
           adapter: adapters[0],

@@ -1,4 +1,4 @@
-/** The network between a client and the server fails. */
+/** Scenarios in which the network between a client and the server fails. */
 import { until } from "../../../support/until.ts";
 import type { Scenario } from "../scenario.ts";
 import { whileHeld } from "./while_held.ts";
@@ -26,7 +26,7 @@ const lateGrant: Scenario = {
   title: "The reply that grants the lock arrives after the lease",
   async run({ holder, waiter, leaseMs, markFault, sleep }) {
     const [link] = holder.links;
-    // The connection is set up by now.
+    // Give the client time to connect.
     await sleep(300);
     link.delayReplies(leaseMs + 500);
     markFault();
@@ -84,7 +84,7 @@ const failedRenewals: Scenario = {
     markFault();
     await server.refuseWrites(true);
     await until(
-      "two renewals were refused, or it is too late for another",
+      "two renewals have been refused, or the lease is almost over",
       () => sent() >= before + 2 || performance.now() > heldAt + leaseMs * 0.95,
     );
     await server.refuseWrites(false);

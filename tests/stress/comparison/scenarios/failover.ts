@@ -1,4 +1,4 @@
-/** Another server takes over: after the one with the lock has failed, or as planned. */
+/** Scenarios in which a replica takes over, after a crash or in a planned failover. */
 import type { Client } from "../client.ts";
 import type { Scenario, Stage } from "../scenario.ts";
 import type { Replica } from "../../servers/server.ts";
@@ -48,7 +48,7 @@ const openConnections: Scenario = {
       moveTo(stage, replica.port);
       cut(holder, third);
       await sleep(1_000);
-      // The holder has released by then.
+      // Break the waiter's connections only after the holder has released.
       void sleep(1_000).then(() => cut(waiter));
     })(stage);
   },
@@ -78,7 +78,7 @@ const releasedMeanwhile: Scenario = {
   },
 };
 
-/** Clients that learn by themselves which server it is. */
+/** The common part of the scenarios in which clients discover the new primary themselves. */
 const followed: Omit<Scenario, "title"> = {
   leaseMs: 10_000,
   isSurvivable: true,
@@ -108,7 +108,7 @@ export const failover: readonly Scenario[] = [
   },
 ];
 
-/** Kills the primary, and leads its clients to another server. */
+/** Kills the primary, promotes the replica, and makes the clients reconnect to it. */
 async function takeOver(stage: Stage, replica: Replica): Promise<void> {
   await stage.server.kill();
   await replica.promote();
@@ -116,7 +116,7 @@ async function takeOver(stage: Stage, replica: Replica): Promise<void> {
   cut(stage.holder, stage.waiter);
 }
 
-/** Leads new connections to another server. */
+/** Routes all new connections to the server at `port`. */
 function moveTo({ clients }: Stage, port: number): void {
   for (const { links } of clients) links.forEach((link) => link.moveTo(port));
 }

@@ -1,4 +1,4 @@
-/** The process of a client fails, or its clock does. */
+/** Scenarios in which a client's process or clock fails. */
 import type { Scenario } from "../scenario.ts";
 import { whileHeld } from "./while_held.ts";
 

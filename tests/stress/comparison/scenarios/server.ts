@@ -1,4 +1,4 @@
-/** The server with the lock fails, or one of several. */
+/** Scenarios in which the only server fails, or one server of a quorum. */
 import type { Scenario } from "../scenario.ts";
 import { whileHeld } from "./while_held.ts";
 
@@ -59,7 +59,7 @@ const oneOfThreeFrozen: Scenario = {
   title: "One of three independent servers hangs before the lock is acquired",
   servers: 3,
   async run({ servers, holder, waiter, markFault, sleep }) {
-    // The connections are set up by now.
+    // Give the clients time to connect.
     await sleep(300);
     servers[0].freeze();
     markFault();

@@ -1,12 +1,12 @@
-/** The course of most scenarios. */
+/** The sequence of steps that most scenarios share. */
 import { until } from "../../../support/until.ts";
 import type { Client } from "../client.ts";
 import type { Scenario, Stage } from "../scenario.ts";
 
 /**
- * One client holds the lock and another waits for it when the fault happens.
- * Afterwards the first releases it, and then the other. In scenarios with `hasThird`,
- * a third one asks for it in between.
+ * Causes `fault` while one client holds the lock and another waits for it. Afterwards, each of them
+ * releases in turn. In scenarios with `hasThird`, a third client requests the lock while the second
+ * holds it.
  */
 export function whileHeld(
   fault: (stage: Stage, waiting: Promise<void>) => Promise<void>,
@@ -17,13 +17,16 @@ export function whileHeld(
     const [, , third] = clients;
     await holder.acquire();
     const waiting = waiter.acquire();
-    // Its second request follows the answer to the first. Clients that asked their links
-    // for another address can't be seen.
+    // A second request shows that the waiter's first attempt was refused. We can't see the requests
+    // of Sentinel and Cluster clients, because they bypass the proxies once they know the primary.
     const countRequests = ({ links }: Client) =>
       links.flatMap(({ requests }) => requests)
         .filter((request) => request.some((word) => word.includes(key))).length;
     if (countRequests(holder) > 0) {
-      await until("it waits", () => countRequests(waiter) > links.length);
+      await until(
+        "the second client is waiting",
+        () => countRequests(waiter) > links.length,
+      );
     }
     await sleep(Math.max(300, leaseMs / 10));
     markFault();
