@@ -1,4 +1,4 @@
-/** Uses the public API at random, and tells the checker what it is told. */
+/** Calls the public API at random, and reports each outcome to the checker. */
 import type {
   DistributedLock,
   LockLostError,
@@ -10,7 +10,7 @@ import type { Modules } from "./program.ts";
 import type { Site } from "./site.ts";
 import type { Timeline } from "./timeline.ts";
 
-/** A participant with the library that it has loaded. */
+/** A participant, together with its own instance of the library. */
 export interface Process extends Participant {
   readonly library: Modules["library"];
   readonly ownersOf: Modules["ownersOf"];
@@ -22,26 +22,26 @@ export interface Stage {
   readonly site: Site;
   readonly checker: Checker;
   readonly processes: readonly Process[];
-  /** The keys that they compete for, and the leases that they choose from, in seconds. */
+  /** The keys that the callers compete for, and the ttls that they choose from, in seconds. */
   readonly keys: readonly string[];
   readonly ttls: readonly number[];
   /** The result of `once()` for each key. */
   readonly results: Map<string, number>;
-  /** Has the schedule wait for `work` of a process, unless that dies. */
+  /** Makes the schedule wait for `work`, unless `process` dies. */
   waitFor(process: Process, work: Promise<void>): void;
 }
 
-/** A request, for the library and for the checker. */
+/** A request for a lock, as the library's arguments and as a description for the checker. */
 interface Request {
   readonly wanted: Wanted;
   readonly key: string | readonly string[];
   readonly options: LockOptions & { throwOnFail?: true };
 }
 
-/** How long a caller works under a lock between two extensions, at most. */
+/** The longest time that a caller works under a lock between two extensions. */
 const LONGEST_WORK_MS = 3_000;
 
-/** One caller, which makes one call after the other. */
+/** A caller, which makes one call after another. */
 export class Caller {
   readonly #stage: Stage;
   readonly #process: Process;
@@ -53,7 +53,7 @@ export class Caller {
     this.#random = random;
   }
 
-  /** Begins calls until the time `until`. */
+  /** Keeps starting calls until the simulated time reaches `until`. */
   async run(until: number): Promise<void> {
     const { timeline, site } = this.#stage;
     const ways = [
@@ -148,7 +148,10 @@ export class Caller {
     }
   }
 
-  /** Several calls at once hold briefly, so that the lock passes between them without a command. */
+  /**
+   * Makes `count` concurrent calls. If there are several, each holds the lock only briefly, so that
+   * the process hands it off without a command.
+   */
   async #withLock(count = 1): Promise<void> {
     const { library, client } = this.#process;
     const { wanted, key, options } = this.#request(true);
@@ -216,7 +219,7 @@ export class Caller {
     );
   }
 
-  /** Gets a lock by `get`, and then releases it or hands it over. */
+  /** Gets a lock from `get`, works under it, and then releases it or hands it over. */
   async #byHand(
     wanted: Wanted,
     get: () => Promise<DistributedLock | undefined>,
@@ -259,7 +262,7 @@ export class Caller {
     }
   }
 
-  /** Has another process go on with the lock. Returns whether it could be given up. */
+  /** Hands the lock over to a random process. Returns false if `toJSON()` threw. */
   #handOver(hold: Hold, wanted: Wanted): boolean {
     const { checker, processes } = this.#stage;
     let json: string;
@@ -270,7 +273,7 @@ export class Caller {
       return false;
     }
     checker.endHold(hold);
-    // If it is not resumed, it stays until its lease ends.
+    // If nobody resumes the lock, it stays on the server until its lease ends.
     checker.excuse(hold.owners);
     const next = this.#random.pick(processes);
     const successor = new Caller(this.#stage, next, this.#random.fork());
@@ -298,7 +301,7 @@ export class Caller {
     return this.#stage.checker.beginHold(this.#process, wanted, lock, owners);
   }
 
-  /** Holds a lock for a while, and now and then extends or shortens it. */
+  /** Holds a lock for a while, and occasionally extends or shortens its lease. */
   async #work(hold: Hold, mostMs = LONGEST_WORK_MS): Promise<void> {
     const random = this.#random;
     const { lock, ttlMs } = hold;

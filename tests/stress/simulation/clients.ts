@@ -1,4 +1,4 @@
-/** The clients of a machine: the real libraries, with the options that the docs ask for. */
+/** Opens the client of a simulated machine, using a real client library where there is one. */
 import { Buffer } from "node:buffer";
 import type { Duplex } from "node:stream";
 
@@ -12,11 +12,11 @@ import { ENTRY, GROUP, HOST, type Site } from "./site.ts";
 export interface Client {
   readonly name: string;
   readonly target: LockTarget;
-  /** Whether it tells of a reconnect, so that lost releases are repeated. */
+  /** Whether the client reports reconnects, which lets the library resend lost releases. */
   readonly showsReconnects: boolean;
-  /** Whether it supports the option `replicas`. */
+  /** Whether the client supports the option `replicas`. */
   readonly supportsReplicas: boolean;
-  /** Whether it goes on by other connections if one is silent. */
+  /** Whether the client uses other connections while one is unresponsive. */
   readonly hasSpareConnections: boolean;
   close(): void;
 }
@@ -43,7 +43,7 @@ type NodeRedisModule = Record<
   (...options: unknown[]) => NodeRedis
 >;
 
-/** Opens a client of any kind that can reach `site`. */
+/** Opens a random kind of client that can reach `site`. */
 export function openClient(site: Site, dependencies: Dependencies): Client {
   const { random, modules } = dependencies;
   const node = { host: HOST, port: site.shards[0].primary.port };
@@ -107,7 +107,7 @@ function ioredis(
   kind: keyof IoredisModule,
   options: object,
 ): Client {
-  // Version 5 may end at a failover that it is told of.
+  // ioredis 5 can stop reconnecting after its `failoverDetector` has reported a failover.
   const isOld = !("failoverDetector" in options) && random.chance(0.5);
   const name = isOld ? "ioredis5" : "ioredis";
   const client = new (modules.load<IoredisModule>(name)[kind])(options);
@@ -142,7 +142,7 @@ function nodeRedis(
   };
 }
 
-/** A function with a connection for each command under way, as over HTTP. */
+/** Returns a command function that uses one connection for each command in flight, like HTTP. */
 function byRequests(port: number, { connect }: Dependencies): Client {
   const open = new Set<Duplex>();
   const idle: Duplex[] = [];

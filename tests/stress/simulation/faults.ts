@@ -1,4 +1,4 @@
-/** The faults of a schedule, and the record of when they happened. */
+/** Causes the faults of a schedule, and records when they happen. */
 import type { Random } from "./random.ts";
 import type { Machine } from "./machine.ts";
 import type { Connection, Network } from "./network.ts";
@@ -6,33 +6,33 @@ import type { Node, Shard } from "./shard.ts";
 import type { Site } from "./site.ts";
 import type { Timeline } from "./timeline.ts";
 
-/** When a fault began and ended. */
+/** When a fault started and ended. */
 export interface Period {
   readonly from: number;
-  /** `Infinity` while it lasts. */
+  /** `Infinity` until the fault is over. */
   to: number;
-  /** Whether the library has to recover from it, if it is the only one. */
+  /** Whether the library must recover from this fault, provided that it is the only one. */
   readonly isOrdinary: boolean;
 }
 
-/** What faults can hit. */
+/** Everything that a fault can affect. */
 export interface Targets {
   readonly site: Site;
   readonly network: Network;
   readonly machines: readonly Machine[];
-  /** Whether its client can do without a connection, and need not be told that it is dead. */
+  /** Whether the client can work without this connection, even if it never learns of its death. */
   isSpare(connection: Connection): boolean;
 }
 
-/** A fault, whose name is that of its function. It is over when it resolves. */
+/** Causes a fault, which has the function's name and is over when its promise resolves. */
 type Fault<Target> = (target: Target) => unknown;
 
-/** The longest that anything hangs or is away, in milliseconds. */
+/** The maximum duration of a stall or an outage, in milliseconds. */
 const LONGEST_MS = 6_000;
 
-/** How long a connection that falls silent counts as a fault: until its callers give up. */
+/** An unresponsive connection counts as a fault for this long, until its commands time out. */
 const SILENT_MS = 5_000;
-/** What tells the commands of the library apart: SET, or the length or hash of a script. */
+/** Identifies the kind of a command: SET, or a script by its length or hash. */
 const COMMAND = /\n(set\r|eval[^]{16})/i;
 const REFUSALS = [
   "NOREPLICAS Not enough good replicas to write.",
@@ -41,12 +41,12 @@ const REFUSALS = [
 
 /** Causes faults. */
 export class Faults {
-  /** All that have begun. */
+  /** The periods of all faults that have started. */
   readonly periods: Period[] = [];
   readonly #timeline: Timeline;
   readonly #random: Random;
   readonly #targets: Targets;
-  /** Those with a fault: two at once could lose all data. */
+  /** The shards that have a fault now. A second, concurrent fault could lose all their data. */
   readonly #busy = new Set<Shard>();
 
   constructor(timeline: Timeline, random: Random, targets: Targets) {
@@ -56,9 +56,9 @@ export class Faults {
   }
 
   /**
-   * Plans faults for the next `ms`: at random times, and as commands are sent.
+   * Plans faults for the next `ms`. Some start at random times, and others when a command is sent.
    *
-   * @param isSingle Whether to have one fault only, of either sort.
+   * @param isSingle Whether to plan only one fault, with either trigger.
    */
   plan(ms: number, isSingle: boolean): void {
     const random = this.#random;
@@ -86,14 +86,14 @@ export class Faults {
       ]);
       this.#timeline.after(ms * random.next(), hit);
     }
-    // Few faults that are close together show more than a long storm, which excuses all.
+    // A short burst of faults reveals more than a long storm, which would excuse every failure.
     const from = this.#timeline.now + ms * random.next() ** 2;
     const rate = random.pick([0.1, 0.3, 0.6]);
     let left = isSingle ? 1 - timed : random.pick([2, 4, 8, 16, 32]);
     const sent = new Map<string, number>();
     network.onSend = (connection, bytes) => {
       if (this.#timeline.now < from) return;
-      // Rare commands are hit more readily, and a handshake less so.
+      // Faults are more likely to hit rare commands, and less likely to hit a handshake.
       const kind = COMMAND.exec(bytes.toString("latin1", 0, 40))?.[0];
       const nth = kind ? (sent.get(kind) ?? 0) + 1 : 25;
       if (kind) sent.set(kind, nth);
@@ -101,7 +101,7 @@ export class Faults {
       const hit = random.chance(0.8)
         ? () => hitConnection(connection)
         : random.pick([hitShard, () => hitMachine(connection.machine)]);
-      // Before the command arrives, or before its answer does.
+      // Start the fault before the command arrives, or before its reply does.
       this.#timeline.after(random.pick([0, 1, 1.5]) * network.latencyMs(), hit);
     };
     this.#timeline.after(4 * ms, () => network.onSend = () => {});
@@ -119,7 +119,7 @@ export class Faults {
     this.#timeline.trace(() => `FAULT ${fault.name} ${name} is over`);
   }
 
-  /** A length for a fault, and a promise of its end. */
+  /** Chooses the duration of a fault, and returns it with its end and a promise for that end. */
   #lasting(): { ms: number; until: number; over: Promise<void> } {
     const ms = this.#random.span(this.#random.pick([5, 500]), LONGEST_MS);
     const until = this.#timeline.now + ms;
@@ -166,7 +166,8 @@ export class Faults {
     const random = this.#random;
     const lasting = () => this.#lasting();
     const [first, , third] = this.#targets.machines;
-    // No two clocks can notice a sleep that a step back makes up for.
+    // A machine either sleeps or has its clock stepped, because the library can't detect a sleep
+    // that a backward step cancels out.
     const sleeps = first.name === name;
     const kill: Fault<Machine> = (machine) => {
       machine.isDead = true;

@@ -1,4 +1,4 @@
-/** The globals and the modules by which a program would reach the real time or network. */
+/** Replaces the globals and modules through which code could reach the real clock or network. */
 import { createHash } from "node:crypto";
 import { createRequire } from "node:module";
 import type { Duplex } from "node:stream";
@@ -6,7 +6,7 @@ import type { Duplex } from "node:stream";
 import type { Random } from "./random.ts";
 import type { Machine } from "./machine.ts";
 
-/** Where a program runs. The members are read at each use. */
+/** The machine that a program runs on. Its members can change, so they are read at each use. */
 export interface Host {
   readonly machine: Machine;
   readonly random: Random;
@@ -14,15 +14,15 @@ export interface Host {
   connect(port: number): Duplex;
 }
 
-/** The folder with the packages. */
+/** The folder in which the tests' packages are installed. */
 export const TESTS: URL = new URL("../../", import.meta.url);
 
-/** Loads one of those, or a module of the runtime. */
+/** Loads one of the tests' packages, or a built-in module, without any replacements. */
 export const requireReal: (name: string) => unknown = createRequire(
   new URL("package.json", TESTS),
 );
 
-/** A timer, as Node has them. */
+/** A timer with the interface of Node's timers. */
 interface Timer {
   cancel(): void;
   ref(): Timer;
@@ -31,7 +31,7 @@ interface Timer {
 
 type Callback = (...args: unknown[]) => void;
 
-/** Those of a program on `host`, by their names. */
+/** Returns the simulated globals for a program on `host`, by name. */
 export function globalsOf(host: Host): Record<string, unknown> {
   const timers = timersOf(host);
   const performance = { now: () => host.machine.now() };
@@ -58,7 +58,7 @@ export function globalsOf(host: Host): Record<string, unknown> {
         const { next } = host.random;
         for (let i = 0; i < bytes.length; i++) bytes[i] = next() * 256;
       },
-      // The real one takes real time.
+      // The real `digest()` would finish in real time, outside the simulated clock.
       subtle: {
         digest: (_: string, bytes: Uint8Array) =>
           Promise.resolve(createHash("sha1").update(bytes).digest()),
@@ -73,7 +73,7 @@ export function globalsOf(host: Host): Record<string, unknown> {
   return { ...globals, globalThis: like(globalThis, globals) };
 }
 
-/** `real`, but for some `members`. */
+/** Returns a view of `real` in which `members` override its own. */
 function like<T extends object>(real: T, members: object): T {
   return new Proxy(real, {
     get: (_, name) =>

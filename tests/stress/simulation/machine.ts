@@ -1,35 +1,35 @@
-/** One process on a machine of its own, with clocks that drift, and pauses that stop it. */
+/** Simulates a machine that runs one process. Its clocks drift, and it can be paused. */
 import type { Random } from "./random.ts";
 import { EPOCH, type Timeline } from "./timeline.ts";
 
-/** What waits for the end of a pause. */
+/** A callback that is waiting for a pause to end. */
 interface Pending {
   readonly run: () => void;
   readonly isTimer: boolean;
 }
 
-/** How much faster or slower than the true time its clocks may run. */
+/** How much faster or slower than the true time a machine's clocks may run, as a fraction. */
 const MOST_DRIFT = 0.005;
 
-/** A machine. All of its code runs by `post()`, or follows from what does. */
+/** A machine. All its code runs through `post()`, directly or indirectly. */
 export class Machine {
   readonly name: string;
   isDead = false;
-  /** For how long it was paused or asleep in all, in milliseconds. */
+  /** The total time that the machine was paused or asleep, in milliseconds. */
   pausedMs = 0;
-  /** Until when nothing reaches it or leaves it. */
+  /** The machine is cut off from the network until this time. */
   cutOffUntil = 0;
   /** When its wall clock was set forward, and by how many milliseconds. */
   readonly stepsForward: { readonly at: number; readonly ms: number }[] = [];
-  /** The timers that are neither fired nor cancelled. */
+  /** The timers that are still pending. */
   readonly timers: Set<{ readonly ms: number }> = new Set();
-  /** Called when it has run something. */
+  /** Called after the machine has run a callback. */
   onRun: () => void = () => {};
   readonly #timeline: Timeline;
   readonly #rate: number;
   #sleptMs = 0;
   #wallAheadMs: number;
-  /** Present during a pause. */
+  /** The deferred callbacks during a pause, and `undefined` at other times. */
   #pending: Pending[] | undefined;
 
   constructor(name: string, timeline: Timeline, random: Random) {
@@ -44,18 +44,18 @@ export class Machine {
     return !this.isDead && this.#pending === undefined;
   }
 
-  /** Its monotonic clock. */
+  /** Reads the machine's monotonic clock. */
   now(): number {
     return (this.#timeline.now - this.#sleptMs) * this.#rate;
   }
 
-  /** Its wall clock. */
+  /** Reads the machine's wall clock. */
   wall(): number {
     const passedMs = this.#timeline.now * this.#rate;
     return Math.floor(EPOCH + passedMs + this.#wallAheadMs);
   }
 
-  /** Calls `run` now, or after its pause. */
+  /** Calls `run` now, or when the current pause ends. */
   post(run: () => void, isTimer = false): void {
     if (this.isDead) return;
     if (this.#pending !== undefined) {
@@ -66,9 +66,9 @@ export class Machine {
   }
 
   /**
-   * Calls `run` after `ms` by its monotonic clock.
+   * Calls `run` after `ms` on the machine's monotonic clock.
    *
-   * @returns A function that cancels it.
+   * @returns A function that cancels the timer.
    */
   after(ms: number, run: () => void): () => void {
     const timer = { ms };
@@ -80,7 +80,7 @@ export class Machine {
     };
     const fire = () => {
       if (!this.timers.has(timer)) return;
-      // The machine has slept meanwhile.
+      // If the machine has slept in the meantime, the timer isn't due yet.
       if (this.now() < dueAt - 0.001) return wait();
       this.timers.delete(timer);
       run();
@@ -93,7 +93,7 @@ export class Machine {
     };
   }
 
-  /** Resolves after `ms` by its monotonic clock, or when `signal` aborts. */
+  /** Resolves after `ms` on the machine's monotonic clock, or when `signal` aborts. */
   wait(ms: number, signal?: AbortSignal): Promise<void> {
     return new Promise((resolve) => {
       const end = () => {
@@ -106,7 +106,7 @@ export class Machine {
     });
   }
 
-  /** Runs nothing for `ms`. During a sleep its monotonic clock stops, too. */
+  /** Pauses the machine for `ms`. A sleep also stops its monotonic clock. */
   async pause(ms: number, isSleep: boolean): Promise<void> {
     if (!this.isRunning) return;
     const pending = this.#pending = [] as Pending[];
@@ -114,14 +114,14 @@ export class Machine {
     await this.#timeline.pause(ms);
     if (isSleep) this.#sleptMs += ms;
     this.#pending = undefined;
-    // As in every runtime, timers come before the answers that have arrived.
+    // As in every real runtime, timers fire before the replies that arrived during the pause.
     pending.sort((a, b) => Number(b.isTimer) - Number(a.isTimer));
     for (const { run, isTimer } of pending) {
       this.#timeline.after(0, () => this.post(run, isTimer));
     }
   }
 
-  /** Sets its wall clock forward, or back. */
+  /** Sets the wall clock forward by `ms`, or back if `ms` is negative. */
   stepWall(ms: number): void {
     this.#wallAheadMs += ms;
     if (ms > 0) this.stepsForward.push({ at: this.#timeline.now, ms });

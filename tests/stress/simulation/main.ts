@@ -1,4 +1,4 @@
-/** The command line; `tools/simulate.mjs` starts it. */
+/** The command line of the simulation, which `tools/simulate.mjs` starts. */
 import process from "node:process";
 import { parseArgs } from "node:util";
 
@@ -9,18 +9,18 @@ import { Store } from "./store.ts";
 
 const options = parseArgs({
   options: {
-    /** For how long to run one schedule after the other. */
+    /** How long to keep running schedules. */
     seconds: { type: "string", default: "60" },
-    /** The first of them. */
+    /** The seed of the first schedule. */
     seed: { type: "string", default: `${Math.floor(Math.random() * 2 ** 30)}` },
-    /** Runs only the first, and prints its commands, calls and faults. */
+    /** Runs only the first schedule, and prints its commands, calls and faults. */
     trace: { type: "boolean", default: false },
-    /** Plants one mistake after the other, and looks for each for that long. */
+    /** Plants each mistake in turn, and searches for it for up to `seconds`. */
     mistakes: { type: "boolean", default: false },
   },
 }).values;
 
-// On exit, the server is ended, too.
+// Exiting also stops the server.
 for (const signal of ["SIGINT", "SIGTERM"]) {
   process.on(signal, () => process.exit(1));
 }
@@ -33,7 +33,7 @@ const isFine = options.mistakes ? await findMistakes() : await findProblems();
 await store[Symbol.asyncDispose]();
 process.exitCode = isFine ? 0 : 1;
 
-/** The results of one schedule after the other, for `seconds`. */
+/** Runs schedules with consecutive seeds for `seconds`, and yields their results. */
 async function* resultsOf(sources: Sources) {
   const program = programOf(sources);
   const print = options.trace ? console.log : undefined;
@@ -45,7 +45,7 @@ async function* resultsOf(sources: Sources) {
   }; while (performance.now() < endsAt);
 }
 
-/** Prints the broken promises; gives whether there are none. */
+/** Prints the broken guarantees, and returns whether there are none. */
 async function findProblems(): Promise<boolean> {
   const sum = { schedules: 0, locks: 0, faults: 0, failed: 0 };
   for await (const { seed, setup, problems, ...counts } of resultsOf(sources)) {
@@ -64,7 +64,7 @@ async function findProblems(): Promise<boolean> {
   return sum.failed === 0;
 }
 
-/** Prints how soon each planted mistake shows; gives whether all do. */
+/** Prints how soon each planted mistake is found, and returns whether all were found. */
 async function findMistakes(): Promise<boolean> {
   let areFound = true;
   for (const name of Object.keys(MISTAKES) as (keyof typeof MISTAKES)[]) {

@@ -1,7 +1,10 @@
-/** Mistakes to plant in the library. That the schedules find them shows that they can find others. */
+/**
+ * Plants mistakes in the library. The schedules must find each of them, which shows that they could
+ * also find a real one.
+ */
 import type { Sources } from "./program.ts";
 
-/** What is replaced in its bundle, and by what. */
+/** For each mistake, a pattern in the library's bundle and its replacement. */
 export const MISTAKES = {
   "no margin for clocks that drift": [
     /DRIFT_FACTOR = 0.01/,
@@ -30,7 +33,7 @@ export const MISTAKES = {
   ],
 } as const satisfies Record<string, readonly [RegExp, string]>;
 
-/** `sources` with one of them. */
+/** Returns `sources` with the named mistake planted. */
 export function withMistake(
   sources: Sources,
   name: keyof typeof MISTAKES,

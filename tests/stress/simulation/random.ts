@@ -1,9 +1,9 @@
 /** The random choices of a schedule. */
 import { seededRandom } from "../../support/random.ts";
 
-/** Choices that follow from a seed. */
+/** Makes random choices that a seed determines. */
 export class Random {
-  /** A number from 0 to below 1. */
+  /** Returns a number in [0, 1). */
   readonly next: () => number;
 
   readonly #features: Map<string, boolean>;
@@ -13,24 +13,24 @@ export class Random {
     this.next = seededRandom(seed);
   }
 
-  /** Returns another generator, whose choices do not depend on the later ones of this one. */
+  /** Returns a new generator, whose choices don't depend on this one's later choices. */
   fork(): Random {
     return new Random(Math.floor(this.next() * 2 ** 31), this.#features);
   }
 
-  /** `true` with that probability. */
+  /** Returns true with the given probability. */
   chance(probability: number): boolean {
     return this.next() < probability;
   }
 
-  /** One of `all`. */
+  /** Returns a random element of `all`. */
   pick<T>(all: readonly T[]): T {
     return all[Math.floor(this.next() * all.length)];
   }
 
   /**
-   * Whether this schedule has a feature at all. With only some of them, those meet each other
-   * more often.
+   * Whether this schedule uses `feature` at all. Each schedule uses about half of the features, so
+   * that those interact more often.
    */
   allows(feature: string): boolean {
     if (!this.#features.has(feature)) {
@@ -39,18 +39,18 @@ export class Random {
     return this.#features.get(feature)!;
   }
 
-  /** One of `all` that this schedule allows, if it allows any. */
+  /** Picks an element that this schedule allows, or any element if it allows none. */
   pickAllowed<T extends { readonly name: string }>(all: readonly T[]): T {
     const allowed = all.filter(({ name }) => this.allows(name));
     return this.pick(allowed.length > 0 ? allowed : all);
   }
 
-  /** `true` with that probability, if this schedule allows `feature`. */
+  /** Returns true with the given probability, but only if this schedule allows `feature`. */
   uses(feature: string, probability = 0.4): boolean {
     return this.allows(feature) && this.chance(probability);
   }
 
-  /** A time from `least` to `most`. Each order of magnitude is as likely as the others. */
+  /** Returns a duration from `least` to `most`. All orders of magnitude are equally likely. */
   span(least: number, most: number): number {
     return least * (most / least) ** this.next();
   }

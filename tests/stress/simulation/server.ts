@@ -6,23 +6,23 @@ import { parseReply, type Reply } from "../../support/resp.ts";
 import type { Connection, Listener } from "./network.ts";
 import type { Timeline } from "./timeline.ts";
 
-/** A reply, which may have maps. */
+/** A reply, which may contain maps. */
 export type ServerReply = Reply | ServerReply[] | {
   readonly [name: string]: ServerReply;
 };
 
-/** What a server knows of one connection. */
+/** The server's state for one connection. */
 export interface Peer {
   readonly connection: Connection;
   protocol: number;
-  /** Its channels, and its patterns. */
+  /** The channels and patterns that the connection has subscribed to. */
   readonly channels: Set<string>;
-  /** The commands that it has not replied to, and what follows them. */
+  /** The commands that have no reply yet. `rest` has the bytes of an incomplete command. */
   readonly commands: string[][];
   rest: Buffer;
 }
 
-/** A server. */
+/** The base class of the simulated servers. */
 export abstract class Server implements Listener {
   readonly name: string;
   readonly port: number;
@@ -37,7 +37,7 @@ export abstract class Server implements Listener {
     this.timeline = timeline;
   }
 
-  /** The reply to a command; `undefined` if `unblock()` is called later. */
+  /** Returns the reply, or `undefined` if the command blocks until `unblock()` is called. */
   protected abstract execute(
     words: readonly string[],
     peer: Peer,
@@ -69,12 +69,12 @@ export abstract class Server implements Listener {
     };
   }
 
-  /** Ends all connections. */
+  /** Closes all connections. */
   hangUp(): void {
     for (const { connection } of [...this.#peers]) connection.hangUp();
   }
 
-  /** Sends a message to the subscribers of `channel`, and to those of a `pattern` for it. */
+  /** Sends a message to the subscribers of `channel`, and to those of `pattern` if given. */
   publish(channel: string, text: string, pattern?: string): void {
     for (const peer of this.#peers) {
       if (peer.channels.has(channel)) push(peer, ["message", channel, text]);
@@ -129,7 +129,7 @@ export abstract class Server implements Listener {
   }
 }
 
-/** The reply to a command of the handshake. */
+/** Returns the reply to a handshake command, or `undefined` for any other command. */
 function greet(
   peer: Peer,
   name: string,
@@ -162,7 +162,7 @@ function encode(reply: ServerReply, protocol: number): string {
 
 const hashes = new Map<string, string>();
 
-/** The hash of a script. */
+/** Returns the SHA-1 hash of a script. */
 export function hashOf(lua: string): string {
   if (!hashes.has(lua)) {
     hashes.set(lua, createHash("sha1").update(lua).digest("hex"));
@@ -170,7 +170,7 @@ export function hashOf(lua: string): string {
   return hashes.get(lua)!;
 }
 
-/** A command for the trace: a script by its hash, and without derived keys. */
+/** Formats a command for the trace. It shows a script by its hash, and omits derived keys. */
 function describe([name, ...args]: readonly string[]): string {
   if (!/^eval/i.test(name)) return [name, ...args].join(" ");
   const [script, , ...words] = args;

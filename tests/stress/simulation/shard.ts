@@ -1,27 +1,27 @@
-/** A primary and its replica, and the ways in which they change places. */
+/** Simulates a primary and its replica, including replication and failover. */
 import { hashOf, type Peer, Server, type ServerReply } from "./server.ts";
 import { type Leases, PLAIN, type Store } from "./store.ts";
 import { EPOCH, type Timeline } from "./timeline.ts";
 
-/** One copy of the data, and who has which lock in it. */
+/** One copy of the data, with the leases on each of its keys. */
 export interface Data {
   readonly database: number;
   readonly locks: Map<string, Leases>;
 }
 
-/** What the servers of a shard need of the others, and tell them. */
+/** The services and callbacks that a shard gets from the rest of the simulation. */
 export interface Surroundings {
   readonly timeline: Timeline;
   readonly store: Store;
-  /** In a Cluster: its answer in the place of that of `node`, as a redirection. */
+  /** Lets a Cluster reply in place of `node`, for example with a redirection. */
   intercept?(node: Node, words: readonly string[]): ServerReply | undefined;
   /** Delivers a message that was published in `shard`. */
   publish(shard: Shard, channel: string, text: string): void;
-  /** A command has come from `peer`. */
+  /** Called when a command arrives from `peer`. */
   onCommand(words: readonly string[], peer: Peer): void;
-  /** A lock has changed. */
+  /** Called when a lock has changed. */
   onChange(): void;
-  /** The primary of `shard` is another one than `former`. */
+  /** Called when a new primary has replaced `former`. */
   onPromotion?(shard: Shard, former: Node): void;
 }
 
@@ -29,14 +29,14 @@ const READONLY = "READONLY You can't write against a read only replica.";
 /** The commands that the library and its clients need. */
 const KNOWN = /^(EVAL|EVALSHA|SET|PTTL|RENAMENX|WAIT|CLUSTER)$/;
 
-/** A server with data. */
+/** A server that stores data, as a primary or a replica. */
 export class Node extends Server {
   data: Data;
-  /** Until when it loads its data. */
+  /** The server replies with LOADING until this time. */
   loadingUntil = 0;
-  /** The error with which it refuses writes as a primary; empty if it takes them. */
+  /** The error with which the server refuses writes as a primary, or "" if it accepts them. */
   refusal = "";
-  /** The scripts that it knows, by their hashes. */
+  /** The script cache, by hash. */
   readonly scripts: Map<string, string> = new Map();
   readonly #shard: Shard;
   readonly #around: Surroundings;
@@ -48,7 +48,7 @@ export class Node extends Server {
     this.#around = around;
   }
 
-  /** Whether it takes writes. */
+  /** Whether this server is currently the primary. */
   get isPrimary(): boolean {
     return this.#shard.primary === this;
   }
@@ -103,21 +103,21 @@ export class Node extends Server {
   }
 }
 
-/** Two servers. The replica has each write at once, unless its link is broken. */
+/** A primary and its replica. Replication is immediate, unless their link is broken. */
 export class Shard {
   primary: Node;
   replica: Node;
-  /** The owners of which a failover has lost a grant, an extension or a release. */
+  /** The owners whose grant, extension or release was lost in a failover. */
   readonly forgotten: Set<string> = new Set();
   /** Whether a failover has lost anything. */
   hasLostData = false;
-  /** By how much the clocks of both were set back. */
+  /** How far the clocks of both servers have been set back. */
   behindMs = 0;
   readonly #around: Surroundings;
-  /** Those of which the replica has missed that. */
+  /** The owners whose grant, extension or release the replica has missed. */
   readonly #missed = new Set<string>();
 
-  /** The servers are at `port` and the next one. */
+  /** The servers listen on `port` and `port + 1`. */
   constructor(port: number, around: Surroundings) {
     const data = { database: around.store.create(), locks: new Map() };
     this.primary = new Node(port, this, data, around);
@@ -125,17 +125,17 @@ export class Shard {
     this.#around = around;
   }
 
-  /** The date by the clocks of both, in milliseconds. */
+  /** The time on both servers' clocks, in milliseconds since 1970. */
   get date(): number {
     return EPOCH + this.#around.timeline.now - this.behindMs;
   }
 
-  /** Whether the replica has all data. */
+  /** Whether the replica is up and has all the primary's data. */
   get isReplicated(): boolean {
     return this.replica.data === this.primary.data && !this.replica.isDown;
   }
 
-  /** The primary has written to a lock. */
+  /** Records that the primary has changed the leases on `key`. */
   change(key: string, leases: Leases): void {
     const { locks } = this.primary.data;
     const before = locks.get(key) ?? new Map<string, number>();
@@ -146,11 +146,11 @@ export class Shard {
     }
   }
 
-  /** The replica stays with the data of this moment. */
+  /** Stops replication, so that the replica keeps the data that it has now. */
   async breakLink(): Promise<void> {
     const { store, timeline } = this.#around;
     await new Promise<void>((done) =>
-      // As an event, so that no command comes in between.
+      // Copy inside an event of the timeline, so that no command can run during the copy.
       timeline.after(0, async () => {
         const { database, locks } = this.primary.data;
         const copy = await store.copy(database);
@@ -160,13 +160,13 @@ export class Shard {
     );
   }
 
-  /** The replica catches up. */
+  /** Restores replication. The replica catches up immediately. */
   restoreLink(): void {
     this.replica.data = this.primary.data;
     this.#missed.clear();
   }
 
-  /** The two change places. What the replica lacks is lost. */
+  /** Swaps the roles of the two servers. Writes that the replica has missed are lost. */
   promote(): void {
     const former = this.primary;
     [this.primary, this.replica] = [this.replica, former];

@@ -1,4 +1,4 @@
-/** A few schedules of `npm run simulate`. */
+/** Runs a few schedules of `npm run simulate`. */
 import { assert, assertEquals } from "@std/assert";
 
 import { MISTAKES, withMistake } from "./mistakes.ts";
@@ -11,7 +11,7 @@ import { isFull, test } from "../../support/test.ts";
 const sources = await readSources();
 const program = programOf(sources);
 
-test("simulated processes keep the promises in each setup", async () => {
+test("the guarantees hold under simulated faults in every setup", async () => {
   await using store = await Store.start();
   const setups = new Set<string>();
   for (let seed = 0; seed < (isFull ? 200 : SETUPS.length); seed++) {
@@ -39,7 +39,7 @@ test("a seed repeats its schedule, whatever ran before", async () => {
   assertEquals(await traceOf(0), first);
 });
 
-test("each mistake can be planted, and the simplest is soon found", async () => {
+test("every mistake can be planted, and the simulation finds the simplest within 20 schedules", async () => {
   await using store = await Store.start();
   const names = Object.keys(MISTAKES) as (keyof typeof MISTAKES)[];
   const [wrong] = names.map((name) => withMistake(sources, name));

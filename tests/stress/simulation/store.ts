@@ -1,34 +1,34 @@
 /**
- * The data of simulated servers, in the databases of one real Redis. That runs the real
- * scripts, but by the time of the schedule: expiries are kept in a sorted set.
+ * Stores the data of the simulated servers in the databases of one real Redis. It runs the real
+ * scripts on the simulated clock, so expiry times are kept in a sorted set.
  */
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import type { Reply } from "../../support/resp.ts";
 import { SEVERAL } from "../../../src/backends/redis/scripts/queue.ts";
 
-/** The ends of the leases on one key, by owner. */
+/** When each owner's lease on one key ends. */
 export type Leases = ReadonlyMap<string, number>;
 
-/** What a script sees of its server. */
+/** The state of the simulated server on which a script runs. */
 export interface Circumstances {
-  /** The date, in milliseconds. */
+  /** The server's time, in milliseconds since 1970. */
   readonly date: number;
-  /** The error with which it refuses writes; empty if it takes them. */
+  /** The error with which the server refuses writes, or "" if it accepts them. */
   readonly refusal: string;
   /** The channels that have a subscriber. */
   readonly channels: readonly string[];
 }
 
-/** What came of a script. */
+/** The outcome of a script. */
 export interface Outcome {
   readonly reply: Reply;
-  /** Channel and text of each message. */
+  /** The channel and the text of each published message. */
   readonly messages: readonly (readonly string[])[];
-  /** The locks among its keys, if it has written anything. */
+  /** The leases on each of the script's lock keys. It is empty if the script wrote nothing. */
   readonly locks: readonly (readonly [key: string, leases: Leases])[];
 }
 
-/** `lua` with a `redis` of ours. Further arguments: see `run()`. */
+/** Wraps `lua` so that it uses a simulated `redis` object. `run()` appends the extra arguments. */
 const simulated = (lua: string) =>
   `local real = redis
 local channels, refusal, micros = table.remove(ARGV), table.remove(ARGV), table.remove(ARGV)
@@ -114,7 +114,7 @@ for _, key in ipairs(hasWritten and named or {}) do
 end
 return {reply or false, messages, locks}`;
 
-/** A script for a plain command. */
+/** A script that runs its arguments as a plain command. */
 export const PLAIN = "return redis.call(unpack(ARGV))";
 
 const COPY = `redis.call("SELECT", ARGV[1])
@@ -130,10 +130,10 @@ return found`;
 /** How many databases a schedule may need: one for each server and each broken link. */
 const DATABASES = 256;
 
-/** The real server. */
+/** Runs the commands of all simulated servers on one real server. */
 export class Store implements AsyncDisposable {
   readonly #server: RedisServer;
-  /** The hash of the simulated form of each script. */
+  /** For each script, the hash of its wrapped form. */
   readonly #loaded = new Map<string, string>();
   #databases = 0;
 
@@ -141,7 +141,7 @@ export class Store implements AsyncDisposable {
     this.#server = server;
   }
 
-  /** Starts one. */
+  /** Starts a store with its own Redis server. */
   static async start(): Promise<Store> {
     return new Store(
       await startRedis({ args: ["--databases", `${DATABASES}`] }),
@@ -158,24 +158,24 @@ export class Store implements AsyncDisposable {
     this.#databases = 0;
   }
 
-  /** The number of an empty database. */
+  /** Allocates an empty database, and returns its number. */
   create(): number {
     return this.#databases++;
   }
 
-  /** Copies a database, and gives the number of the copy. */
+  /** Copies a database, and returns the number of the copy. */
   async copy(database: number): Promise<number> {
     const copy = this.create();
     await this.#server.command("EVAL", COPY, 0, database, copy);
     return copy;
   }
 
-  /** The keys without an expiry. */
+  /** Returns the keys that have no expiry. */
   async endless(database: number): Promise<string[]> {
     return await this.#server.command("EVAL", ENDLESS, 0, database) as string[];
   }
 
-  /** Runs a script. `words` are as after that of EVAL: the number of keys first. */
+  /** Runs a script. As with EVAL, `words` has the number of keys, the keys and the arguments. */
   async run(
     database: number,
     lua: string,
@@ -199,7 +199,7 @@ export class Store implements AsyncDisposable {
   }
 }
 
-/** The leases of owners, each followed by its end, on a key that expires at `keyEnd`. */
+/** Parses alternating owners and end times. No lease outlasts `keyEnd`, when the key expires. */
 function leasesOf(pairs: readonly string[], keyEnd: number): Leases {
   const leases = new Map<string, number>();
   for (let i = 0; i < pairs.length; i += 2) {

@@ -1,4 +1,4 @@
-/** The true time of one schedule, which jumps from one event to the next. */
+/** The simulated clock of one schedule, which jumps from one event to the next. */
 import { setImmediate } from "node:timers";
 
 interface Event {
@@ -6,31 +6,31 @@ interface Event {
   run: (() => unknown) | undefined;
 }
 
-/** The date at which each schedule begins, in milliseconds. */
+/** The time at which each schedule starts, in milliseconds since 1970. */
 export const EPOCH = Date.UTC(2030, 0, 1);
 
-/** The events of one schedule. Those of the same time run in the order of their making. */
+/** The events of one schedule. Simultaneous events run in the order in which they were added. */
 export class Timeline {
   /** Milliseconds since the start. */
   now = 0;
-  /** The next one last. */
+  /** Sorted so that the next event is at the end. */
   readonly #events: Event[] = [];
   readonly #print: ((line: string) => void) | undefined;
 
-  /** @param print Takes the lines of the trace. */
+  /** @param print Receives the lines of the trace. */
   constructor(print?: (line: string) => void) {
     this.#print = print;
   }
 
-  /** Adds a line to the trace. It is a function, as most schedules have none. */
+  /** Adds a line to the trace. `line` is a function, because most schedules aren't traced. */
   trace(line: () => string): void {
     this.#print?.(`${this.now.toFixed(1).padStart(9)} ${shortened(line())}`);
   }
 
   /**
-   * Calls `run` in `ms`. Time stands still until its promise has settled.
+   * Calls `run` after `ms`. Time stands still until the promise that it returns has settled.
    *
-   * @returns A function that cancels it.
+   * @returns A function that cancels the event.
    */
   after(ms: number, run: () => unknown): () => void {
     const event: Event = { at: this.now + Math.max(0, ms), run };
@@ -39,12 +39,12 @@ export class Timeline {
     return () => event.run = undefined;
   }
 
-  /** Resolves in `ms`. */
+  /** Resolves after `ms` of simulated time. */
   pause(ms: number): Promise<void> {
     return new Promise((resolve) => this.after(ms, resolve));
   }
 
-  /** Runs the events of the next `ms`, each with all that follows from it at once. */
+  /** Runs the events of the next `ms`, and lets the microtasks of each finish before the next. */
   async advance(ms: number): Promise<void> {
     const end = this.now + ms;
     await new Promise(setImmediate);
@@ -59,7 +59,7 @@ export class Timeline {
   }
 }
 
-/** `text` with only the first digits of each owner and its inbox. */
+/** Abbreviates each owner and its inbox in `text` to their first few digits. */
 export function shortened(text: string): string {
   return text.replace(/(\w{6})\w{26}@(\w{2})?\w*/g, "$1@$2");
 }
