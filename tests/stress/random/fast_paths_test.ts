@@ -1,6 +1,7 @@
 /**
- * The scripts of the wait queue handle the usual cases first, in few calls. From random
- * states, these have to lead to the same keys, replies and messages as the general case.
+ * The scripts of the wait queue have fast paths, which handle the common cases with fewer commands.
+ * Starting from random states, a fast path must produce the same keys, replies and messages as the
+ * general path.
  */
 import { assert, assertEquals } from "@std/assert";
 
@@ -26,11 +27,12 @@ const functions = (enqueue: string, release: string) =>
   release = function(KEYS, ARGV) ${release} end}`;
 
 /**
- * Runs a schedule with the whole scripts on the first four keys, and with the general case
- * alone on the others. Both see the same clock. Nobody listens to an inbox with `dead`.
+ * Runs a schedule twice: with the complete scripts on the first four keys, and without their fast
+ * paths on the other four. Both runs see the same clock. An inbox with `dead` in its name has no
+ * subscriber.
  *
- * Returns in how many steps the whole scripts needed fewer calls, and the first step with
- * another outcome, if there is one.
+ * Returns the number of steps in which a fast path saved commands. If the outcomes of a step
+ * differ, it also returns that step and both outcomes.
  */
 const COMPARE = `local server, schedule = redis, cjson.decode(ARGV[1])
 local seconds, micros = unpack(redis.call("TIME"))
@@ -40,7 +42,7 @@ local function call(command, key, ...)
   if command == "TIME" then
     return {tostring(seconds + step[1]), tostring(micros - micros % 1000)}
   elseif command == "PTTL" then
-    -- Rounded up, as time passes on some servers while a script runs.
+    -- Round up, because on some servers time passes while a script runs.
     local left = server.call("PTTL", key)
     return left < 0 and left or math.ceil(left / 1000) * 1000
   end
@@ -101,7 +103,7 @@ const INBOXES = ["aa", "aa", "bb", "dead", "", "cc*", "dead*"];
 const LABELS = ["", "", ":", ":a&b", ":#*", ':"\n', ":1 0 a@b", ":ü%d"];
 const OTHERS = ["1", "a session", "f".repeat(32), "f&".repeat(40)];
 
-/** A random state, and what is asked of the scripts from there on. */
+/** Returns a random initial state, and the script calls to make from that state. */
 function scheduleOf(seed: number) {
   const random = seededRandom(seed);
   const pick = <T>(from: readonly T[]) =>
@@ -128,7 +130,7 @@ function scheduleOf(seed: number) {
     setup.push(["PEXPIRE", 4, 20_000]);
   }
   for (const member of members.slice(2, 2 + pick([0, 0, 1, 2, 3]))) {
-    // Some came before the clock was set back.
+    // A time in the future stands for a waiter that arrived before the clock was set back.
     const at = now + pick([-9_000, -9_000, -8_000, 60_000]);
     setup.push(["ZADD", 2, `${at}000`, member], ["PEXPIRE", 2, 9_000]);
   }
@@ -148,7 +150,7 @@ function scheduleOf(seed: number) {
   return { setup, steps, mayPublish: random() < 0.9 };
 }
 
-test("the usual cases of the wait queue's scripts do what the general case does", async () => {
+test("the fast paths of the queue scripts have the same effect as the general path", async () => {
   let saved = 0;
   for (let seed = 1; seed <= SCHEDULES; seed++) {
     const schedule = JSON.stringify(scheduleOf(seed));
@@ -157,5 +159,5 @@ test("the usual cases of the wait queue's scripts do what the general case does"
     assertEquals(outcome, expected, `seed ${seed}, step ${step}: ${schedule}`);
     saved += count;
   }
-  assert(saved > SCHEDULES / 2, `${saved} usual cases`);
+  assert(saved > SCHEDULES / 2, `only ${saved} steps took a fast path`);
 });

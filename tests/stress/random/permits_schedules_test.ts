@@ -1,7 +1,6 @@
 /**
- * Random schedules of exclusive, shared and counted locks on one key, against a
- * real server. `PERMITS_SCHEDULES=10000` runs so many, `PERMITS_SEED` begins
- * elsewhere.
+ * Runs random schedules of exclusive locks, shared locks and permits on one key of a real server.
+ * `PERMITS_SCHEDULES` sets the number of schedules, and `PERMITS_SEED` sets the first seed.
  */
 import { assert, assertRejects } from "@std/assert";
 import process from "node:process";
@@ -18,14 +17,14 @@ import { after, before, isFull, test } from "../../support/test.ts";
 
 const COUNT = Number(process.env.PERMITS_SCHEDULES ?? 150);
 const FIRST_SEED = Number(process.env.PERMITS_SEED ?? 1);
-/** They wait more than they compute. */
+/** Schedules spend most of their time waiting, so many can run concurrently. */
 const CONCURRENCY = 24;
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
-/** Runs `count` schedules, and throws what the first to fail says. */
+/** Runs `count` schedules, and throws the error of the first one that fails. */
 async function runAll(
   count: number,
   isMixed: boolean,
@@ -54,12 +53,12 @@ async function runAll(
 
 for (
   const [name, isMixed] of [
-    ["of this version", false],
-    ["of this version and the first", true],
+    ["the current version", false],
+    ["a mix of the current and the first version", true],
   ] as const
 ) {
   test(
-    `no holder too many, in order, and all served, with processes ${name}`,
+    `a lock never has too many holders and serves all waiters in order, with ${name}`,
     async () => {
       const counts = await runAll(COUNT, isMixed);
       for (const [what, count] of Object.entries(counts)) {
@@ -71,7 +70,7 @@ for (
 }
 
 for (const [name, scripts] of isFull ? planted() : []) {
-  test(`the schedules find it where ${name}`, async () => {
+  test(`the random schedules find a planted mistake: ${name}`, async () => {
     const error = await assertRejects(() => runAll(20_000, false, scripts));
     if (process.env.PERMITS_TRACE) console.log((error as Error).message);
   }, { timeoutMs: 600_000 });

@@ -1,8 +1,8 @@
 /**
- * Random schedules for the functions in the database. Answers get lost, requests arrive
- * twice or late, processes die, statements are cancelled, connections are cut, and leases
- * end within transactions. `POSTGRES_SECONDS=60 POSTGRES_SEED=7` runs for longer, or makes
- * the same decisions again.
+ * Runs random schedules against the library's functions in PostgreSQL. Replies get lost, requests
+ * arrive twice or late, processes die, statements are cancelled, connections break, and leases end
+ * during transactions. `POSTGRES_SECONDS` sets the duration, and `POSTGRES_SEED` repeats the random
+ * numbers of an earlier run.
  */
 import { assertEquals } from "@std/assert";
 import pg from "pg";
@@ -18,7 +18,7 @@ const SECONDS = Number(process.env.POSTGRES_SECONDS ?? 3);
 const SEED = Number(process.env.POSTGRES_SEED ?? Date.now() % 1_000_000);
 const PROCESSES = 6;
 const WORKERS = 4;
-/** Exclusive locks, shared ones, and such with two permits. */
+/** The prefix selects the kind of lock: exclusive, shared, or with two permits. */
 const KEYS = ["x:1", "x:2", "s:1", "s:2", "p:1", "p:2"];
 const ISOLATION = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 const LOST = /terminat|cancel|closed|connection/i;
@@ -46,16 +46,16 @@ interface Reply {
   readonly retryAfterMs?: number;
 }
 
-/** What all processes know together. */
+/** The state that all simulated processes share, and the record of what they did. */
 class World {
   readonly gone = new Set<string>();
   readonly diedAt = new Map<string, number>();
   readonly faults: string[] = [];
-  /** Guarded transactions, from the answer of guard() to COMMIT. */
+  /** For each key, the owners whose transaction is between the reply to `guard()` and COMMIT. */
   readonly open = new Map<string, Set<string>>(
     KEYS.map((key) => [key, new Set()]),
   );
-  /** Those that were open at once, and those that were committed. */
+  /** Groups of conflicting owners whose transactions seemed to be open at the same time. */
   readonly together: string[][] = [];
   readonly committed = new Set<string>();
   readonly endsAt = performance.now() + SECONDS * 1_000;
@@ -72,7 +72,7 @@ class World {
   }
 }
 
-/** Calls the functions as one process of the library does. */
+/** Calls the database's functions in the same way as a process that uses the library. */
 class Caller {
   readonly #world: World;
   readonly #inbox = chance(0.8) ? hex(16) : "";
@@ -112,12 +112,13 @@ class Caller {
       while (!this.#isDead && !this.#world.isOver) await this.#job();
     }));
     await dying;
-    // What it left in a queue, as by a request that arrived twice, is dropped.
+    // Dying makes the server drop the entries that this process left in a queue, for example
+    // through a duplicated request.
     this.#dies();
     await this.#pool.end();
   }
 
-  /** The server notices that by the end of the session that listens. */
+  /** Simulates a crash. The server notices it because the listening session ends. */
   #dies(): void {
     if (this.#isDead) return;
     this.#isDead = true;
@@ -126,7 +127,7 @@ class Caller {
     for (const wake of this.#notified.values()) wake();
   }
 
-  /** A call that is repeated until it has an answer, as by the library. */
+  /** Calls a function, and retries until it gets a reply, as the library does. */
   async #call<T>(name: string, argument: object): Promise<T | undefined> {
     const json = JSON.stringify(argument);
     while (!this.#isDead) {
@@ -144,7 +145,7 @@ class Caller {
     return undefined;
   }
 
-  /** The same, but it may arrive twice, or the first answer get lost. */
+  /** Like `#call()`, but sometimes sends the request twice and ignores one of the replies. */
   async #send<T>(name: string, argument: object): Promise<T | undefined> {
     const twice = chance(0.1) ? this.#call(name, argument) : undefined;
     const reply = await this.#call<T>(name, argument);
@@ -178,7 +179,7 @@ class Caller {
       const claims = [{ ...request, owner }];
       await this.#send("extend", { claims, atLeast: true });
     }
-    // Some are left to expire.
+    // Leave some locks to expire.
     if (chance(0.05)) return;
     this.#world.gone.add(owner);
     await this.#send("release", hold);
@@ -215,7 +216,7 @@ class Caller {
       if (granted) break;
       const leftMs = until - performance.now();
       if (leftMs <= 0) {
-        if (waitMs > 1_000) world.faults.push(`${owner} waits for ever`);
+        if (waitMs > 1_000) world.faults.push(`${owner} waits forever`);
         return await this.#withdraw(request);
       }
       request = { ...request, ticket, replaces: undefined };
@@ -240,7 +241,7 @@ class Caller {
     this.#world.gone.add(owner);
     await this.#send("withdraw", { key, owner, seq: ++this.#world.seq });
     if (!chance(0.5)) return;
-    // By another connection it arrives only now.
+    // The earlier request arrives late, over another connection.
     const replies = await this.#send<Record<string, Reply>>("enqueue", [
       request,
     ]);
@@ -249,7 +250,7 @@ class Caller {
     }
   }
 
-  /** A transaction of a user, which may take longer than the lease. */
+  /** Runs a user's guarded transaction, which may outlast the lease. */
   async #transact(key: string, owner: string, ttlMs: number): Promise<void> {
     const open = this.#world.open.get(key)!;
     const client = await this.#pool.connect();
@@ -259,10 +260,11 @@ class Caller {
       if (chance(0.3)) await client.query("SELECT 1 FROM pg_class LIMIT 1");
       await client.query(`SELECT dreamer_lock.guard('${key}', '${owner}')`);
       open.add(owner);
-      // One whose connection was cut is over, and nobody here knows it yet.
+      // An overlap only counts if the transactions commit, because the server may already have
+      // ended one of them without our knowledge.
       if (!mayShare([...open])) this.#world.together.push([...open]);
       await sleep(random() * ttlMs * pick([0.1, 0.1, 1.5, 3]));
-      // Against the advice: before the end.
+      // Sometimes release before the transaction ends, although the docs advise against it.
       if (chance(0.05)) {
         this.#world.gone.add(owner);
         await this.#send("release", { key, owner });
@@ -284,7 +286,7 @@ class Caller {
 }
 
 test(
-  `no schedule makes the database break a promise (seed ${SEED})`,
+  `the PostgreSQL functions keep their guarantees under a random schedule (seed ${SEED})`,
   async () => {
     await using server = await startPostgres();
     const config = { connectionString: server.url };
@@ -313,7 +315,7 @@ test(
     for (const owners of world.together) {
       const committed = owners.filter((owner) => world.committed.has(owner));
       if (mayShare(committed)) continue;
-      faults.push(`transactions of ${committed} were open at once`);
+      faults.push(`transactions of ${committed} were open concurrently`);
     }
     await admin.end();
     assertEquals(faults.slice(0, 10), []);
