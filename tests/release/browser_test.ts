@@ -35,7 +35,7 @@ function shows(tab: Tab, text: string): Promise<void> {
   });
 }
 
-/** A page of its own server, with a lock that somebody waits for. */
+/** A status page on its own server, showing a lock that has one waiter. */
 class World implements AsyncDisposable {
   readonly on: Backend = memory();
   readonly requests: string[] = [];
@@ -55,7 +55,10 @@ class World implements AsyncDisposable {
     const { on } = world;
     world.lock = await acquireLock(on, KEY, { label: LABEL, autoExtend: true });
     world.next = acquireLock(on, KEY, { label: "next", waitMs: 60_000 });
-    await until("it waits", async () => (await inspectLock(on, KEY)).waiting);
+    await until(
+      "the second caller is waiting",
+      async () => (await inspectLock(on, KEY)).waiting,
+    );
     const page = lockPage(aged(on), options);
     world.#server = await servePage((request) => {
       const { searchParams } = new URL(request.url);
@@ -85,7 +88,7 @@ class World implements AsyncDisposable {
   }
 }
 
-/** Everybody came minutes earlier, as the page is calm before that. */
+/** Makes holders and waiters look minutes older, because the page doesn't flag short waits. */
 function aged(on: Backend): Backend {
   const inspect = on.inspect!.bind(on);
   on.inspect = async (key) => {
@@ -99,7 +102,7 @@ function aged(on: Backend): Backend {
   return on;
 }
 
-test("somebody finds the lock that is the problem, and frees it", async () => {
+test("the page highlights a lock with a long wait, and lets the user release it", async () => {
   await using world = await World.open({ canRelease: () => true });
   const { tab, lock, on } = world;
   assertEquals(await tab.read("document.title"), "1 waiter – Locks");
@@ -113,7 +116,7 @@ test("somebody finds the lock that is the problem, and frees it", async () => {
   assertEquals(tab.complaints, []);
 });
 
-test("with the keyboard alone", async () => {
+test("a user can find and release a lock with the keyboard alone", async () => {
   await using world = await World.open({ canRelease: () => true });
   const { tab, on } = world;
   const focused = () => tab.read("document.activeElement.innerText");
@@ -121,7 +124,7 @@ test("with the keyboard alone", async () => {
   assertEquals(await focused(), "Release the lock …");
   await tab.press("Enter");
   await world.shows("Stop that process first if you can");
-  // Whoever keeps the key pressed releases nothing.
+  // Holding the key down must not confirm the release.
   await tab.press("Enter");
   await tab.press("Escape");
   assertEquals(await focused(), "Release the lock …");
@@ -135,9 +138,12 @@ test("with the keyboard alone", async () => {
   assertEquals(await focused(), KEY);
   await tab.press("Enter");
   await world.shows("Held by");
-  // The next answer of the server does not take the focus away.
+  // Refreshing the data must not move the focus.
   const count = world.requests.length;
-  await until("it asks again", () => world.requests.length > count + 1);
+  await until(
+    "the page has polled twice more",
+    () => world.requests.length > count + 1,
+  );
   assertEquals(await focused(), KEY);
   await tab.press("Tab");
   assertEquals(await focused(), "Release …");
@@ -150,7 +156,7 @@ test("with the keyboard alone", async () => {
   assertEquals((await inspectLock(on, KEY)).label, "next");
 });
 
-test("a screen reader says first what the problem is, and what a release does", async () => {
+test("a screen reader announces the problem first, and explains a release before it is confirmed", async () => {
   await using world = await World.open({ canRelease: () => true });
   const { tab } = world;
   const heading = `1 waiter for ${KEY}`;
@@ -174,7 +180,7 @@ test("a screen reader says first what the problem is, and what a release does", 
   );
 });
 
-test("a label stays text, and who may not release sees no button", async () => {
+test("HTML in a label is shown as text, and a user without permission sees no release button", async () => {
   await using world = await World.open();
   const { tab } = world;
   await world.shows("Show details");
@@ -197,7 +203,7 @@ test("on a phone, nothing is wider than the screen", async () => {
   assertEquals(await width(), 390);
 });
 
-test("a server that goes away is named, with what was last seen", async () => {
+test("the page reports an unresponsive application, and keeps showing the last data", async () => {
   await using world = await World.open();
   world.close();
   await world.shows("The application is not responding.");
@@ -223,14 +229,14 @@ for (const [name, logout] of Object.entries(LOGOUTS)) {
     assertEquals(await title(), "Out of date – Locks");
     world.intercept = undefined;
     await until(
-      "it recovers",
+      "the page recovers",
       async () => await title() === "1 waiter – Locks",
     );
     assertEquals(await world.tab.read("window.alarm.innerText"), "");
   });
 }
 
-test("an error is shown as what it is, and the times of old data stand still", async () => {
+test("the page shows the application's error, and freezes the durations in outdated data", async () => {
   await using world = await World.open();
   const rows = () => world.tab.read("window.rows.innerHTML");
   world.intercept = () => new Response("Bad Gateway", { status: 502 });
@@ -257,7 +263,7 @@ test("a refused release is not mistaken for a logout", async () => {
   await world.shows("failed. You do not have permission to release locks.");
 });
 
-test("a page without locks names its pattern, and how to change it", async () => {
+test("a page without locks shows its pattern, and says how to change it", async () => {
   const on = memory();
   await using _ = await acquireLock(on, "account:ann");
   let finishScan = () => {};
@@ -284,21 +290,21 @@ test("a page without locks names its pattern, and how to change it", async () =>
   }
 });
 
-test("the page says what its count of waiters counts", async () => {
+test("the page explains that several calls can count as one waiter", async () => {
   await using world = await World.open();
   await world.shows("calls from one process can share a position");
 });
 
-test("a login in the address does not keep the page from asking", async () => {
+test("the page loads its data when its URL contains credentials", async () => {
   await using world = await World.open({}, undefined, "ops:secret@");
   assertEquals(await world.tab.read("document.title"), "1 waiter – Locks");
 });
 
-test("a hidden tab asks nothing", async () => {
+test("a hidden tab doesn't poll", async () => {
   await using world = await World.open();
   await world.tab.hide();
   const hidden = () => world.tab.read("document.hidden");
-  await until("it is hidden", hidden);
+  await until("the tab is hidden", hidden);
   const count = world.requests.length;
   await new Promise((done) => setTimeout(done, 3_000));
   assertEquals(world.requests.length, count);

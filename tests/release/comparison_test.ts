@@ -1,6 +1,6 @@
 /**
- * Our column of the fault comparison, but for failovers; and locks with a known flaw,
- * which the same scenarios have to catch.
+ * Tests that this library passes the fault comparison, apart from the failovers, which have their
+ * own file. Also tests that the scenarios detect locks with known flaws.
  */
 import { assert, assertEquals, assertMatch } from "@std/assert";
 
@@ -22,7 +22,7 @@ function scenarioNamed(text: string): Scenario {
   return scenario;
 }
 
-/** What each flawed lock lacks, and the scenario that shows it. */
+/** Each flaw, the scenario that reveals it, and the expected failure. */
 const FLAWS: [flaw: string, title: string, failure: RegExp][] = [
   ["no owner check", "The release reaches the server after", /^two holders/],
   ["no expiry", "The holder's process is killed", /^next client got no lock/],
@@ -32,9 +32,9 @@ const FLAWS: [flaw: string, title: string, failure: RegExp][] = [
 const others = scenarios.filter((it) => !failover.includes(it));
 const tests: NamedTest[] = [
   ...FLAWS.map(([flaw, title, failure]): NamedTest => [
-    `a lock with ${flaw} is caught, and a correct one is not`,
+    `the comparison fails a lock with ${flaw}, and passes a correct lock`,
     async () => {
-      // These locks are not renewed, and have to last until the fault.
+      // These locks aren't renewed, so their lease has to last until the fault.
       const scenario = { ...scenarioNamed(title), leaseMs: 8_000 };
       const [caught, passed] = await Promise.all([
         run(scenario, flaw),

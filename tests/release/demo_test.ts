@@ -1,4 +1,4 @@
-/** The demo succeeds, stops on a signal, and leaves nothing behind. */
+/** Tests that the demo succeeds, stops on a signal, and leaves nothing behind. */
 import {
   assert,
   assertEquals,
@@ -127,7 +127,7 @@ function assertSuccess(
   const [, total] = /total +(\d+) +\d+/.exec(output) ?? [];
   assertStringIncludes(output, `none of the ${total} holds overlapped`);
   // deno-lint-ignore no-control-regex
-  assertEquals(/\x1b/.test(output), false, "colours, though it's no terminal");
+  assertEquals(/\x1b/.test(output), false, "colors without a terminal");
   for (const line of output.split("\n")) assert(line.length <= 80, line);
 }
 
@@ -188,7 +188,7 @@ function serverRun(name: string, fn: () => Promise<void>): void {
 }
 
 runs.push([
-  "the demo runs in memory, and says so, where there is no server",
+  "the demo runs in memory if it finds no server, and says so",
   async () => {
     const result = await run(3, NO_SERVER);
     assertSuccess(result);
@@ -226,7 +226,7 @@ serverRun("the demo starts a server of its own, and stops it", async () => {
 // The runs are split into two groups, because each of them starts several processes.
 test.sideBySide(runs.splice(0));
 
-runs.push(["SIGINT ends the demo in memory, too", async () => {
+runs.push(["SIGINT stops the demo when it runs in memory", async () => {
   await using script = spawnScript(main, [60], NO_SERVER);
   await until(() => Promise.resolve(script.stderr.includes("queued as")));
   script.kill("SIGINT");
@@ -237,7 +237,7 @@ runs.push(["SIGINT ends the demo in memory, too", async () => {
 
 for (const signal of ["SIGINT", "SIGTERM"] as const) {
   serverRun(
-    `${signal} ends the demo, its workers and their lock`,
+    `${signal} stops the demo and its workers, and releases their lock`,
     async () => {
       await using server = await startRedis();
       await using script: Script = spawnScript(main, [60], {
