@@ -17,6 +17,18 @@ import { after, before, test } from "../../support/test.ts";
 import { seededRandom } from "../../support/random.ts";
 
 const SCHEDULES = 3_000;
+/** The schedules of one test. All of them together could exceed its limit on a busy machine. */
+const BATCH_SIZE = 200;
+/**
+ * The simulated time at which each schedule starts. Each step adds a second to `TIME`. With 42 ms,
+ * the scripts have to pad the microseconds with a zero.
+ */
+const START_MS = Date.UTC(2030, 0, 1) + 42;
+/**
+ * Expiries are multiplied by this factor, and `PTTL` is divided by it. The real time that passes
+ * during a script, as it does on some servers, is then too short to change a result.
+ */
+const EXPIRY_SCALE = 1_000_000;
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -35,20 +47,29 @@ const functions = (enqueue: string, release: string) =>
  * differ, it also returns that step and both outcomes.
  */
 const COMPARE = `local server, schedule = redis, cjson.decode(ARGV[1])
-local seconds, micros = unpack(redis.call("TIME"))
 local step, calls, messages
+local function scaled(ms) return string.format("%.0f", ms * ${EXPIRY_SCALE}) end
+local function execute(command, key, ...)
+  local args = {...}
+  if command == "PTTL" then
+    local left = server.call("PTTL", key)
+    return left < 0 and left or math.ceil(left / ${EXPIRY_SCALE})
+  elseif command == "PEXPIREAT" then
+    command, args[1] = "PEXPIRE", scaled(args[1] - ${START_MS})
+  elseif command == "PEXPIRE" then args[1] = scaled(args[1])
+  elseif command == "SET" and args[2] == "PX" then args[3] = scaled(args[3])
+  end
+  return server.call(command, key, unpack(args))
+end
 local function call(command, key, ...)
   calls = calls + 1
   if command == "TIME" then
-    return {tostring(seconds + step[1]), tostring(micros - micros % 1000)}
-  elseif command == "PTTL" then
-    -- Round up, because on some servers time passes while a script runs.
-    local left = server.call("PTTL", key)
-    return left < 0 and left or math.ceil(left / 1000) * 1000
+    local ms = ${START_MS} + 1000 * step[1]
+    return {tostring(math.floor(ms / 1000)), tostring(ms % 1000 * 1000)}
   end
   local channel = command == "PUBSUB" and ... or key
   if not string.find(channel, "^lock:inbox:") then
-    return server.call(command, key, ...)
+    return execute(command, key, ...)
   end
   local heard = string.find(channel, "dead") and 0 or 1
   if command == "PUBSUB" then return {channel, heard} end
@@ -80,9 +101,10 @@ local function run(scripts, lock, queue, fence, holders)
     server.call("ZRANGE", holders, 0, -1, "WITHSCORES"), call("PTTL", holders)
   }), needed
 end
+server.call("FLUSHDB")
 for _, command in ipairs(schedule.setup) do
   for first = 0, 4, 4 do
-    server.call(command[1], KEYS[first + command[2]], unpack(command, 3))
+    execute(command[1], KEYS[first + command[2]], unpack(command, 3))
   end
 end
 local saved = 0
@@ -93,7 +115,6 @@ for i, each in ipairs(schedule.steps) do
   if outcome ~= expected then return {saved, i, outcome, expected} end
   if few < many then saved = saved + 1 end
 end
-server.call("DEL", unpack(KEYS))
 return {saved}`;
 
 const KEYS = ["a", "b"].flatMap((key) =>
@@ -119,7 +140,7 @@ function scheduleOf(seed: number) {
     return `${pick([10_000, 30_000])} ${isFenced ? 1 : 0} ${owner}`;
   });
   const owners = members.map((member) => member.replace(/^\d+ \d /, ""));
-  const now = Date.now();
+  const now = START_MS;
   const setup: (string | number)[][] = [];
   const holder = pick([undefined, owners[0], owners[0], pick(OTHERS), SEVERAL]);
   if (holder !== undefined) {
@@ -150,14 +171,24 @@ function scheduleOf(seed: number) {
   return { setup, steps, mayPublish: random() < 0.9 };
 }
 
-test("the fast paths of the queue scripts have the same effect as the general path", async () => {
-  let saved = 0;
-  for (let seed = 1; seed <= SCHEDULES; seed++) {
-    const schedule = JSON.stringify(scheduleOf(seed));
-    const reply = await server.command("EVAL", COMPARE, 8, ...KEYS, schedule);
-    const [count, step, outcome, expected] = reply as [number, ...unknown[]];
-    assertEquals(outcome, expected, `seed ${seed}, step ${step}: ${schedule}`);
-    saved += count;
-  }
-  assert(saved > SCHEDULES / 2, `only ${saved} steps took a fast path`);
-});
+/** Checks one schedule, and returns how many of its steps took a fast path. */
+async function check(sha: string, seed: number): Promise<number> {
+  const schedule = JSON.stringify(scheduleOf(seed));
+  const reply = await server.command("EVALSHA", sha, 8, ...KEYS, schedule);
+  const [count, step, outcome, expected] = reply as [number, ...unknown[]];
+  assertEquals(outcome, expected, `seed ${seed}, step ${step}: ${schedule}`);
+  return count;
+}
+
+for (let first = 1; first <= SCHEDULES; first += BATCH_SIZE) {
+  const last = first + BATCH_SIZE - 1;
+  test(`the fast paths of the queue scripts have the same effect as the general path (seeds ${first} to ${last})`, async () => {
+    const sha = String(await server.command("SCRIPT", "LOAD", COMPARE));
+    // Pipeline the schedules, because each round trip is slow on a busy machine.
+    const counts = await Promise.all(
+      Array.from({ length: BATCH_SIZE }, (_, i) => check(sha, first + i)),
+    );
+    const saved = counts.reduce((sum, count) => sum + count);
+    assert(saved > BATCH_SIZE / 2, `only ${saved} steps took a fast path`);
+  });
+}
