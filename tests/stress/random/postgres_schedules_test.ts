@@ -67,8 +67,10 @@ class World {
     this.config = config;
   }
 
+  /** A busy machine can use up the time by connecting, so also wait for a grant or a failure. */
   get isOver(): boolean {
-    return performance.now() > this.endsAt;
+    const hasOutcome = this.grants > 0 || this.faults.length > 0;
+    return hasOutcome && performance.now() > this.endsAt;
   }
 }
 
