@@ -95,7 +95,7 @@ function headline(measured: RuntimeResults): Row[] {
     ),
     row("Commands per second to renew 1,000 locks", "held", "commands/s"),
     row(
-      "Uncontended `withLock` with `waitMs` or its equivalent, time relative to bare commands",
+      "Time to acquire and release a free lock, where plain `SET` and delete are 1",
       "uncontended",
       "relative to bare",
       [
@@ -103,16 +103,6 @@ function headline(measured: RuntimeResults): Row[] {
           lock === "ours, withLock, waitMs" && client === "ioredis 6",
         ({ lock }) => String(lock) in EQUIVALENTS,
       ],
-    ),
-    row(
-      "CPU time to import the library, relative to redlock",
-      "cold",
-      "import, relative to redlock",
-    ),
-    row(
-      "Round trips for a new process to find a lock taken",
-      "cold",
-      "first refusal, round trips",
     ),
   ];
 }

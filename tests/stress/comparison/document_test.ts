@@ -3,6 +3,7 @@ import { assertEquals, assertStringIncludes, assertThrows } from "@std/assert";
 
 import type { Results } from "./compare.ts";
 import { withSection } from "./document.ts";
+import type { Result } from "./run_scenario.ts";
 import { scenarios } from "./scenarios/all.ts";
 import { summary } from "./table.ts";
 import { test } from "../../support/test.ts";
@@ -22,4 +23,24 @@ test("the summary counts what each library took part in", () => {
     ) => [scenario, { ours: undefined, redlock: undefined }]),
   );
   assertStringIncludes(summary(results), "| 0 of 0 | 0 of 0 |");
+});
+
+test("the summary doesn't score the faults that only fencing survives", () => {
+  const resultWith = (accepted: number) =>
+    ({
+      stale: accepted,
+      accepted,
+      holder: {},
+      waiter: { enteredAt: 1 },
+    }) as Result;
+  const plain = scenarios.find((it) => !it.needsFencing && !it.isSurvivable)!;
+  const fenced = scenarios.filter((it) => it.needsFencing).slice(0, 2);
+  const results: Results = new Map([
+    [plain, { ours: resultWith(0), redlock: resultWith(0) }],
+    ...fenced.map((it) =>
+      [it, { ours: resultWith(0), redlock: resultWith(5) }] as const
+    ),
+  ]);
+  assertStringIncludes(summary(results), "| 1 of 1 | 1 of 1 |");
+  assertStringIncludes(summary(results), "In 2 more faults");
 });

@@ -22,6 +22,7 @@ reports its lock as held, the client writes to a register on another server ever
 - **\\***: no lock on a single server can prevent a second holder here, but a
   resource can reject the first holder's writes by checking
   [fencing tokens](fencing.md). Only writes that the register accepted are counted.
+  Only this library runs with fencing, so the totals leave these faults out.
 - **–**: the library can't cancel a wait, or PostgreSQL has no such fault.
 
 These results come from a single run. Where only one or two writes were stale,
@@ -50,7 +51,10 @@ export function section(results: Results, servers: string): string {
   });
   return [
     LEGEND,
-    table(["Fault", ...names], [...rows, ["**✓**", ...totals]]),
+    table(["Fault", ...names], [...rows, [
+      "**✓**, without the faults marked \\*",
+      ...totals,
+    ]]),
     `Leases last 2 s, or 10 s where the holder has to keep its lock. Measured with \`npm run faults\` on Node ${process.versions.node}, ${servers}.`,
     setup.join("\n"),
   ].join("\n\n");
@@ -61,8 +65,8 @@ export function summary(results: Results): string {
   const fenced = [...results.keys()].filter((it) => it.needsFencing).length;
   const names = Object.keys([...results.values()][0] ?? {});
   return `We put each library through the same faults, such as a paused process, a server
-restart and a failover. A library passes if there is never a second holder and the next client gets the lock. For
-${fenced} of the faults, this requires [fencing tokens](docs/fencing.md).
+restart and a failover. A library passes if there is never a second holder and the next client gets the lock.
+Faults that don't apply to a library are not counted.
 
 ${
     table(names.map((name) => name.replace("ours", "this library")), [
@@ -70,13 +74,20 @@ ${
     ])
   }
 
-See the [results for each fault](docs/benchmarks.md#seen-under-faults).`;
+In ${fenced} more faults, no lock can prevent a second holder, but our
+[fencing tokens](docs/fencing.md) let the database reject the first holder's writes. See the
+[results for each fault](docs/benchmarks.md#seen-under-faults).`;
 }
 
-/** For example, `13 of 22`. Faults that don't apply to the library are left out. */
+/**
+ * For example, `13 of 22`. This leaves out the faults that don't apply to the library. It also
+ * leaves out those that only fencing survives, because the other libraries run without it.
+ */
 function passedBy(name: string, results: Results): string {
   const all = [...results].flatMap(([scenario, { [name]: result }]) =>
-    result === undefined ? [] : [failureOf(scenario, result)]
+    result === undefined || scenario.needsFencing
+      ? []
+      : [failureOf(scenario, result)]
   );
   const passed = all.filter((failure) => failure === undefined).length;
   return `${passed} of ${all.length}`;
