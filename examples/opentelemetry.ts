@@ -18,11 +18,13 @@ import {
   type LockEvent,
   lockKey,
   type LockTarget,
+  once,
   redis,
   type RefreshFailedEvent,
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { createRequire } from "node:module";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 
@@ -187,13 +189,14 @@ export function telemetry(
   };
 }
 
-/** Produces sample data: a hold, a refusal and a lost lock. */
+/** Produces sample data: a hold, a refusal, a stored result and a lost lock. */
 export async function showcase(on: LockTarget): Promise<void> {
   const key = lockKey("report", 7);
   await withLock(on, key, async (lock) => {
     await lock.extend();
     await acquireLock(on, key, { throwOnFail: false });
   }, { label: `process ${process.pid}`, fencing: true });
+  await once(on, lockKey("login", "ann"), () => "a secret token");
   await acquireLock(on, lockKey("forgotten", 1), { ttl: 0.05 });
   await new Promise((done) => setTimeout(done, 100));
 }
@@ -224,7 +227,20 @@ if (process.argv[1] === fileURLToPath(import.meta.url)) {
 
   const url = process.env.REDIS_URL;
   if (url) {
-    const { Redis } = await import("ioredis");
+    const { IORedisInstrumentation } = await import(
+      "@opentelemetry/instrumentation-ioredis"
+    );
+    new IORedisInstrumentation({
+      // By default, a span shows every argument of a script, including owners and the results of
+      // once(). This records only the name of each command.
+      dbStatementSerializer: (command) => command,
+      requireParentSpan: false,
+    }).setTracerProvider(spans);
+    // The instrumentation hooks into require(), so it would miss an import. Under Deno, it also
+    // needs a node_modules folder.
+    const { Redis }: typeof import("ioredis") = createRequire(import.meta.url)(
+      "ioredis",
+    );
     const client = new Redis(url);
     try {
       await showcase(redis(client, { onEvent }));

@@ -35,7 +35,7 @@ import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { telemetry } from "../../examples/opentelemetry.ts";
 import { pause } from "../../src/core/util/clock.ts";
 import { FakeClock } from "../support/fake_clock.ts";
-import { spawnScript } from "../support/process.ts";
+import { runtime, spawnScript } from "../support/process.ts";
 import { redisMissing, startRedis } from "../support/redis_server.ts";
 import { test } from "../support/test.ts";
 
@@ -300,6 +300,11 @@ for (const place of where) {
         assert(output.includes(name), `no ${name} in ${output}`);
       }
       assertMatch(output, /"?lock\.outcome"?'?: ['"]expired['"]/);
+      assertFalse(output.includes("a secret token"), "a result was exported");
+      // Under Deno, the instrumentation can't find ioredis without a node_modules folder.
+      if (server && runtime !== "deno") {
+        assertMatch(output, /db\.query\.text['"]: ['"]eval/, "not traced");
+      }
     } finally {
       await server?.stop();
     }
