@@ -30,7 +30,8 @@ async function startWhatIsDue(): Promise<void> {
   console.log(`poll ${count} by ${process.pid}`);
 }
 
-await lead(redis, "lock:poller", async ({ signal }) => {
+// The part "leader" tells the status page that a long hold with waiters is normal for this key.
+await lead(redis, "lock:leader:poller", async ({ signal }) => {
   // The signal aborts on shutdown, or when this server may no longer be the leader.
   while (!signal.aborted) {
     // Keep leading even if one poll fails.
