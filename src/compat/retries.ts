@@ -6,7 +6,7 @@ import { type Backend, clockOf } from "../core/backend/backend.ts";
 import { responseMs } from "../core/backend/timeout.ts";
 import {
   hasNoReply,
-  isTransient,
+  isSafeToRetry,
   LockNotAcquiredError,
 } from "../core/common/errors.ts";
 import type { LockOptions } from "../core/common/options.ts";
@@ -53,7 +53,7 @@ export async function acquireWithRetries(
     const tookMs = clockOf(backend).now() - start.at;
     const isLost = hasNoReply(error) && tookMs >= limitMs && tookMs < waitMs;
     const shouldWait = error instanceof LockNotAcquiredError ||
-      isTransient(error) || start.isCut(error) || isLost;
+      isSafeToRetry(error) || start.isCut(error) || isLost;
     if (!shouldWait) throw error;
   }
   return await acquireOn(backend, keys, settings);

@@ -13,7 +13,7 @@ import { responseMs } from "../../core/backend/timeout.ts";
 import {
   hasNoReply,
   isLasting,
-  isTransient,
+  isSafeToRetry,
 } from "../../core/common/errors.ts";
 import {
   HoldDriver,
@@ -234,7 +234,7 @@ async function pollQuorum(
       } catch (error) {
         // A caller that has had a reply before also waits for unreachable servers to come back.
         const wasThere = hadReply || last !== undefined;
-        const isRetryable = isTransient(error) ||
+        const isRetryable = isSafeToRetry(error) ||
           wasThere && hasNoReply(error) && !isLasting(error) &&
             !quorum.isClosed?.();
         const isOver = terms.signal?.aborted || clock.now() >= until;

@@ -7,7 +7,7 @@
  */
 
 import {
-  isTransient,
+  isSafeToRetry,
   type LockBackendError,
 } from "../../../core/common/errors.ts";
 import { systemClock } from "../../../core/util/clock.ts";
@@ -28,7 +28,12 @@ export function retryBriefly<T>(
   let attempts = 0;
   // The first attempt has failed already.
   const attempt = () => attempts++ === 0 ? Promise.reject(error) : send();
-  return retry(systemClock, attempt, isTransient, systemClock.now() + RETRY_MS);
+  return retry(
+    systemClock,
+    attempt,
+    isSafeToRetry,
+    systemClock.now() + RETRY_MS,
+  );
 }
 
 /**

@@ -3,7 +3,7 @@ import { assert, assertEquals, assertStringIncludes } from "@std/assert";
 
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
 import { failure } from "../../../../../src/backends/redis/commands/failure.ts";
-import { isTransient } from "../../../../../src/core/common/errors.ts";
+import { isSafeToRetry } from "../../../../../src/core/common/errors.ts";
 import { test } from "../../../../support/test.ts";
 
 const AT = "ERR Error running script (call to f_9ab3): @user_script:5: ";
@@ -79,14 +79,16 @@ test("a server with too many clients is reported as a transient failure", () => 
     const error = failure("acquire", "k", cause, NO_PORT);
     const why = "the server has too many connections";
     assertEquals(error.message, `Cannot acquire "k": ${why}`);
-    assert(isTransient(error));
+    assert(isSafeToRetry(error));
   }
   // Bun's client closes permanently after this error, so the failure is not transient.
   const cause = new Error("ERR max number of clients reached");
   cause.toString = () =>
     `RedisError [ERR_REDIS_AUTHENTICATION_FAILED]: ${cause.message}`;
   const error = failure("acquire", "k", cause, NO_PORT);
-  assert(error.message.endsWith("too many connections") && !isTransient(error));
+  assert(
+    error.message.endsWith("too many connections") && !isSafeToRetry(error),
+  );
 });
 
 for (const [server, text, reply] of wordings) {
