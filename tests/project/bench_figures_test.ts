@@ -2,7 +2,7 @@
 import { assertEquals, assertStringIncludes } from "@std/assert";
 
 import type { Acquisition } from "../../tools/bench/contention.ts";
-import { handoversOf } from "../../tools/bench/handover.ts";
+import { successionsOf } from "../../tools/bench/succession.ts";
 import { summaryOf } from "../../tools/bench/summary.ts";
 import { test } from "../support/test.ts";
 
@@ -17,7 +17,7 @@ function held(
 
 test("the gap lasts from a release until the next holder runs", () => {
   const acquisitions = [held(0, 0, 0), held(1, 0, 7), held(0, 5, 14)];
-  assertEquals(handoversOf({ from: 0, to: 20, acquisitions }), {
+  assertEquals(successionsOf({ from: 0, to: 20, acquisitions }), {
     gapMs: 2,
     movedShare: 1,
     longestWaitMs: 9,
@@ -27,7 +27,7 @@ test("the gap lasts from a release until the next holder runs", () => {
 test("the longest wait includes a waiter that is starved for the whole window", () => {
   const greedy = [held(0, 0, 0), held(0, 5, 6), held(0, 11, 12)];
   const acquisitions = [...greedy, held(1, 1, 300)];
-  assertEquals(handoversOf({ from: 5, to: 15, acquisitions }), {
+  assertEquals(successionsOf({ from: 5, to: 15, acquisitions }), {
     gapMs: 1,
     movedShare: 0,
     longestWaitMs: 10,
@@ -40,7 +40,9 @@ test("the caption calls the throughput about the same only if it is", () => {
     const rows = Object.entries(rates)
       .map(([lock, rate]) => ({ lock, "acquisitions/s": rate }));
     const setup = { processes: 4, holdMs: 5, windowMs: 3_000 };
-    const reports = { handover: { name: "handover", title: "", setup, rows } };
+    const reports = {
+      succession: { name: "succession", title: "", setup, rows },
+    };
     return summaryOf({ version: "", machine: "", packages: {}, reports })
       .caption.replaceAll("\n", " ");
   };

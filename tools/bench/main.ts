@@ -14,7 +14,7 @@ import { startRedis } from "../../tests/support/redis_server.ts";
 import { cold } from "./cold.ts";
 import { compat } from "./compat.ts";
 import { contended } from "./contended.ts";
-import { handover } from "./handover.ts";
+import { succession } from "./succession.ts";
 import { type Report, type Settings, tableOf } from "./harness.ts";
 import { held } from "./held.ts";
 import { manyKeys } from "./many_keys.ts";
@@ -40,7 +40,7 @@ const DOCUMENTED: Record<string, Suite> = {
   uncontended,
   many_keys: manyKeys,
   web,
-  handover,
+  succession,
   contended,
   held,
   once: onceForAll,

@@ -28,9 +28,9 @@ export function summaryOf(measured: RuntimeResults): Record<string, string> {
 
 /** Returns the chart as SVG. */
 export function summaryChartOf(measured: RuntimeResults): string {
-  const setup = setupOf(measured, "handover");
+  const setup = setupOf(measured, "succession");
   if (setup === undefined) return chartOf(NOT_MEASURED, []);
-  const bars = rowsOf(measured, "handover")
+  const bars = rowsOf(measured, "succession")
     .filter((row) => isOurs(row) || isPeer(row))
     .map((row) => {
       const longestWaitMs = Number(row["longest wait ms"]);
@@ -46,9 +46,9 @@ export function summaryChartOf(measured: RuntimeResults): string {
 }
 
 function captionOf(measured: RuntimeResults): string {
-  const setup = setupOf(measured, "handover");
+  const setup = setupOf(measured, "succession");
   if (setup === undefined) return NOT_MEASURED;
-  const rows = rowsOf(measured, "handover");
+  const rows = rowsOf(measured, "succession");
   const [ours] = valuesOf(rows.filter(isOurs), "acquisitions/s");
   const best = Math.max(...valuesOf(rows.filter(isPeer), "acquisitions/s"));
   const verdict = Math.abs(ours / best - 1) <= TOLERANCE

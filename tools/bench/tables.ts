@@ -42,7 +42,7 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
         commands: row.commands,
       })),
     ),
-    handover: handoverBlock(measured),
+    succession: successionBlock(measured),
     contended: rowsToTable(contendedRows(measured)),
     held: rowsToTable(
       rows("held").filter(({ lock }) => lock !== "none").map(
@@ -125,8 +125,8 @@ function contendedRows(measured: RuntimeResults): Row[] {
   });
 }
 
-function handoverBlock(measured: RuntimeResults): string {
-  const setup = setupOf(measured, "handover");
+function successionBlock(measured: RuntimeResults): string {
+  const setup = setupOf(measured, "succession");
   if (setup === undefined) return NOT_MEASURED;
   const { processes, holdMs, rounds, windowMs } = setup;
   const method = `Each of ${processes} processes has one caller, which ` +
@@ -136,7 +136,7 @@ function handoverBlock(measured: RuntimeResults): string {
     "next holder runs, even if that is the same process. The figures are " +
     `medians of ${rounds} turns of ${windowMs / 1_000} s.`;
   const table = rowsToTable(
-    rowsOf(measured, "handover").map((row) => ({
+    rowsOf(measured, "succession").map((row) => ({
       lock: nameOf(row.lock),
       "acquired/s": rateOf(row),
       "gap, µs": row["gap µs"],

@@ -5,7 +5,7 @@
 import { permitsOf } from "../../core/common/owners.ts";
 
 /** One holder of a lock. */
-export interface Holder {
+export interface StoredHolder {
   readonly since: number;
   readonly expiresAt: number;
   /** The token that was issued when the queue granted the lock. */
@@ -19,13 +19,13 @@ interface Ends {
 }
 
 /** The holders by owner, in the order of their grants. */
-export class Holders extends Map<string, Holder> {
+export class Holders extends Map<string, StoredHolder> {
   /** No lease ends before this time. */
   #safeUntil = Infinity;
   /** Caches `ends` until the next change. */
   #ends: Ends | undefined;
 
-  override set(owner: string, holder: Holder): this {
+  override set(owner: string, holder: StoredHolder): this {
     this.#safeUntil = Math.min(this.#safeUntil, holder.expiresAt);
     this.#ends = undefined;
     return super.set(owner, holder);

@@ -24,7 +24,7 @@ const HOLD_MS = 5;
 const WARM_UP_MS = 5_000;
 
 /** How the lock changed hands within the window of a turn. */
-export interface Handovers {
+export interface Successions {
   /** The median time from a call to release the lock until the next holder runs. */
   readonly gapMs: number;
   /** The share of acquisitions in which the lock went to a different waiter. */
@@ -33,7 +33,7 @@ export interface Handovers {
   readonly longestWaitMs: number;
 }
 
-export async function handover({ url, quick }: Settings): Promise<Report> {
+export async function succession({ url, quick }: Settings): Promise<Report> {
   const rounds = quick ? 1 : 7;
   const windowMs = quick ? 500 : 3_000;
   await using pool = await WorkerPool.create(url);
@@ -50,7 +50,7 @@ export async function handover({ url, quick }: Settings): Promise<Report> {
     if (history.stillWaiting > 0) {
       throw new Error(`A waiter of ${subject} never got the lock`);
     }
-    return { ...figuresOf(history), ...handoversOf(history) };
+    return { ...figuresOf(history), ...successionsOf(history) };
   };
   const measured = await takeTurns(SUBJECTS, rounds, measure);
   const rows = measured.map((turns, i): Record<string, Cell> => ({
@@ -64,12 +64,12 @@ export async function handover({ url, quick }: Settings): Promise<Report> {
   const title = `${PROCESSES} processes with one waiter each hold the same ` +
     `lock for ${HOLD_MS} ms; medians of ${rounds} rounds of ${windowMs} ms`;
   const setup = { processes: PROCESSES, holdMs: HOLD_MS, rounds, windowMs };
-  return { name: "handover", title, setup, rows };
+  return { name: "succession", title, setup, rows };
 }
 
-export function handoversOf(
+export function successionsOf(
   { from, to, acquisitions }: Pick<History, "from" | "to" | "acquisitions">,
-): Handovers {
+): Successions {
   const gaps: number[] = [];
   let moves = 0;
   let longestWaitMs = 0;
