@@ -8,7 +8,7 @@
 
 import { attempt, claimFor } from "../../core/attempt/attempt.ts";
 import type { Refusal, Wanted } from "../../core/backend/backend.ts";
-import { holdUp } from "../../core/backend/clean_ups.ts";
+import { waitForCleanUp } from "../../core/backend/clean_ups.ts";
 import { responseMs } from "../../core/backend/timeout.ts";
 import {
   hasNoReply,
@@ -30,9 +30,9 @@ import {
   avoid,
   byPresence,
   noteFailure,
+  unlessUnresponsive,
   wasUnresponsive,
   whilePresent,
-  withReplyTimeout,
 } from "./presence.ts";
 import { type Quorum, timeoutOf } from "./quorum.ts";
 
@@ -105,7 +105,7 @@ async function waitForTurn(
       if (result !== undefined) return refusal ?? result;
     } catch (error) {
       // Wait for the release, because the process may exit right after the error.
-      await holdUp(clock, () => releaseTurn(turn));
+      await waitForCleanUp(clock, () => releaseTurn(turn));
       throw error;
     }
     await pause(clock, Math.min(LAST_MS, leftMs()), terms.signal);
@@ -160,7 +160,7 @@ async function acquireTurn(
       within(
         quorum.clock,
         leftMs() + replyMs,
-        () => withReplyTimeout(server, turn.key, timeoutMs, request),
+        () => unlessUnresponsive(server, turn.key, timeoutMs, request),
       );
     try {
       // A minimal client has to be probed to find out whether it has queues.
@@ -261,7 +261,7 @@ async function releaseTurn(turn: HoldDriver | undefined): Promise<void> {
   const { backend, claim } = turn;
   const isUnresponsive = wasUnresponsive(backend);
   const releasing = turn.release();
-  const released = withReplyTimeout(backend, claim.key, RELEASE_MS, releasing)
+  const released = unlessUnresponsive(backend, claim.key, RELEASE_MS, releasing)
     // Retry in the background, or the next waiter would have to wait until the turn expires.
     .catch(() => backend.discard(claim));
   if (!isUnresponsive) await released;

@@ -58,7 +58,7 @@ export function noteFailure(server: Backend, error: unknown): boolean {
  * Settles like `attempt`, but rejects if `server` doesn't reply within `limitMs`. An attempt can
  * take two replies, and the limit applies to each.
  */
-export async function withReplyTimeout<T>(
+export async function unlessUnresponsive<T>(
   server: Backend,
   key: string,
   limitMs: number,
@@ -111,7 +111,7 @@ const watchOf = perObject((server: Backend) => {
   const poll = async () => {
     const [{ hold, limitMs }] = callers;
     try {
-      await withReplyTimeout(server, hold.key, limitMs, server.inquire(hold));
+      await unlessUnresponsive(server, hold.key, limitMs, server.inquire(hold));
     } catch (error) {
       if (noteFailure(server, error)) {
         for (const { onTimeout } of [...callers]) onTimeout();

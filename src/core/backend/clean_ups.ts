@@ -4,7 +4,7 @@ import { type Backend, clockOf } from "./backend.ts";
 import { type Clock, within } from "../util/clock.ts";
 
 /** The longest time that the clean-up can delay a caller that gives up. */
-export const HOLD_UP_MS = 100;
+export const CLEAN_UP_WAIT_MS = 100;
 
 /**
  * Waits up to 100 ms until the backend has removed what a failed call left on the server. The
@@ -14,8 +14,8 @@ export const HOLD_UP_MS = 100;
 export async function awaitCleanUps(backend: Backend): Promise<void> {
   const { discarded } = backend;
   if (discarded === undefined || backend.isClosed?.()) return;
-  await holdUp(clockOf(backend), async () => {
-    await discarded.call(backend, HOLD_UP_MS);
+  await waitForCleanUp(clockOf(backend), async () => {
+    await discarded.call(backend, CLEAN_UP_WAIT_MS);
   });
 }
 
@@ -24,10 +24,10 @@ export async function awaitCleanUps(backend: Backend): Promise<void> {
  * because during an outage the client may have no socket that does, and the call would never
  * settle.
  */
-export async function holdUp(
+export async function waitForCleanUp(
   clock: Clock,
   cleanUp: () => Promise<unknown>,
-  limitMs: number = HOLD_UP_MS,
+  limitMs: number = CLEAN_UP_WAIT_MS,
 ): Promise<void> {
   await within(clock, limitMs, cleanUp, true).catch(() => {});
 }

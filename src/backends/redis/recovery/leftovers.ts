@@ -12,7 +12,7 @@
  */
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
-import { HOLD_UP_MS } from "../../../core/backend/clean_ups.ts";
+import { CLEAN_UP_WAIT_MS } from "../../../core/backend/clean_ups.ts";
 import { mapKeyOf } from "../../../core/common/map_key.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import {
@@ -216,7 +216,9 @@ export class Leftovers {
       await this.#send(claim, member);
       if (pending === undefined) return;
       // If the reply takes longer than this, its arrival triggers another clean-up.
-      await within(systemClock, HOLD_UP_MS, () => pending).catch(() => {});
+      await within(systemClock, CLEAN_UP_WAIT_MS, () => pending).catch(
+        () => {},
+      );
       await this.#send(claim, member);
     });
   }
