@@ -12,7 +12,7 @@ const BLOCK = 2_048;
 const PAUSE_MS = 20;
 const DIGITS = 32;
 /** Follows the 32 digits of each owner: see `generateOwner()`. */
-const MARK = "@";
+export const MARK = "@";
 /** The length of an owner, up to and including the mark. */
 export const OWNER_LENGTH: number = DIGITS + MARK.length;
 const HEX = Array.from("0123456789abcdef", (digit) => digit.charCodeAt(0));
