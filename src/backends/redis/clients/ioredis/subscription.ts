@@ -1,0 +1,63 @@
+/** Opens the connection on which an ioredis client receives notifications. */
+
+import {
+  type ConnectionListener,
+  INVALIDATED,
+  track,
+} from "../../../shared/connections.ts";
+import type { Commands } from "./members.ts";
+
+/** How long a sentinel may take to reply. Nothing else ends a connection to one that hangs. */
+const SENTINEL_MS = 2_000;
+
+/**
+ * Subscribes on a new connection that has the options of `node`, and that doesn't keep the process
+ * alive. Returns a function that closes the connection.
+ */
+export function subscribeAt(
+  node: Commands,
+  channel: string,
+  listener: ConnectionListener,
+): () => void {
+  const subscriber = node.duplicate({
+    lazyConnect: true,
+    retryStrategy: null,
+    reconnectOnError: null,
+    protocol: 2,
+    // Any other mapping needs protocol 3.
+    replyMapping: "legacy",
+    // The check sends INFO, and prints a warning if the user lacks permission for that.
+    enableReadyCheck: false,
+    commandTimeout: undefined,
+    socketTimeout: undefined,
+    sentinelCommandTimeout: node.options?.sentinelCommandTimeout ?? SENTINEL_MS,
+  });
+  const subscribe = async () => {
+    const client = (args: string[]) => subscriber.call("CLIENT", ...args);
+    await track(client, channel).catch(() => {});
+    await subscriber.subscribe(channel);
+  };
+  let refusal: unknown;
+  subscriber.on("error", (error) => {
+    if (Object(error).name === "ReplyError") refusal = error;
+  });
+  subscriber.on("connect", () => subscriber.stream?.unref?.());
+  subscriber.on("ready", () => {
+    subscribe().then(listener.onReady, (reason) => {
+      // In any other state the connection was lost, which the `end` event reports.
+      if (subscriber.status === "ready") listener.onFail(reason);
+    });
+  });
+  subscriber.on("message", (from, message) => {
+    if (from === channel) listener.onMessage(message);
+    else if (from === INVALIDATED) listener.onReady();
+  });
+  subscriber.on("end", () => listener.onCut(refusal));
+  subscriber.connect().catch(() => {});
+  return () => {
+    // ioredis would set a timer that only the end of the socket clears.
+    if (subscriber.status === "end") return;
+    subscriber.disconnect();
+    subscriber.stream?.destroy?.();
+  };
+}
