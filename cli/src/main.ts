@@ -8,7 +8,7 @@ import { labelFor, type LockRequest, LONGEST_LABEL } from "./lock/hold.ts";
 import { passesDescriptors } from "./child/inherited.ts";
 import { forget } from "./commands/forget.ts";
 import { free, ls, show } from "./commands/inspect.ts";
-import { after } from "./timers.ts";
+import { after } from "./system/timers.ts";
 import { acquire, extend, release } from "./commands/manual.ts";
 import {
   type ParsedArguments,
@@ -16,8 +16,8 @@ import {
   readArguments,
   similarOption,
 } from "./arguments/options.ts";
-import process from "./process.ts";
-import { programOf } from "./child/processes.ts";
+import process from "./system/process.ts";
+import { programOf } from "./system/processes.ts";
 import { report } from "./terminal/report.ts";
 import { run, type RunOptions } from "./commands/run.ts";
 import { type Address, readAddresses } from "./servers/addresses.ts";

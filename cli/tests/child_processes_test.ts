@@ -12,7 +12,7 @@ import {
   hasEnded,
   isStopped,
   listProcesses,
-} from "../src/child/processes.ts";
+} from "../src/system/processes.ts";
 import {
   hasWatchdog,
   isAlive,

@@ -15,12 +15,8 @@ import { FakeTimers } from "../../tests/support/fake_timers.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
 import { keep, retryUntilReady } from "../src/commands/keep.ts";
-import {
-  acquireOnce,
-  RunByAnother,
-  storeExitCode,
-} from "../src/commands/once.ts";
-import { after } from "../src/timers.ts";
+import { acquireOnce, RunByAnother, storeExitCode } from "../src/lock/once.ts";
+import { after } from "../src/system/timers.ts";
 
 test("once ends though the exit code of the other run never arrives", async () => {
   const on = memory();

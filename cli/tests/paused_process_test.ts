@@ -16,8 +16,8 @@ import { handleSuspension, UNCERTAIN_MS } from "../src/child/suspension.ts";
 import { storeAndRelease } from "../src/commands/keep.ts";
 import { lossOf, release } from "../src/lock/hold.ts";
 import { watchLease } from "../src/lock/lease_watch.ts";
-import process from "../src/process.ts";
-import { after } from "../src/timers.ts";
+import process from "../src/system/process.ts";
+import { after } from "../src/system/timers.ts";
 
 const SLEEPS = [
   { what: "within the lease", leftMs: 10_000, failures: 0 },

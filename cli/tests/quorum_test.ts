@@ -11,7 +11,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
 import { stateOf } from "../src/commands/inspect.ts";
-import { acquireOnce } from "../src/commands/once.ts";
+import { acquireOnce } from "../src/lock/once.ts";
 
 const JOB = { key: "k", keepMs: 60_000 };
 

@@ -13,7 +13,7 @@ import { startWatchdog } from "./watchdog.ts";
 import { ignoredSignals } from "./inherited.ts";
 import { generateMark, Job, MARK } from "./job.ts";
 import { launch } from "./launch.ts";
-import process from "../process.ts";
+import process from "../system/process.ts";
 import {
   type Delivery,
   hasTerminal,
@@ -24,9 +24,9 @@ import {
   send,
   watchForNew,
   windows,
-} from "./processes.ts";
+} from "../system/processes.ts";
 import { toStartFailure } from "./program.ts";
-import { after } from "../timers.ts";
+import { after } from "../system/timers.ts";
 
 /** How the command exited. If a signal killed it, `code` is 128 plus the signal's number. */
 export interface ExitStatus {

@@ -7,8 +7,8 @@ import { readdirSync, readlinkSync } from "node:fs";
 import { constants } from "node:os";
 
 import { attempt } from "../failure.ts";
-import process from "../process.ts";
-import { readProc } from "./processes.ts";
+import process from "../system/process.ts";
+import { readProc } from "../system/processes.ts";
 
 const linux = process.platform === "linux";
 const isDeno = "Deno" in globalThis;

@@ -8,7 +8,7 @@
  */
 import { randomUUID } from "node:crypto";
 
-import process from "../process.ts";
+import process from "../system/process.ts";
 import {
   type Delivery,
   isRunning,
@@ -16,7 +16,7 @@ import {
   parentsFirst,
   type Process,
   send,
-} from "./processes.ts";
+} from "../system/processes.ts";
 
 /** The environment variable that marks the command's processes. Each run has its own value. */
 export const MARK = "LOCK_JOB";

@@ -2,8 +2,8 @@
 import { type ChildProcess, spawn, spawnSync } from "node:child_process";
 
 import { ignoredSignals, inheritedStdio } from "./inherited.ts";
-import process from "../process.ts";
-import { windows } from "./processes.ts";
+import process from "../system/process.ts";
+import { windows } from "../system/processes.ts";
 import {
   findProblem,
   findProgram,

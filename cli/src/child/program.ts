@@ -12,7 +12,7 @@ import { constants as osConstants } from "node:os";
 import { delimiter, join } from "node:path";
 
 import { attempt, EXIT, Failure } from "../failure.ts";
-import process from "../process.ts";
+import process from "../system/process.ts";
 import { redact } from "../terminal/text.ts";
 
 /** Returns `program` if it is an existing path, or else its first match on the PATH. */

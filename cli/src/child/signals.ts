@@ -2,8 +2,8 @@
 
 import { codeOf, SIGNALS } from "./command.ts";
 import { ignoredSignals } from "./inherited.ts";
-import process from "../process.ts";
-import { hasTerminal } from "./processes.ts";
+import process from "../system/process.ts";
+import { hasTerminal } from "../system/processes.ts";
 
 /** How long to wait for our own SIGINT to kill lock-cli, before exiting normally. */
 const INTERRUPT_MS = 200;

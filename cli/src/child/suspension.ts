@@ -7,9 +7,9 @@ import type { DistributedLock } from "@dreamer/utils/lock";
 
 import type { Command } from "./command.ts";
 import { ignoredSignals } from "./inherited.ts";
-import process from "../process.ts";
-import { hasTerminal, windows } from "./processes.ts";
-import { after } from "../timers.ts";
+import process from "../system/process.ts";
+import { hasTerminal, windows } from "../system/processes.ts";
+import { after } from "../system/timers.ts";
 
 /** How often to check a lock whose state is uncertain. */
 export const UNCERTAIN_MS = 25;

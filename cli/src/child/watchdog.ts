@@ -4,7 +4,7 @@
 import { spawn } from "node:child_process";
 
 import { MARK } from "./job.ts";
-import process from "../process.ts";
+import process from "../system/process.ts";
 
 /**
  * The script waits for the end of its input, which comes when lock-cli exits for any reason. A line

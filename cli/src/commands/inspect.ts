@@ -13,7 +13,7 @@ import {
 
 import { codeOf } from "../child/command.ts";
 import { EXIT, Failure, failUsage } from "../failure.ts";
-import process from "../process.ts";
+import process from "../system/process.ts";
 import {
   hasNoExpiry,
   heldMsOf,
@@ -35,7 +35,7 @@ import {
   table,
   toLine,
 } from "../terminal/text.ts";
-import { after } from "../timers.ts";
+import { after } from "../system/timers.ts";
 
 /** How many times to inspect a quorum's lock while its state is unknown, and the pause between. */
 const MOST_ATTEMPTS = 6;

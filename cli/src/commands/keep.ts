@@ -13,7 +13,7 @@ import {
 
 import { confirmIfUncertain, lossOf, release } from "../lock/hold.ts";
 import { setLease } from "../lock/lease.ts";
-import { after } from "../timers.ts";
+import { after } from "../system/timers.ts";
 
 /** How long to keep retrying after the server's first failure. */
 const NOT_READY_MS = 10_000;

@@ -16,8 +16,8 @@ import {
 } from "../lock/hold.ts";
 import { keep, retryUntilReady, storeAndRelease } from "./keep.ts";
 import { SPARE_MS, watchLease } from "../lock/lease_watch.ts";
-import { lastPartOf, storeExitCode } from "./once.ts";
-import { type Process, programOf, receivesCtrlC } from "../child/processes.ts";
+import { lastPartOf, storeExitCode } from "../lock/once.ts";
+import { type Process, programOf, receivesCtrlC } from "../system/processes.ts";
 import { BECAUSE, Reporter } from "../terminal/report.ts";
 import { Interruption, Signals } from "../child/signals.ts";
 import { handleSuspension } from "../child/suspension.ts";

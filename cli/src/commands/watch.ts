@@ -12,19 +12,12 @@ import {
   type View,
   widthOf,
 } from "./inspect.ts";
-import { after } from "../timers.ts";
-import process from "../process.ts";
+import { after, LONGEST_TIMER_MS } from "../system/timers.ts";
+import process from "../system/process.ts";
 import { canRedraw, showHolder } from "../terminal/report.ts";
 import type { Servers } from "../servers/connected.ts";
 import { print, stdout } from "../terminal/streams.ts";
-import {
-  cut,
-  jsonLine,
-  LONGEST_TIMER_MS,
-  plain,
-  safe,
-  showSince,
-} from "../terminal/text.ts";
+import { cut, jsonLine, plain, safe, showSince } from "../terminal/text.ts";
 
 /** How many waiters are named in a line. */
 const MOST_NAMED = 5;

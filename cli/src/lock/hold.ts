@@ -13,7 +13,7 @@ import {
 
 import { codeOf } from "../child/command.ts";
 import { EXIT, Failure } from "../failure.ts";
-import { acquireOnce, RunByAnother } from "../commands/once.ts";
+import { acquireOnce, RunByAnother } from "./once.ts";
 import {
   BECAUSE,
   hasNoExpiry,
@@ -30,7 +30,7 @@ import { reasonOf, unavailable } from "../servers/unavailable.ts";
 import { userName } from "../servers/user_name.ts";
 import { Interruption, type Signals } from "../child/signals.ts";
 import { plain, showDuration } from "../terminal/text.ts";
-import { within } from "../timers.ts";
+import { awaitAtMost } from "../system/timers.ts";
 import { findHeld, Waiting } from "./waiting.ts";
 
 /** The lock to acquire, and its options. */
@@ -186,11 +186,11 @@ async function reportFailure(
 ): Promise<number> {
   if (error instanceof Interruption) {
     // The request has to leave the queue before the program ends.
-    await within(WITHDRAW_MS, cleanUp(servers));
+    await awaitAtMost(WITHDRAW_MS, cleanUp(servers));
     return codeOf(error.signal);
   }
   if (error instanceof RunByAnother && request.waitMs > 0) {
-    await within(WITHDRAW_MS, cleanUp(servers));
+    await awaitAtMost(WITHDRAW_MS, cleanUp(servers));
     const { exitCode } = error;
     const text =
       `${quoted(request.keys)} was run by another host, and exited ` +
@@ -201,7 +201,7 @@ async function reportFailure(
     return exitCode;
   }
   if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
-    const info = await within(LOOKUP_MS, findHeld(request.keys, servers));
+    const info = await awaitAtMost(LOOKUP_MS, findHeld(request.keys, servers));
     const key = info?.key ?? request.keys[0];
     const isOnce = request.keepMs !== undefined;
     // This has to fail, or `once` would skip the command forever without anyone noticing.
@@ -241,7 +241,7 @@ async function reportFailure(
     if (isExpected) reporter.info(text, event);
     else reporter.warn(text, event);
     // After a timeout, the request still has to leave the queue.
-    if (request.waitMs > 0) await within(WITHDRAW_MS, cleanUp(servers));
+    if (request.waitMs > 0) await awaitAtMost(WITHDRAW_MS, cleanUp(servers));
     return request.conflictExitCode;
   }
   if (error instanceof LockLostError) {
@@ -301,7 +301,7 @@ export async function lossOf(
   limitMs: number = RELEASE_MS,
 ): Promise<LockLostError | undefined> {
   try {
-    await within(limitMs, end);
+    await awaitAtMost(limitMs, end);
   } catch (error) {
     if (error instanceof LockLostError) return error;
     // The server can't be reached, so the lock expires by itself.
@@ -325,7 +325,7 @@ export async function reportUnreleased(
 ): Promise<void> {
   // This only sends a request if the first release has failed.
   const released = lock.release().then(() => true, () => false);
-  if (await within(LAST_RELEASE_MS, released)) return;
+  if (await awaitAtMost(LAST_RELEASE_MS, released)) return;
   const { keys } = lock;
   reporter.warn(
     `${quoted(keys)} may stay taken until it expires: ` +

@@ -1,6 +1,6 @@
 /** Parses the server URLs from the command line or the environment. */
 import { Failure, failUsage } from "../failure.ts";
-import process from "../process.ts";
+import process from "../system/process.ts";
 import { hasPassword, hideArguments } from "./secrets.ts";
 import { plain } from "../terminal/text.ts";
 

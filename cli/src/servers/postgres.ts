@@ -6,7 +6,7 @@ import type { Servers } from "./connected.ts";
 import { EXIT, Failure, failUsage } from "../failure.ts";
 import type { PostgresAddress } from "./addresses.ts";
 import { withTls } from "./postgres_tls.ts";
-import process from "../process.ts";
+import process from "../system/process.ts";
 import { redact } from "../terminal/text.ts";
 import { reasonOf } from "./unavailable.ts";
 import { userName } from "./user_name.ts";

@@ -4,7 +4,7 @@
  */
 import { failUsage } from "../failure.ts";
 import type { PostgresAddress } from "./addresses.ts";
-import process from "../process.ts";
+import process from "../system/process.ts";
 
 /** A parameter of the URL. */
 interface Setting {

@@ -1,8 +1,8 @@
 /** Removes a password from the command line, which other users can see in the process list. */
 import { closeSync, openSync, readFileSync, writeSync } from "node:fs";
 
-import { statusOf } from "../child/processes.ts";
-import process from "../process.ts";
+import { statusOf } from "../system/processes.ts";
+import process from "../system/process.ts";
 
 /** The index of `arg_start` in `/proc/self/stat`, counted after the name of the process. */
 const ARG_START = 45;

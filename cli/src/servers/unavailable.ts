@@ -7,7 +7,7 @@ import { LockBackendError } from "@dreamer/utils/lock";
 import { EXIT, Failure } from "../failure.ts";
 import type { Servers } from "./connected.ts";
 import { plain } from "../terminal/text.ts";
-import { within } from "../timers.ts";
+import { awaitAtMost } from "../system/timers.ts";
 
 /** How long to wait for the reply to a request. */
 const REPLY_MS = 10_000;
@@ -77,7 +77,10 @@ export async function sendRequest<T>(
   servers: Servers,
   request: () => Promise<T>,
 ): Promise<T> {
-  const reply = await within(REPLY_MS, request().then((result) => ({ result })))
+  const reply = await awaitAtMost(
+    REPLY_MS,
+    request().then((result) => ({ result })),
+  )
     .catch((error) => Promise.reject(toFailure(servers, error)));
   if (reply === undefined) throw unavailable(servers);
   return reply.result;

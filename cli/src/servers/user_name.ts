@@ -3,7 +3,7 @@ import { readFileSync } from "node:fs";
 import { userInfo } from "node:os";
 
 import { attempt } from "../failure.ts";
-import process from "../process.ts";
+import process from "../system/process.ts";
 
 /**
  * Returns the user's name. Bun's `userInfo()` reads $USER, which cron doesn't set and `su` doesn't

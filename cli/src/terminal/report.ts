@@ -2,8 +2,8 @@
 
 import type { LockInfo, LossReason } from "@dreamer/utils/lock";
 
-import process from "../process.ts";
-import { isInForeground } from "../child/processes.ts";
+import process from "../system/process.ts";
+import { isInForeground } from "../system/processes.ts";
 import { flush, stderr } from "./streams.ts";
 import { jsonLine, safe, showDuration, showSince } from "./text.ts";
 

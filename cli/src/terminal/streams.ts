@@ -12,7 +12,7 @@ import { write } from "node:fs";
 import { Writable } from "node:stream";
 import { isatty, type WriteStream } from "node:tty";
 
-import process from "../process.ts";
+import process from "../system/process.ts";
 
 /** Under Deno, `node:fs` blocks in a write to stderr, and Deno's own API does not. */
 const { Deno: deno } = globalThis as {

@@ -9,9 +9,6 @@ const UNITS: readonly [names: RegExp, ms: number][] = [
   [/^w(?:eeks?)?$/, 604_800_000],
 ];
 
-/** The longest delay that a timer supports. With a longer one, it fires immediately. */
-export const LONGEST_TIMER_MS = 2 ** 31 - 1;
-
 /**
  * Reads a duration such as `250ms`, `1h 30min`, `5 minutes`, or a number of seconds. Returns
  * milliseconds, or `undefined` for anything else.

@@ -14,7 +14,7 @@ import {
 } from "../../../tests/support/process.ts";
 import { after, isFull, test, timersEnd } from "../../../tests/support/test.ts";
 import { until } from "../../../tests/support/until.ts";
-import { send } from "../../src/child/processes.ts";
+import { send } from "../../src/system/processes.ts";
 import type { Call, Outcome } from "./caller.ts";
 
 export const ROOT = fileURLToPath(new URL("../../../", import.meta.url));

@@ -1,6 +1,7 @@
 /** Timers that still work after the process has been suspended. */
-import { LONGEST_TIMER_MS } from "./terminal/text.ts";
 
+/** The longest delay that a timer supports. With a longer one, it fires immediately. */
+export const LONGEST_TIMER_MS = 2 ** 31 - 1;
 /** If a timer fires more than this late, the process was probably suspended. */
 const LATE_MS = 100;
 /** How much longer to wait after a suspension, for buffered replies and any that follow them. */
@@ -18,7 +19,7 @@ export function after(ms: number): Promise<void> {
  * once more, because a resumed process runs its timers before it reads the replies that have
  * arrived.
  */
-export function within<T>(
+export function awaitAtMost<T>(
   ms: number,
   promise: Promise<T>,
 ): Promise<T | undefined> {

@@ -14,7 +14,7 @@ import {
 
 import { EXIT, Failure } from "../failure.ts";
 import { plain } from "../terminal/text.ts";
-import { after, within } from "../timers.ts";
+import { after, awaitAtMost } from "../system/timers.ts";
 
 /** How often to check whether another host's run has finished. */
 const POLL_MS = 250;
@@ -69,7 +69,7 @@ export async function acquireOnce(
   }
   // If the read fails, we know nothing about other runs, and only the lock decides.
   const read = () =>
-    within(REPLY_MS, results.read(key).then(toRun)).catch(() => undefined);
+    awaitAtMost(REPLY_MS, results.read(key).then(toRun)).catch(() => undefined);
   const before = waitMs > 0 ? await read() : undefined;
   try {
     return await acquire(0, []);

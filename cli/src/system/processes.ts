@@ -11,7 +11,7 @@ import { basename } from "node:path";
 import { isatty } from "node:tty";
 
 import { attempt } from "../failure.ts";
-import process from "../process.ts";
+import process from "./process.ts";
 
 export const windows = process.platform === "win32";
 /** Whether processes can be read from `/proc`, in the format of Linux. */
