@@ -127,6 +127,34 @@ testFew([
     assertMatch(stderr, line);
   }],
 
+  [
+    "once warns if the holder is still running after all of --keep",
+    async () => {
+      const job = ["hung", "--label", "web-1"];
+      await using _ = await holdOn(env, ["once", ...job, "--keep", "1ms"]);
+      const skip = (...args: string[]) => once(...job, ...args, "-c", "exit 9");
+      const warning =
+        /^lock-cli: skipping "hung": web-1 is still running after .+, which is longer than --keep; .*\n$/;
+      for (const wait of ["0", "100ms"]) {
+        const { code, stderr } = await skip("--keep", "1ms", "--wait", wait);
+        assertEquals(code, 0);
+        assertMatch(stderr, warning);
+      }
+      const silent = { code: 0, stdout: "", stderr: "" };
+      assertEquals(await skip("--keep", "1ms", "--quiet"), silent);
+      assertEquals(await skip("--keep", "1h"), silent);
+    },
+  ],
+
+  ["once warns about a job that has outlived its fencing token", async () => {
+    const job = ["for days", "--keep", "1ms"];
+    await using _ = await holdOn(env, ["once", ...job]);
+    await until("it is renewed", () => redis("EXISTS", "{for days}:since"));
+    // The server removes the token after a day.
+    assertEquals(await redis("DEL", "{for days}:fence"), 1);
+    assertMatch((await once(...job, "--", "true")).stderr, /is still running/);
+  }],
+
   ["who waits gets the exit code of the run that it waited for", async () => {
     const wait = async (exitCode: number) => {
       const key = `ends with ${exitCode}`;

@@ -202,44 +202,7 @@ async function reportFailure(
   }
   if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
     const info = await awaitAtMost(LOOKUP_MS, findHeld(request.keys, servers));
-    const key = info?.key ?? request.keys[0];
-    const isOnce = request.keepMs !== undefined;
-    // This has to fail, or `once` would skip the command forever without anyone noticing.
-    if (hasNoExpiry(info) && isOnce) {
-      throw new Failure(EXIT.unavailable, `"${plain(key)}" ${NO_EXPIRY}`);
-    }
-    const isRun = error instanceof RunByAnother;
-    const reached = isRun ? undefined : error.place;
-    const place = reached ?? positionOf(info);
-    const { label, heldMs, remainingMs } = info ?? {};
-    // After half of `--keep`, this is probably the next run, not a host that started with the
-    // first.
-    const isLate = isRun && heldMs !== undefined &&
-      heldMs > request.keepMs! / 2;
-    const text = isLate
-      ? `skipping "${plain(key)}": ${nameOf(info!)} ran it ` +
-        `${showDuration(heldMs)} ago, and --keep has not expired`
-      : `"${plain(key)}" is taken: held by ${showHolderSince(info)}` +
-        (reached !== undefined
-          ? `; position in the queue: ${reached}`
-          // A call that didn't wait has no position.
-          : info?.waiting
-          ? `; ${info.waiting} waiting`
-          : "") +
-        (hasNoExpiry(info) ? `; it ${NO_EXPIRY}` : "");
-    const event = {
-      event: "taken",
-      key,
-      label,
-      heldMs,
-      remainingMs,
-      place,
-      waitedMs,
-    };
-    // A key without an expiry keeps every later run out too, so --quiet doesn't hide it.
-    const isExpected = request.quiet ? !hasNoExpiry(info) : isOnce && !isLate;
-    if (isExpected) reporter.info(text, event);
-    else reporter.warn(text, event);
+    reportTaken(error, info, request, reporter, waitedMs);
     // After a timeout, the request still has to leave the queue.
     if (request.waitMs > 0) await awaitAtMost(WITHDRAW_MS, cleanUp(servers));
     return request.conflictExitCode;
@@ -262,6 +225,69 @@ async function reportFailure(
     throw failure;
   }
   throw error;
+}
+
+/** Reports who holds the lock, unless the caller expects it to be taken. */
+function reportTaken(
+  error: LockNotAcquiredError | RunByAnother,
+  info: LockInfo | undefined,
+  { keys, keepMs, quiet }: LockRequest,
+  reporter: Reporter,
+  waitedMs: number,
+): void {
+  const { key = keys[0], label, heldMs, remainingMs } = info ?? {};
+  const isOnce = keepMs !== undefined;
+  // This has to fail, or `once` would skip the command forever without anyone noticing.
+  if (hasNoExpiry(info) && isOnce) {
+    throw new Failure(EXIT.unavailable, `"${plain(key)}" ${NO_EXPIRY}`);
+  }
+  const hasFinished = error instanceof RunByAnother;
+  const reached = hasFinished ? undefined : error.place;
+  const place = reached ?? positionOf(info);
+  const warning = isOnce && info
+    ? skipWarningOf(info, keepMs, hasFinished)
+    : undefined;
+  const text = warning ??
+    `"${plain(key)}" is taken: held by ${showHolderSince(info)}` +
+      (reached !== undefined
+        ? `; position in the queue: ${reached}`
+        // A call that didn't wait has no position.
+        : info?.waiting
+        ? `; ${info.waiting} waiting`
+        : "") +
+      (hasNoExpiry(info) ? `; it ${NO_EXPIRY}` : "");
+  const event = {
+    event: "taken",
+    key,
+    label,
+    heldMs,
+    remainingMs,
+    place,
+    waitedMs,
+  };
+  // A key without an expiry keeps every later run out too, so --quiet doesn't hide it.
+  const isExpected = quiet ? !hasNoExpiry(info) : isOnce && !warning;
+  if (isExpected) reporter.info(text, event);
+  else reporter.warn(text, event);
+}
+
+/**
+ * Returns a warning if `once` is probably skipping the next run of its job, rather than a run that
+ * another host started at about the same time.
+ */
+function skipWarningOf(
+  info: LockInfo,
+  keepMs: number,
+  hasFinished: boolean,
+): string | undefined {
+  const { key, heldMs = 0 } = info;
+  if (heldMs <= (hasFinished ? keepMs / 2 : keepMs)) return undefined;
+  const start = `skipping "${plain(key)}": ${nameOf(info)}`;
+  const time = showDuration(heldMs);
+  return hasFinished
+    ? `${start} ran it ${time} ago, and --keep has not expired`
+    : `${start} is still running after ${time}, which is longer than --keep; ` +
+      "check whether it hangs";
 }
 
 /** The position that this caller would have had in the queue. */
