@@ -491,6 +491,13 @@ else {
       assertEquals(await holder.exited, 76);
     }],
 
+    ["the prompt of free warns that a finished job can run again", async () => {
+      await invoke("once", "done", "--keep", "1h", "--", "true");
+      await using terminal = openTerminal(`exec ${program} free done`, { env });
+      await terminal.shows(/Free it\?/);
+      assertMatch(terminal.raw, /finished with exit code 0, and can run again/);
+    }],
+
     ["free spares the writer that has followed a reader", async () => {
       const reader = await acquireLock(other.client, "read", { shared: true });
       await using terminal = openTerminal(`exec ${program} free read`, { env });

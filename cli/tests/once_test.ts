@@ -57,7 +57,7 @@ testFew([
     assertMatch(stderr, /^lock-cli: "tell" is taken: held by web-1 for /m);
     assertMatch(
       (await invoke("show", "tell")).stdout,
-      /^remaining .*, unless renewed$/m,
+      /^remaining .*, until --keep ends$/m,
     );
     const json = await once("tell", ...keep, "--json", "--", "true");
     const report = JSON.parse(json.stderr);

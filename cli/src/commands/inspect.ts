@@ -13,6 +13,7 @@ import {
 
 import { codeOf } from "../child/command.ts";
 import { EXIT, Failure, failUsage } from "../failure.ts";
+import { addExitCode, type LockState } from "../lock/once.ts";
 import process from "../system/process.ts";
 import {
   hasNoExpiry,
@@ -136,11 +137,16 @@ export async function free(
   if (hasNoExpiry(before) && await suggestSimilarKey(servers, key, json)) {
     throw new Failure(EXIT.unavailable, `"${plain(key)}" ${NO_EXPIRY}`);
   }
+  const { exitCode } = before;
+  const finished = exitCode === undefined
+    ? ""
+    : `; its job has ${showFinished(exitCode)}`;
   if (before.held && !yes) {
     if (!isatty(0)) {
       failUsage("free needs confirmation: run it in a terminal, or pass --yes");
     }
     const state = `"${plain(key)}" is held by ${showHolder(before)}` +
+      (finished && `${finished}, and can run again if you free the lock`) +
       (hasNoExpiry(before) ? `; it ${NO_EXPIRY}` : "");
     const choice = await confirm(`${state}. Free it? [y/N] `);
     if (choice === "interrupted") return codeOf("SIGINT");
@@ -151,7 +157,7 @@ export async function free(
   const freed = (await inBatches(idsOf(before), release)).includes(true);
   // On a quorum, the waiters may be on a server that hasn't replied yet.
   if (freed) await releaseAll(servers.on);
-  const [name, holder] = [`"${plain(key)}"`, showHolder(before)];
+  const [name, holder] = [`"${plain(key)}"`, showHolder(before) + finished];
   // A transaction can also have started while the user was confirming.
   const mayBeGuarded = freed && servers.on.name === "postgres";
   const state = mayBeGuarded ? await stateOf(servers, key) : undefined;
@@ -162,7 +168,7 @@ export async function free(
     } else print(`ended the lease of ${name}, but ${showGuard(state)}\n`);
     return EXIT.taken;
   }
-  if (json) print(jsonLine({ key, freed, label: before.label }));
+  if (json) print(jsonLine({ key, freed, label: before.label, exitCode }));
   else if (freed) print(`freed ${name}, which was held by ${holder}\n`);
   else if (before.held) print(`${name} was already released by its holder\n`);
   else print(`nobody holds ${name}\n`);
@@ -208,7 +214,7 @@ export async function locksOf(
   pattern: string,
   { all, waiting }: Pick<View, "all" | "waiting">,
   limitMs = Infinity,
-): Promise<LockInfo[]> {
+): Promise<LockState[]> {
   const { on } = servers;
   if (waiting && on.servers !== undefined) {
     failUsage("--waiting is not supported on a quorum");
@@ -221,6 +227,8 @@ export async function locksOf(
       if (performance.now() > until) return;
       locks.push(info);
     }
+    // Checking every lock would cost a round trip for each.
+    await inBatches(locks.filter(isKept), (info) => addExitCode(on, info));
   };
   try {
     // The library limits the time for each reply, but a large server needs many replies.
@@ -231,11 +239,28 @@ export async function locksOf(
   return locks.sort((a, b) => a.key < b.key ? -1 : 1);
 }
 
+/** Whether a renewed lock was extended beyond its normal lease, as `once` does before it exits. */
+function isKept(
+  { autoExtend, leaseMs = Infinity, remainingMs = 0 }: LockInfo,
+): boolean {
+  return autoExtend === true && remainingMs > leaseMs;
+}
+
+/** Reads the state of one lock, including the exit code of a finished job. */
+export async function stateOf(
+  servers: Servers,
+  key: string,
+): Promise<LockState> {
+  const info = await inspect(servers, key);
+  await addExitCode(servers.on, info);
+  return info;
+}
+
 /**
  * Inspects one lock. If a quorum's server is down, the state is briefly unknown while the lock
  * passes to the next holder, so this function retries.
  */
-export function stateOf(servers: Servers, key: string): Promise<LockInfo> {
+function inspect(servers: Servers, key: string): Promise<LockInfo> {
   const { on } = servers;
   return sendRequest(servers, async () => {
     const until = performance.now() + RETRY_LIMIT_MS;
@@ -270,14 +295,21 @@ async function findByListing(
   return info.value;
 }
 
-export function tableOf(locks: readonly LockInfo[], width: number): string[] {
+function showFinished(exitCode: number): string {
+  return `finished with exit code ${exitCode}`;
+}
+
+export function tableOf(locks: readonly LockState[], width: number): string[] {
   const heldFor = (info: LockInfo) => {
     const heldMs = heldMsOf(info);
     return heldMs === undefined ? "" : showDuration(heldMs);
   };
   const rows = locks.map((info) => [
     plain(info.key),
-    nameOf(info),
+    // A narrow terminal cuts off the end of this column.
+    info.exitCode === undefined
+      ? nameOf(info)
+      : `${showFinished(info.exitCode)}: ${nameOf(info)}`,
     heldFor(info),
     info.isGuarded
       ? "in transaction"
@@ -290,9 +322,9 @@ export function tableOf(locks: readonly LockInfo[], width: number): string[] {
   return table([header, ...rows], width, [0, 1]);
 }
 
-export function page(info: LockInfo): string[] {
+export function page(info: LockState): string[] {
   const { key, held, heldMs, remainingMs, fencingToken, waiting, line } = info;
-  const { holders = [] } = info;
+  const { holders = [], exitCode } = info;
   const rows: [string, string][] = [["key", plain(key)]];
   if (holders.length > 1) {
     rows.push(["holders", `${holders.length}`]);
@@ -302,6 +334,7 @@ export function page(info: LockInfo): string[] {
       rows.push([`  ${i + 1}`, `${who}, ${left} left`]);
     }
   } else rows.push(["holder", held ? nameOf(info) : "nobody"]);
+  if (exitCode !== undefined) rows.push(["job", showFinished(exitCode)]);
   if (heldMs !== undefined) {
     rows.push(["held", `${showDuration(heldMs)}, since ${showSince(heldMs)}`]);
   }
@@ -335,11 +368,12 @@ export function page(info: LockInfo): string[] {
 
 /** Describes whether the lock will be renewed before its lease expires. */
 function renewalOf(
-  { autoExtend, leaseMs = Infinity, remainingMs = 0 }: LockInfo,
+  { autoExtend, exitCode, leaseMs = Infinity, remainingMs = 0 }: LockState,
 ): string {
-  // `once` extends its lock beyond the normal lease, and then exits.
-  const isKept = remainingMs > leaseMs;
-  if (autoExtend === undefined || isKept) return "unless renewed";
+  if (exitCode !== undefined) return "until --keep ends";
+  if (autoExtend === undefined || remainingMs > leaseMs) {
+    return "unless renewed";
+  }
   // The server does not know whether that process has ended.
   return autoExtend ? "renewed while its process runs" : "not renewed";
 }

@@ -1,5 +1,5 @@
 /**
- * The start of `once`: finds out whether another host has already run the command.
+ * Finds out whether another host has already run the command of `once`.
  *
  * The host that runs the command holds the lock for `--keep`, and stores the exit code next to
  * the lock. Other hosts read it to learn whether the command has finished, and with what result.
@@ -8,6 +8,7 @@ import {
   type Backend,
   type DistributedLock,
   inspectLock,
+  type LockInfo,
   LockNotAcquiredError,
   type StoredResult,
 } from "@dreamer/utils/lock";
@@ -28,6 +29,14 @@ const NEXT_RUN_MS = 2_000;
 const MOST_ROUNDS = 8;
 /** The pause between attempts is random, and its upper limit grows by this much each time. */
 const SPREAD_MS = 200;
+/** Matches the owner of a hold that got a fencing token. See `docs/design/wire-format.md`. */
+const FENCED_OWNER = /^[0-9a-f]{32}@[^:]*#/;
+
+/** The state of a lock, which a finished job may hold. */
+export interface LockState extends LockInfo {
+  /** The job's exit code, if it has finished and `once` keeps the lock until `--keep` ends. */
+  exitCode?: number;
+}
 
 /** Another host has run the command. */
 export class RunByAnother extends Error {
@@ -190,6 +199,23 @@ export async function storeExitCode(
     spareMs: Math.ceil(Math.max(0, keepMs) + SPARE_MS),
     before: undefined,
   });
+}
+
+/**
+ * Adds the exit code to `info` if the holder is a finished job. If the server doesn't provide it,
+ * `info` stays as it is.
+ */
+export async function addExitCode(on: Backend, info: LockState): Promise<void> {
+  const { key, held, fencingToken } = info;
+  if (!held || on.results === undefined) return;
+  const reading = Promise.all([on.results.read(key), on.inspect?.(key)]);
+  const [stored, entry] =
+    await awaitAtMost(REPLY_MS, reading).catch(() => {}) ?? [];
+  const { id, exitCode } = toRun(stored);
+  // If the holder got no fencing token, the last token is that of an earlier holder.
+  const isHolder = FENCED_OWNER.test(entry?.owner ?? "") &&
+    isRunOf(fencingToken, id);
+  if (isHolder && exitCode !== undefined) info.exitCode = exitCode;
 }
 
 /** The id of the run with this fencing token. The library's own ids start with random digits. */
