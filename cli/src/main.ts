@@ -34,7 +34,7 @@ import {
   SUBCOMMANDS,
   takesCommand,
 } from "./arguments/subcommands.ts";
-import { isTypo, redact, toLine } from "./terminal/text.ts";
+import { isTypo, plain, redact, toLine } from "./terminal/text.ts";
 import { watch } from "./commands/watch.ts";
 
 /** A test checks that this matches deno.json and package.json. */
@@ -192,7 +192,7 @@ function readLockRequest(
     failUsage("--wait and --no-wait cannot be used together");
   }
   const addresses = addressesOf(parsed);
-  const keys = parsed.operands;
+  const keys = readKeys(parsed);
   return {
     addresses,
     cacert: parsed.text("cacert"),
@@ -205,6 +205,21 @@ function readLockRequest(
     verbose: parsed.has("verbose"),
     quiet: parsed.has("quiet"),
   };
+}
+
+/**
+ * Reads the keys to acquire. The other subcommands accept a carriage return, so that an existing
+ * lock with such a key can still be inspected and released.
+ */
+function readKeys({ operands }: ParsedArguments): readonly string[] {
+  const key = operands.find((key) => key.includes("\r"));
+  if (key === undefined) return operands;
+  return failUsage(
+    `the key "${
+      plain(key)
+    }" contains a carriage return, probably from a file ` +
+      "with Windows line endings; save that file with Unix line endings",
+  );
 }
 
 /** Reads `--permits` and `--shared`. */

@@ -178,7 +178,7 @@ test("a table fits a terminal, whatever is in it", () => {
 test("a key is shown as it is, but for what could move the cursor", () => {
   const key = "crawl:https://example.com/@me";
   assertEquals(plain(key), key);
-  assertEquals(plain("a\x1b[2Jb\nc\u2028"), "a?[2Jb?c?");
+  assertEquals(plain("a\x1b[2Jb\nc\u2028"), "a\\x1b[2Jb\\nc\\u2028");
 });
 
 testFew([
@@ -275,6 +275,7 @@ testFew([
         ["run", "key", "--ttl", "soon", "--", "true"],
         /--ttl must be a time such as .*, got "soon"/,
       ],
+      [["run", "key", "--ttl", "90s\r", "--", "true"], /got "90s\\r"\n$/],
       [["run", "key", "--ttl", "5ms", "--", "true"], /at least 100ms/],
       [["run", "key", "--grace", "20s", "--", "true"], /a third of --ttl/],
       [["run", "key", "--on-lost", "cry", "--", "true"], /stop or ignore/],
@@ -301,6 +302,36 @@ testFew([
       assertMatch(stderr, expected);
     }));
   }],
+
+  ["a key with a carriage return can't be acquired", async () => {
+    const env = { REDIS_URL: server.url };
+    const calls = [
+      ["run", "job\r", "--", "true"],
+      ["run", "first", "job\r", "--", "true"],
+      ["run", "job\r:7", "--", "true"],
+      ["once", "job\r", "--keep", "1h", "--", "true"],
+      ["acquire", "job\r", "--ttl", "1h"],
+    ];
+    for (const args of calls) {
+      const { code, stdout, stderr } = await callShared(args, { env });
+      assertEquals([code, stdout], [64, ""], JSON.stringify(args));
+      assertMatch(stderr, /^lock-cli: the key "job\\r.*Windows line endings/);
+    }
+  }],
+
+  [
+    "an existing lock with a carriage return can be shown and freed",
+    async () => {
+      const env = { REDIS_URL: server.url };
+      await server.command("SET", "old\r", "owner", "EX", 600);
+      const shown = await callShared(["show", "old\r"], { env });
+      assertEquals(shown.code, 0);
+      assertMatch(shown.stdout, /^key +old\\r$/m);
+      const freed = await callShared(["free", "--yes", "old\r"], { env });
+      assertEquals(freed.code, 0);
+      assertEquals(await server.command("EXISTS", "old\r"), 0);
+    },
+  ],
 
   ["options may come before the command", async () => {
     for (const name of ["--server", "--redis"]) {

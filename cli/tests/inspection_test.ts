@@ -213,7 +213,7 @@ testFew([
     const { stdout } = await invoke("ls", "--all", "c:*");
     assertMatch(
       stdout,
-      /^KEY +HOLDER.*\nc:\?\[2J +another program +no expiry +0\nc:cache +another program +\d+s +0\n$/,
+      /^KEY +HOLDER.*\nc:\\x1b\[2J +another program +no expiry +0\nc:cache +another program +\d+s +0\n$/,
     );
     const [, cache] = JSON.parse(
       (await invoke("ls", "-a", "--json", "c:*")).stdout,

@@ -155,7 +155,7 @@ testFew([
     const label = "nice\nlock-cli: \x1b[2Jred";
     await using _ = await hold("sly", "--label", label);
     const { stderr } = await invoke("run", "-n", "sly", "--", "true");
-    assertStringIncludes(stderr, "held by nice?lock-cli: ?[2Jred for");
+    assertStringIncludes(stderr, "held by nice\\nlock-cli: \\x1b[2Jred for");
   }],
 
   [

@@ -19,7 +19,7 @@ test("the library's message is printed as it is, whatever words it contains", ()
 
 test("a key in the library's message can't move the cursor", () => {
   const error = new LockBackendError("a\nb", 'Cannot acquire "a\nb"');
-  assertEquals(reasonOf(error), 'Cannot acquire "a?b"');
+  assertEquals(reasonOf(error), 'Cannot acquire "a\\nb"');
 });
 
 test("the code of the server's reply appears once", () => {

@@ -125,7 +125,7 @@ export function readArguments(
         /^Option '(?:-\w, )?(--[\w-]+).* argument .*/s,
         "$1 needs a value",
       )
-      .split(/\.[ ?]/);
+      .split(/\.(?: |\\n)/);
     const unknown = /^Unknown option '(--[^']+)'/.exec(first)?.[1] ?? "";
     const advice = similarOption(unknown, subcommand.options) ??
       `see lock-cli ${name} --help`;

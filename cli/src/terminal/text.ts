@@ -51,10 +51,22 @@ export function showSince(ms: number, now: Date = new Date()): string {
   return day(then) === day(now) ? time : `${day(then)} ${time}`;
 }
 
-/** Makes text safe to print, by replacing control characters and line breaks with `?`. */
+const ESCAPES: Record<string, string> = {
+  "\t": "\\t",
+  "\n": "\\n",
+  "\r": "\\r",
+};
+
+/** Writes a character as a string literal would, for example `\r`, `\x1b` or `\u2028`. */
+function toEscape(character: string): string {
+  const hex = character.charCodeAt(0).toString(16).padStart(2, "0");
+  return ESCAPES[character] ?? (hex.length > 2 ? `\\u${hex}` : `\\x${hex}`);
+}
+
+/** Makes text safe to print, by escaping control characters and line breaks. */
 export function plain(text: string): string {
   // deno-lint-ignore no-control-regex
-  return text.replace(/[\x00-\x1f\x7f-\x9f\u2028\u2029]/g, "?");
+  return text.replace(/[\x00-\x1f\x7f-\x9f\u2028\u2029]/g, toEscape);
 }
 
 /** Makes a label safe to print, and hides the password of each URL in it. */
