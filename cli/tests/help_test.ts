@@ -162,6 +162,13 @@ test("the waiting line names no holder if none is known", () => {
   );
 });
 
+test("the waiting line shows a wait below a second in milliseconds", () => {
+  assertEquals(
+    waitingLine({ key: "k", holder: "web-1", waitedMs: 150 }, 80),
+    'lock-cli: "k" held by web-1, waiting 150ms',
+  );
+});
+
 test("a table fits a terminal, whatever is in it", () => {
   const rows = [["KEY", "HOLDER", "HELD"], [
     "注文".repeat(9),
@@ -189,6 +196,34 @@ testFew([
     assertEquals(code, 64);
     const text = "lock-cli: --ttl must be at most ten years\n";
     assertEquals(stderr.slice(0, text.length), text);
+  }],
+
+  ["a bare number that looks like milliseconds gets a warning", async () => {
+    const cli = (...args: string[]) =>
+      callShared(args, { env: { REDIS_URL: server.url } });
+    const calls: [args: string[], start: string][] = [
+      [["run", "--ttl", "30000"], "--ttl is in seconds, so 30000 means 8h 20m"],
+      [["run", "--wait", "5000"], "--wait is in seconds, so 5000 means 1h 23m"],
+      [
+        ["once", "--keep", "86400000"],
+        "--keep is in seconds, so 86400000 means 1000d",
+      ],
+    ];
+    for (const [args, start] of calls) {
+      const { code, stderr } = await cli(...args, "unit", "-c", "exit 3");
+      assertEquals(code, 3);
+      assertMatch(stderr, RegExp(`^lock-cli: ${start}; .*${args[2]}ms.*\\n$`));
+    }
+    const { stderr } = await cli("ls", "--json", "--limit", "1000", "unit");
+    assertEquals(JSON.parse(stderr), {
+      event: "unitless",
+      option: "limit",
+      ms: 1_000_000,
+    });
+    for (const time of ["30000s", "30000ms", "3600", "0"]) {
+      const outcome = await cli("run", "--wait", time, "clear", "--", "true");
+      assertEquals(outcome, { code: 0, stdout: "", stderr: "" }, time);
+    }
   }],
 
   ["each page of help fits a screen", async () => {

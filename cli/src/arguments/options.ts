@@ -3,10 +3,19 @@ import { parseArgs } from "node:util";
 
 import { failUsage } from "../failure.ts";
 import { ALL_OPTIONS, type Subcommand, takesCommand } from "./subcommands.ts";
-import { isTypo, readDuration, redact, toLine } from "../terminal/text.ts";
+import { report } from "../terminal/report.ts";
+import {
+  isTypo,
+  readDuration,
+  redact,
+  showDuration,
+  toLine,
+} from "../terminal/text.ts";
 
 /** Ten years. Longer times are probably typing errors. */
 const LONGEST_MS = 3_652 * 86_400_000;
+/** A bare multiple of 1,000 was probably meant as milliseconds. The library has the same rule. */
+const LIKE_MS = /^[1-9]\d*000$/;
 const USE_FREE = ". To release someone else's lock, use `lock-cli free KEY`.";
 
 /** The operands, command and options that follow the name of a subcommand. */
@@ -16,7 +25,7 @@ export interface ParsedArguments {
   has(name: string): boolean;
   text(name: string): string | undefined;
   all(name: string): string[] | undefined;
-  /** A duration in milliseconds. */
+  /** Reads a duration in milliseconds, and prints a warning if its unit is probably missing. */
   duration(name: string): number | undefined;
 }
 
@@ -180,9 +189,20 @@ export function readArguments(
           redact(text)
         }"`,
       );
-      return ms <= LONGEST_MS
-        ? ms
-        : failUsage(`--${option} must be at most ten years`);
+      if (ms > LONGEST_MS) failUsage(`--${option} must be at most ten years`);
+      if (LIKE_MS.test(text)) warnAboutUnit(option, ms, values.json === true);
+      return ms;
     },
   };
+}
+
+/** Warns that a bare number means seconds, because the mistake may show only after a crash. */
+function warnAboutUnit(option: string, ms: number, json: boolean): void {
+  const number = ms / 1_000;
+  report(
+    `--${option} is in seconds, so ${number} means ${showDuration(ms)}; ` +
+      `write ${number}ms for milliseconds, or ${number}s to avoid this warning`,
+    { event: "unitless", option, ms },
+    json,
+  );
 }

@@ -40,8 +40,7 @@ export interface Wait {
  */
 export function waitingLine(wait: Wait, columns: number): string {
   const { key, holder, heldMs, position, waitedMs } = wait;
-  const waited = showDuration(Math.floor(waitedMs / 1_000) * 1_000)
-    .replace("0ms", "0s");
+  const waited = showDuration(waitedMs);
   if (holder === undefined) {
     return cut(
       `lock-cli: waiting ${waited} for the server to grant "${key}"`,
