@@ -5,6 +5,9 @@
  *     node tools/build_cli.mjs             # cli/dist/lock-cli.mjs, and licences
  *     node tools/build_cli.mjs FILE        # only that file
  *     node tools/build_cli.mjs --binary    # cli/dist/lock-cli, compiled with Bun
+ *
+ * The path goes to stderr, because `npm pack` runs this script and prints the tarball's name to
+ * stdout.
  */
 import { chmodSync, existsSync, readFileSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -30,7 +33,7 @@ if (binary) {
     ...["--outfile", program],
   ]);
   if (code !== 0) throw new Error(output);
-  console.log(program);
+  console.error(program);
   process.exit(0);
 }
 const { build } = createRequire(join(ROOT, "tests", "package.json"))("esbuild");
@@ -85,5 +88,5 @@ if (file === undefined) {
     join(dirname(outfile), "LICENSES.txt"),
     notices.join(`\n${"-".repeat(72)}\n\n`),
   );
-  console.log(outfile);
+  console.error(outfile);
 }

@@ -104,6 +104,12 @@ test("a command gets its arguments, variables, descriptors and ignored signals",
   await inherits([process.execPath, ...START], server.url);
 });
 
+test("npm pack --silent prints only the name of the tarball", async () => {
+  await using npm = launch("npm", ["pack", "--silent", "--dry-run", "./cli"]);
+  assertEquals(await npm.exited, 0, npm.stderr);
+  assertMatch(npm.stdout, /^dreamer-lock-cli-\S+\.tgz\n$/);
+});
+
 if (runtime === "deno") {
   test("the package runs by its name, as it does from JSR", async () => {
     await using server = await startRedis();
