@@ -34,7 +34,7 @@ import {
   SUBCOMMANDS,
   takesCommand,
 } from "./arguments/subcommands.ts";
-import { isTypo, plain, redact, toLine } from "./terminal/text.ts";
+import { isTypo, redact, toLine } from "./terminal/text.ts";
 import { watch } from "./commands/watch.ts";
 
 /** A test checks that this matches deno.json and package.json. */
@@ -215,10 +215,8 @@ function readKeys({ operands }: ParsedArguments): readonly string[] {
   const key = operands.find((key) => key.includes("\r"));
   if (key === undefined) return operands;
   return failUsage(
-    `the key "${
-      plain(key)
-    }" contains a carriage return, probably from a file ` +
-      "with Windows line endings; save that file with Unix line endings",
+    `the key "${redact(key)}" contains a carriage return, probably from a ` +
+      "file with Windows line endings; save that file with Unix line endings",
   );
 }
 

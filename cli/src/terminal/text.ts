@@ -51,11 +51,7 @@ export function showSince(ms: number, now: Date = new Date()): string {
   return day(then) === day(now) ? time : `${day(then)} ${time}`;
 }
 
-const ESCAPES: Record<string, string> = {
-  "\t": "\\t",
-  "\n": "\\n",
-  "\r": "\\r",
-};
+const ESCAPES: Record<string, string> = { "\n": "\\n", "\r": "\\r" };
 
 /** Writes a character as a string literal would, for example `\r`, `\x1b` or `\u2028`. */
 function toEscape(character: string): string {
