@@ -513,7 +513,7 @@ testFew([
     await using cli = launch(script, ["it"], { env: { ...env, PATH } });
     assertEquals(
       [await cli.exited, cli.stdout],
-      [0, "report it\n"],
+      [0, "lock:report it\n"],
       cli.stderr,
     );
   }],
