@@ -1,4 +1,4 @@
-/** `acquire`, `extend` and `release`: a lock that is held between programs. */
+/** `acquire`, `extend` and `release` hold a lock across the steps of a script. */
 import { assert, assertEquals, assertMatch } from "@std/assert";
 import { once } from "node:events";
 import { existsSync } from "node:fs";
@@ -12,7 +12,7 @@ import { word } from "./support/terminal.ts";
 const { env, redis, invoke, start, hold } = onServer();
 
 function toFullDisk(...args: string[]) {
-  // Without /dev/full: open for reading only.
+  // Where /dev/full is missing, a descriptor that is open only for reading fails too.
   const to = existsSync("/dev/full") ? ">/dev/full" : "1</dev/null";
   const line = `${[...PROGRAM, ...args].map(word).join(" ")} ${to}`;
   return launch("sh", ["-c", line], { env });
@@ -45,7 +45,7 @@ testFew([
     assertEquals(await redis("EXISTS", "full"), 0);
   }],
 
-  ["other output that can't be written is a failure, too", async () => {
+  ["ls and watch exit with 74 if they can't write their output", async () => {
     await invoke("acquire", "shown", "--ttl", "1h");
     for (const name of ["ls", "watch"]) {
       await using cli = toFullDisk(name, "shown");
@@ -54,7 +54,7 @@ testFew([
     }
   }],
 
-  ["a shorter lease that arrives again shortens no later one", async () => {
+  ["a delayed duplicate of extend doesn't shorten a later lease", async () => {
     const { stdout } = await invoke("acquire", "again", "--ttl", "10m");
     const extend = ["extend", "again", stdout.trim(), "--ttl"];
     const port = Number(new URL(env.REDIS_URL).port);
@@ -75,24 +75,30 @@ testFew([
     assert(Number(await redis("PTTL", "again")) > 3_000_000);
   }],
 
-  ["a token of before is told that the lock is lost", async () => {
-    const first = (await invoke("acquire", "late", "--ttl", "10m")).stdout
-      .trim();
-    await redis("DEL", "late");
-    const gone = await invoke("release", "late", first);
-    assertEquals([gone.code, gone.stdout], [76, ""]);
-    assertMatch(gone.stderr, /^lock-cli: "late" is not held by that token: .*/);
-    const next = (await invoke("acquire", "late", "--ttl", "10m")).stdout
-      .trim();
-    for (const args of [["release"], ["extend", "--ttl", "1m"]]) {
-      const { code, stderr } = await invoke(...args, "late", first);
-      assertEquals(code, 76);
-      assertMatch(stderr, /someone else holds the lock\n$/);
-    }
-    assertEquals((await invoke("release", "late", next)).code, 0);
-  }],
+  [
+    "extend and release exit with 76 for the token of an earlier holder",
+    async () => {
+      const first = (await invoke("acquire", "late", "--ttl", "10m")).stdout
+        .trim();
+      await redis("DEL", "late");
+      const gone = await invoke("release", "late", first);
+      assertEquals([gone.code, gone.stdout], [76, ""]);
+      assertMatch(
+        gone.stderr,
+        /^lock-cli: "late" is not held by that token: .*/,
+      );
+      const next = (await invoke("acquire", "late", "--ttl", "10m")).stdout
+        .trim();
+      for (const args of [["release"], ["extend", "--ttl", "1m"]]) {
+        const { code, stderr } = await invoke(...args, "late", first);
+        assertEquals(code, 76);
+        assertMatch(stderr, /someone else holds the lock\n$/);
+      }
+      assertEquals((await invoke("release", "late", next)).code, 0);
+    },
+  ],
 
-  ["acquire waits in the queue, and has the whole ttl then", async () => {
+  ["acquire waits in the queue, and then gets its full --ttl", async () => {
     await using holder = await hold("queue");
     const refused = await invoke("acquire", "-n", "queue", "--ttl", "1m");
     assertEquals(refused.code, 75);
@@ -107,34 +113,46 @@ testFew([
     assertMatch(label, new RegExp(` pid ${process.pid}: .`));
   }],
 
-  ["with --json there are token, fencing token and expiry", async () => {
-    const { stdout } = await invoke("acquire", "--json", "told", "--ttl", "1m");
-    const { key, token, fencingToken, expiresAtMs } = JSON.parse(stdout);
-    assertEquals(key, "told");
-    assert(Number.isSafeInteger(fencingToken));
-    assert(expiresAtMs > Date.now() && expiresAtMs <= Date.now() + 60_000);
-    const released = await invoke("release", "--json", "told", token);
-    assertEquals(JSON.parse(released.stdout), { key, released: true });
-  }],
+  [
+    "acquire --json prints the token, the fencing token and the expiry",
+    async () => {
+      const { stdout } = await invoke(
+        "acquire",
+        "--json",
+        "told",
+        "--ttl",
+        "1m",
+      );
+      const { key, token, fencingToken, expiresAtMs } = JSON.parse(stdout);
+      assertEquals(key, "told");
+      assert(Number.isSafeInteger(fencingToken));
+      assert(expiresAtMs > Date.now() && expiresAtMs <= Date.now() + 60_000);
+      const released = await invoke("release", "--json", "told", token);
+      assertEquals(JSON.parse(released.stdout), { key, released: true });
+    },
+  ],
 
-  ["a ttl has to be given, and a token to be one", async () => {
-    const calls: [args: string[], expected: RegExp][] = [
-      [["acquire", "k"], /acquire needs --ttl TIME, because/],
-      [["extend", "k", "0".repeat(32)], /extend needs --ttl TIME/],
-      [
-        ["release", "k"],
-        /release needs a TOKEN\. To release someone else's lock, use `lock-cli free KEY`\.\n$/,
-      ],
-      [["release"], /release needs a KEY\n$/],
-      [["extend", "k"], /extend needs a TOKEN\n$/],
-      [["release", "k", "hello"], /invalid token/],
-    ];
-    for (const [args, expected] of calls) {
-      const { code, stdout, stderr } = await invoke(...args);
-      assertEquals([code, stdout], [64, ""]);
-      assertMatch(stderr, expected);
-    }
-  }],
+  [
+    "a missing --ttl, and a missing or invalid token, are usage errors",
+    async () => {
+      const calls: [args: string[], expected: RegExp][] = [
+        [["acquire", "k"], /acquire needs --ttl TIME, because/],
+        [["extend", "k", "0".repeat(32)], /extend needs --ttl TIME/],
+        [
+          ["release", "k"],
+          /release needs a TOKEN\. To release someone else's lock, use `lock-cli free KEY`\.\n$/,
+        ],
+        [["release"], /release needs a KEY\n$/],
+        [["extend", "k"], /extend needs a TOKEN\n$/],
+        [["release", "k", "hello"], /invalid token/],
+      ];
+      for (const [args, expected] of calls) {
+        const { code, stdout, stderr } = await invoke(...args);
+        assertEquals([code, stdout], [64, ""]);
+        assertMatch(stderr, expected);
+      }
+    },
+  ],
 
   ["a script that locks itself runs once, with its arguments", async () => {
     const program = PROGRAM.map(word).join(" ");

@@ -1,4 +1,4 @@
-/** What is built: a file that npm links, and a program without a runtime. */
+/** The builds of lock-cli: a single file for npm, and a binary that needs no runtime. */
 import { assertEquals, assertMatch, assertStringIncludes } from "@std/assert";
 import { execFileSync } from "node:child_process";
 import {
@@ -19,7 +19,7 @@ import { test } from "../../tests/support/test.ts";
 import { binary, launch, ROOT, scratchFile, START } from "./support/cli.ts";
 import { word } from "./support/terminal.ts";
 
-/** Runs a command under the lock, by that program. */
+/** Checks that `program` can run a command under a lock. */
 async function works(program: string) {
   await using server = await startRedis();
   const args = ["run", "built", "--", "sh", "-c", "echo $LOCK_KEY; exit 3"];
@@ -30,7 +30,7 @@ async function works(program: string) {
   await outlivesEndedConnection(program);
 }
 
-/** PostgreSQL ends a connection as it becomes ready. Node reads both messages at once. */
+/** Imitates PostgreSQL closing a new connection. Node reads both its messages in one chunk. */
 async function outlivesEndedConnection(program: string) {
   const fatal = "SFATAL\0C57P01\0Mterminating connection\0\0";
   const [isIn, isReady] = ["R\0\0\0\x08\0\0\0\0", "Z\0\0\0\x05I"];
@@ -48,7 +48,7 @@ async function outlivesEndedConnection(program: string) {
   assertEquals(code, 69, cli.stderr);
 }
 
-/** What each runtime would keep from a command in its own way. */
+/** Checks that the command inherits everything that one of the runtimes would withhold. */
 async function inherits(program: readonly string[], url: string) {
   const run = `${program.map(word).join(" ")} run`;
   const plain = scratchFile("plain");
@@ -59,17 +59,17 @@ async function inherits(program: readonly string[], url: string) {
   symlinkSync("/bin/sh", shell);
   writeFileSync(script, `#!${shell}\necho ran\n`, { mode: 0o755 });
   const calls: [line: string, code: number, stdout: string][] = [
-    // Descriptors above 2: of a file, and of a pipe.
+    // Descriptors above 2, from a redirection and from a process substitution.
     [`${run} k -- sh -c 'echo three >&3' 3>&1`, 0, "three\n"],
     [`${run} k -- cat <(echo pipe)`, 0, "pipe\n"],
-    // An ignored signal: by the command, and by those who started it.
+    // Both the command and lock-cli keep ignoring a signal that the caller ignores.
     [
       `nohup ${run} k -- sh -c 'kill -HUP $PPID $$; echo on; exit 5'; exit $?`,
       5,
       "on\n",
     ],
     [`${run} k -- ${word(plain)} script`, 0, "plain script\n"],
-    // What the shell that restores the signal must not stand in the way of.
+    // The shell that restores the ignored signal must not affect the command.
     [`nohup ${run} k -- ${word(script)}; exit $?`, 0, "ran\n"],
     [
       `f() { echo kept; }; export -f f; nohup ${run} k -- bash -c 'kill -HUP $$; f'; exit $?`,
@@ -81,11 +81,11 @@ async function inherits(program: readonly string[], url: string) {
       7,
       "",
     ],
-    // The path of the runtime, after which Deno would put `run -A`.
+    // Deno would insert `run -A` after an argument that is its own path.
     [`${run} k -- echo ${word(program[0])} a.ts`, 0, `${program[0]} a.ts\n`],
-    // The client must not take it for its own, and print the login.
+    // The Redis client must not see DEBUG, or it would print the credentials.
     [`echo "[$(DEBUG='*' ${run} k -- printenv DEBUG 2>&1)]"`, 0, "[*]\n"],
-    // As from cron.
+    // Cron may not set these variables.
     [
       `env -u USER -u LOGNAME ${run} k -- ${program.map(word).join(" ")} ls`,
       0,
@@ -129,7 +129,7 @@ if (runtime === "deno") {
 }
 
 if (runtime === "node") {
-  test("the file for npm runs by its own name, and is what bin names", async () => {
+  test("the bundle for npm is executable, and is the package's bin", async () => {
     await works(START[0]);
     const { bin } = JSON.parse(
       readFileSync(join(ROOT, "cli/package.json"), "utf8"),
@@ -141,11 +141,11 @@ if (runtime === "node") {
 }
 
 if (runtime === "bun") {
-  test("the program that Bun compiles needs no runtime", async () => {
+  test("the compiled binary runs without a runtime", async () => {
     await works(binary());
   });
 
-  test("the binary reads no settings of Bun in the folder where it is started", async () => {
+  test("the binary ignores .env and bunfig.toml in the working directory", async () => {
     await using server = await startRedis();
     await server.command("SET", "job", "somebody");
     const files = {

@@ -1,4 +1,4 @@
-/** Processes of a command that are easy to miss, and would go on without the lock. */
+/** lock-cli finds the processes of a command that could otherwise continue without the lock. */
 import { assertEquals } from "@std/assert";
 import { execFileSync } from "node:child_process";
 import { symlinkSync } from "node:fs";
@@ -30,9 +30,9 @@ const MORE = "for i in $(seq 300); do sleep 99 & sleep 0.002; done";
 const groupOf = (leader: number) =>
   listProcesses().filter(({ group }) => group === leader).map(({ pid }) => pid);
 
-/** Kills the program while it runs `shell`, and waits until its guard has ended all of that. */
+/** Kills lock-cli while it runs `shell`, and waits until the watchdog has stopped every process. */
 async function killAbove(key: string, shell: string): Promise<void> {
-  // Its reader ends with the last process that has it, even if no list shows that.
+  // The reader exits when the last process closes the pipe, even one that is never listed.
   const pipe = scratchFile(key);
   execFileSync("mkfifo", [pipe]);
   await using reader = launch("cat", [pipe]);
@@ -51,7 +51,7 @@ if (process.platform !== "linux") {
   test.unavailable("processes that are easy to miss", "this is not Linux");
 } else {testFew([
     [
-      "a signal counts that comes together with the end of the command",
+      "a signal that arrives as the command exits keeps the lock for the remaining processes",
       async () => {
         const stubborn = `trap "" TERM; echo ready; read x`;
         const worker =
@@ -60,9 +60,9 @@ if (process.platform !== "linux") {
         await using cli = await holdOn(env, ["run", "both"], shell);
         await cli.waitForOutput(/ready/);
         cli.kill("SIGSTOP");
-        await until("it is stopped", () => isStopped(cli.pid));
+        await until("lock-cli is stopped", () => isStopped(cli.pid));
         process.kill(cli.command, "SIGTERM");
-        await until("the command has ended", () => !isAlive(cli.command));
+        await until("the command has exited", () => !isAlive(cli.command));
         cli.kill("SIGTERM");
         cli.kill("SIGCONT");
         await cli.waitForOutput(/"both" is held until all processes/);
@@ -72,34 +72,41 @@ if (process.platform !== "linux") {
       },
     ],
 
-    ["the guard ends a program whose name is cut within a character", () => {
-      const shell = scratchFile("резервная-копия");
-      symlinkSync("/bin/sh", shell);
-      const job = "sleep 99 & echo up $$; wait; sleep 99; sleep 99";
-      return killAbove("name", `exec ${shell} -c '${job}'`);
-    }],
+    [
+      "the watchdog stops a program whose name is truncated inside a character",
+      () => {
+        const shell = scratchFile("резервная-копия");
+        symlinkSync("/bin/sh", shell);
+        const job = "sleep 99 & echo up $$; wait; sleep 99; sleep 99";
+        return killAbove("name", `exec ${shell} -c '${job}'`);
+      },
+    ],
 
-    ["the guard ends what is started while it looks", () => {
+    ["the watchdog stops processes that start while it lists them", () => {
       return killAbove(
         "more",
         `trap '${MORE}' TERM; sleep 99 & echo up $$; wait`,
       );
     }],
 
-    ["the guard ends a late child of a process without the variable", () => {
+    ["the watchdog stops a late child of a process without LOCK_JOB", () => {
       const worker =
         `trap "sleep 99 &" TERM; echo up $$; while :; do sleep 1; done`;
       return killAbove("bare", `env -i setsid sh -c '${worker}' & wait`);
     }],
 
-    ["the guard ends processes that are too brief to be listed", () => {
-      const relay = "f() { [ $1 = 0 ] && exec sleep 99; f $(($1 - 1)) & }";
-      const shell = `${relay}; trap "f 900" TERM; sleep 99 & echo up $$; wait`;
-      return killAbove("relay", shell);
-    }],
+    [
+      "the watchdog stops a chain of processes that are too brief to be listed",
+      () => {
+        const relay = "f() { [ $1 = 0 ] && exec sleep 99; f $(($1 - 1)) & }";
+        const shell =
+          `${relay}; trap "f 900" TERM; sleep 99 & echo up $$; wait`;
+        return killAbove("relay", shell);
+      },
+    ],
 
     [
-      "what is started while the command is stopped is stopped, too",
+      "processes that start while the command is being suspended are suspended too",
       async () => {
         const more = `echo up $$; ${MORE}; wait`;
         await using cli = await holdOn(
@@ -108,15 +115,18 @@ if (process.platform !== "linux") {
           `setsid sh -c '${more}' & wait`,
         );
         cli.kill("SIGTSTP");
-        await until("it is stopped", () => isStopped(cli.pid));
-        await until("so are all", () => groupOf(cli.command).every(isStopped));
+        await until("lock-cli is stopped", () => isStopped(cli.pid));
+        await until(
+          "all processes are stopped",
+          () => groupOf(cli.command).every(isStopped),
+        );
         cli.kill("SIGCONT");
         process.kill(-cli.command, "SIGKILL");
         await cli.exited;
       },
     ],
 
-    ["a late child without the variable is found by its parent", async () => {
+    ["a late child without LOCK_JOB is found through its parent", async () => {
       const worker =
         `trap "env -i setsid sleep 99 & echo late \\$!" TERM; echo up $$; while :; do sleep 0.1; done`;
       const args = ["run", "--ttl", "10s", "--grace", "2s", "late"];
@@ -128,7 +138,7 @@ if (process.platform !== "linux") {
     }],
   ]);}
 
-test("under bash, the guard does not take TMOUT for the end of its input", async () => {
+test("under bash, TMOUT doesn't trigger the watchdog", async () => {
   await using command = launch("sleep", ["0.5"]);
   const args = [
     "-c",
@@ -146,7 +156,7 @@ test("under bash, the guard does not take TMOUT for the end of its input", async
   assertEquals(await command.exited, 0);
 });
 
-test("a process runs for as long as any of its threads", () => {
+test("a process counts as running while any of its threads runs", () => {
   const statusWith = (threads: number) =>
     `Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 ${threads} 0 4711`.split(" ");
   assertEquals([1, 2].map(statusWith).map(hasEnded), [true, false]);

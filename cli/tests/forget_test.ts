@@ -53,7 +53,7 @@ for (const name of ["Redis", "PostgreSQL"]) {
       }
     }],
 
-    [`${name}: show and free keep the result, and name forget`, async () => {
+    [`${name}: show and free keep the result, and suggest forget`, async () => {
       await compute("a b", 1);
       const hint =
         "lock-cli: to remove the stored result, use `lock-cli forget 'a b'`\n";
@@ -65,19 +65,22 @@ for (const name of ["Redis", "PostgreSQL"]) {
       assertEquals(await compute("a b", 2), 1);
     }],
 
-    [`${name}: forget leaves a run of lock-cli once alone`, async () => {
-      const job = ["once", "job", "--keep", "1h", "--keep-failed"];
-      assertEquals((await cli(...job, "-c", "exit 3")).code, 3);
-      assertEquals(await cli("forget", "job"), {
-        code: 1,
-        stdout:
-          '"job" has no stored result; to release its lock, use `lock-cli free`\n',
-        stderr: "",
-      });
-      assertEquals((await cli(...job, "-w", "10s", "--", "true")).code, 3);
-      assertEquals((await cli("free", "--yes", "job")).code, 0);
-      assertEquals((await cli(...job, "-c", "exit 4")).code, 4);
-    }],
+    [
+      `${name}: forget keeps the exit code that lock-cli once has stored`,
+      async () => {
+        const job = ["once", "job", "--keep", "1h", "--keep-failed"];
+        assertEquals((await cli(...job, "-c", "exit 3")).code, 3);
+        assertEquals(await cli("forget", "job"), {
+          code: 1,
+          stdout:
+            '"job" has no stored result; to release its lock, use `lock-cli free`\n',
+          stderr: "",
+        });
+        assertEquals((await cli(...job, "-w", "10s", "--", "true")).code, 3);
+        assertEquals((await cli("free", "--yes", "job")).code, 0);
+        assertEquals((await cli(...job, "-c", "exit 4")).code, 4);
+      },
+    ],
   ]);
 }
 

@@ -1,4 +1,4 @@
-/** What the program says about itself, and how it takes being called wrongly. */
+/** The help, completion and usage errors of lock-cli, and how it formats text. */
 import {
   assert,
   assertEquals,
@@ -42,7 +42,7 @@ after(() => server.stop());
 const names = Object.keys(SUBCOMMANDS);
 const lockCliFunction = `lock-cli() { ${PROGRAM.map(word).join(" ")} "$@"; }`;
 
-/** What bash offers for the last of these words, once it knows `completion`. */
+/** Returns what bash offers for the last of `words`, after it has loaded `completion`. */
 async function offered(
   completion: string,
   words: readonly string[],
@@ -63,7 +63,7 @@ printf '%s\\n' "\${COMPREPLY[@]}"`;
   return bash.stdout.trim().split("\n").filter(Boolean);
 }
 
-test("times are read with their units, and shown in two of them", () => {
+test("times are parsed with their units, and shown in the two largest units", () => {
   const read = Object.entries({
     "250ms": 250,
     "5min": 300_000,
@@ -99,12 +99,12 @@ test("times are read with their units, and shown in two of them", () => {
   for (const [ms, text] of shown) assertEquals(showDuration(ms), text);
 });
 
-test("a table may have more rows than a call has arguments", () => {
+test("a table can have more rows than a function call can have arguments", () => {
   const rows = Array.from({ length: 200_000 }, (_, i) => [`${i}`, "x"]);
   assertEquals(table(rows, 80, []).at(-1), "199999  x");
 });
 
-test("a password is shown nowhere, whatever is in it", () => {
+test("a password in a URL is hidden, whatever characters it contains", () => {
   for (
     const password of ["hunter2", "hun ter2", "hun/ter2", "h@ter2", "hun\nter2"]
   ) {
@@ -115,7 +115,7 @@ test("a password is shown nowhere, whatever is in it", () => {
   assertEquals(redact("mail me@home"), "mail me@home");
 });
 
-test("a label is shown without passwords, and else as it is", () => {
+test("a label is shown unchanged, except for passwords", () => {
   for (
     const login of ["me:hunter2", ":hun/ter2", "me:h@ter2", ":hun\nter2"]
   ) {
@@ -133,7 +133,7 @@ test("a label is shown without passwords, and else as it is", () => {
   ) assertEquals(safe(label), label);
 });
 
-test("a line for who waits fits, and keeps holder, position and time", () => {
+test("the waiting line fits any width, and keeps the holder, position and time", () => {
   for (
     const [key, holder] of [
       ["deploy:production", "root@web-3 pid 4711: deploy.sh"],
@@ -169,7 +169,7 @@ test("the waiting line shows a wait below a second in milliseconds", () => {
   );
 });
 
-test("a table fits a terminal, whatever is in it", () => {
+test("a table fits any width, even with wide characters", () => {
   const rows = [["KEY", "HOLDER", "HELD"], [
     "注文".repeat(9),
     "田中太郎",
@@ -182,14 +182,14 @@ test("a table fits a terminal, whatever is in it", () => {
   }
 });
 
-test("a key is shown as it is, but for what could move the cursor", () => {
+test("a key is shown unchanged, except that control characters are escaped", () => {
   const key = "crawl:https://example.com/@me";
   assertEquals(plain(key), key);
   assertEquals(plain("a\x1b[2Jb\nc\u2028"), "a\\x1b[2Jb\\nc\\u2028");
 });
 
 testFew([
-  ["a time of a thousand years is a typing error", async () => {
+  ["a time of over ten years is a usage error", async () => {
     const { code, stderr } = await callShared(
       ["run", "--ttl", "99999999999d", "key", "--", "true"],
     );
@@ -233,8 +233,8 @@ testFew([
     for (const [i, { code, stdout, stderr }] of outcomes.entries()) {
       assertEquals([code, stderr], [0, ""], pages[i].join(" "));
       const lines = stdout.split("\n");
-      assertEquals(lines.pop(), "", "it ends with a line");
-      // With the prompt below it.
+      assertEquals(lines.pop(), "", "the page must end with a newline");
+      // One line is left for the prompt.
       assert(lines.length < 24, `${pages[i][0]}: ${lines.length} lines`);
       for (const line of lines) assert(line.length <= 80, line);
     }
@@ -243,7 +243,7 @@ testFew([
     assertEquals([code, stdout, stderr], [64, "", outcomes[0].stdout]);
   }],
 
-  ["the version is that of the package", async () => {
+  ["--version prints the version of the package", async () => {
     const { stdout } = await runToExit(["--version"]);
     for (const file of ["deno.json", "package.json"]) {
       const { version } = JSON.parse(
@@ -253,90 +253,99 @@ testFew([
     }
   }],
 
-  ["a wrong call is 64 and one line that says what is wrong", async () => {
-    const calls: [args: string[], expected: RegExp][] = [
-      [["walk"], /unknown command "walk"; the commands are run, once/],
-      [
-        ["k", "--", "a b"],
-        /unknown command "k"; try lock-cli run k -- 'a b'\n$/,
-      ],
-      [["rnu", "k", "--", "x"], /command "rnu"; try lock-cli run k -- x\n$/],
-      [["sho", "k"], /unknown command "sho"; try lock-cli show k\n$/],
-      [
-        ["start", "k", "--", "x"],
-        /unknown command "start"; the commands are run, once/,
-      ],
-      [["--now", "run"], /unknown option "--now"; see lock-cli --help\n$/],
-      [["--sever", "x", "ls"], /option "--sever"; did you mean --server\?\n$/],
-      [
-        ["--server", "x", "--wiat", "3", "run"],
-        /"--wiat"; did you mean --wait/,
-      ],
-      [["ls", "--limti=1s"], /option '--limti'; did you mean --limit\?\n$/],
-      [
-        ["run", "k", "ls", "-la"],
-        /put -- or -c before the command: lock-cli run k -- ls -la\n$/,
-      ],
-      [["run", "k", "ls -la"], /: lock-cli run k -c 'ls -la'\n$/],
-      [["run", "k", "python", "-c", "x"], /: lock-cli run k -- python -c x\n$/],
-      [
-        ["run", "k", "sh", "-c", "echo 'a' b"],
-        /: lock-cli run k -- sh -c 'echo '\\''a'\\'' b'\n$/,
-      ],
-      [
-        ["run", "--wait", "5", "k", "make", "-j4", "all"],
-        /: lock-cli run --wait 5 k -- make -j4 all\n$/,
-      ],
-      [["run", "k", "-c", "true", "--", "true"], /with -c or after --/],
-      [["run", "k", "-c", " "], /-c needs a command/],
-      [["run", "--", "true"], /run needs a KEY/],
-      [["run", "key"], /run needs a command after --/],
-      [["run", "", "--", "true"], /the key must not be empty/],
-      [["release", "key", ""], /the token must not be empty/],
-      [["run", "key", "--", "", "x"], /the command must not be empty/],
-      [
-        ["run", "key", "--now", "--", "true"],
-        /Unknown option '--now'.*--help/,
-      ],
-      [
-        ["run", "key", "--ttl", "--", "true"],
-        /--ttl needs a value; see lock-cli run/,
-      ],
-      [
-        ["run", "--ttl", "-n", "k", "--", "true"],
-        /--ttl needs a value; see lock-cli/,
-      ],
-      [
-        ["run", "key", "--ttl", "soon", "--", "true"],
-        /--ttl must be a time such as .*, got "soon"/,
-      ],
-      [["run", "key", "--ttl", "90s\r", "--", "true"], /got "90s\\r"\n$/],
-      [["run", "key", "--ttl", "5ms", "--", "true"], /at least 100ms/],
-      [["run", "key", "--grace", "20s", "--", "true"], /a third of --ttl/],
-      [["run", "key", "--on-lost", "cry", "--", "true"], /stop or ignore/],
-      [["run", "key", "-E", "256", "--", "true"], /from 0 to 255/],
-      [
-        ["run", "-n", "--wait", "1s", "key", "--", "true"],
-        /cannot be used together/,
-      ],
-      [["run", "--label", "x".repeat(201), "k", "--", "true"], /200/],
-      [
-        ["once", "a", "b", "--keep", "1h", "--", "true"],
-        /put the command after --/,
-      ],
-      [["show"], /show needs a KEY/],
-      [["ls", "a.txt", "b.txt"], /"b\.txt"; quote the pattern/],
-      [["ls", "--limit", "0"], /--limit must be greater than 0/],
-      [["watch", "--every", "1ms"], /at least 100ms/],
-      [["completion", "fish"], /bash or zsh/],
-    ];
-    await Promise.all(calls.map(async ([args, expected]) => {
-      const { code, stdout, stderr } = await callShared(args);
-      assertEquals([code, stdout], [64, ""], args.join(" "));
-      assertMatch(stderr, /^lock-cli: [^\n]+\n$/);
-      assertMatch(stderr, expected);
-    }));
-  }],
+  [
+    "a usage error exits with 64, and prints one line that names the mistake",
+    async () => {
+      const calls: [args: string[], expected: RegExp][] = [
+        [["walk"], /unknown command "walk"; the commands are run, once/],
+        [
+          ["k", "--", "a b"],
+          /unknown command "k"; try lock-cli run k -- 'a b'\n$/,
+        ],
+        [["rnu", "k", "--", "x"], /command "rnu"; try lock-cli run k -- x\n$/],
+        [["sho", "k"], /unknown command "sho"; try lock-cli show k\n$/],
+        [
+          ["start", "k", "--", "x"],
+          /unknown command "start"; the commands are run, once/,
+        ],
+        [["--now", "run"], /unknown option "--now"; see lock-cli --help\n$/],
+        [
+          ["--sever", "x", "ls"],
+          /option "--sever"; did you mean --server\?\n$/,
+        ],
+        [
+          ["--server", "x", "--wiat", "3", "run"],
+          /"--wiat"; did you mean --wait/,
+        ],
+        [["ls", "--limti=1s"], /option '--limti'; did you mean --limit\?\n$/],
+        [
+          ["run", "k", "ls", "-la"],
+          /put -- or -c before the command: lock-cli run k -- ls -la\n$/,
+        ],
+        [["run", "k", "ls -la"], /: lock-cli run k -c 'ls -la'\n$/],
+        [
+          ["run", "k", "python", "-c", "x"],
+          /: lock-cli run k -- python -c x\n$/,
+        ],
+        [
+          ["run", "k", "sh", "-c", "echo 'a' b"],
+          /: lock-cli run k -- sh -c 'echo '\\''a'\\'' b'\n$/,
+        ],
+        [
+          ["run", "--wait", "5", "k", "make", "-j4", "all"],
+          /: lock-cli run --wait 5 k -- make -j4 all\n$/,
+        ],
+        [["run", "k", "-c", "true", "--", "true"], /with -c or after --/],
+        [["run", "k", "-c", " "], /-c needs a command/],
+        [["run", "--", "true"], /run needs a KEY/],
+        [["run", "key"], /run needs a command after --/],
+        [["run", "", "--", "true"], /the key must not be empty/],
+        [["release", "key", ""], /the token must not be empty/],
+        [["run", "key", "--", "", "x"], /the command must not be empty/],
+        [
+          ["run", "key", "--now", "--", "true"],
+          /Unknown option '--now'.*--help/,
+        ],
+        [
+          ["run", "key", "--ttl", "--", "true"],
+          /--ttl needs a value; see lock-cli run/,
+        ],
+        [
+          ["run", "--ttl", "-n", "k", "--", "true"],
+          /--ttl needs a value; see lock-cli/,
+        ],
+        [
+          ["run", "key", "--ttl", "soon", "--", "true"],
+          /--ttl must be a time such as .*, got "soon"/,
+        ],
+        [["run", "key", "--ttl", "90s\r", "--", "true"], /got "90s\\r"\n$/],
+        [["run", "key", "--ttl", "5ms", "--", "true"], /at least 100ms/],
+        [["run", "key", "--grace", "20s", "--", "true"], /a third of --ttl/],
+        [["run", "key", "--on-lost", "cry", "--", "true"], /stop or ignore/],
+        [["run", "key", "-E", "256", "--", "true"], /from 0 to 255/],
+        [
+          ["run", "-n", "--wait", "1s", "key", "--", "true"],
+          /cannot be used together/,
+        ],
+        [["run", "--label", "x".repeat(201), "k", "--", "true"], /200/],
+        [
+          ["once", "a", "b", "--keep", "1h", "--", "true"],
+          /put the command after --/,
+        ],
+        [["show"], /show needs a KEY/],
+        [["ls", "a.txt", "b.txt"], /"b\.txt"; quote the pattern/],
+        [["ls", "--limit", "0"], /--limit must be greater than 0/],
+        [["watch", "--every", "1ms"], /at least 100ms/],
+        [["completion", "fish"], /bash or zsh/],
+      ];
+      await Promise.all(calls.map(async ([args, expected]) => {
+        const { code, stdout, stderr } = await callShared(args);
+        assertEquals([code, stdout], [64, ""], args.join(" "));
+        assertMatch(stderr, /^lock-cli: [^\n]+\n$/);
+        assertMatch(stderr, expected);
+      }));
+    },
+  ],
 
   ["a key with a carriage return can't be acquired", async () => {
     const env = { REDIS_URL: server.url };
@@ -368,7 +377,7 @@ testFew([
     },
   ],
 
-  ["options may come before the command", async () => {
+  ["options may come before the subcommand", async () => {
     for (const name of ["--server", "--redis"]) {
       const own = ["--json", name, server.url];
       const { code, stdout, stderr } = await callShared([
@@ -380,7 +389,7 @@ testFew([
     }
   }],
 
-  ["why a program can't be run is said", async () => {
+  ["run reports why a command can't be started", async () => {
     const write = (name: string, text: string, mode: number) => {
       const path = scratchFile(name);
       writeFileSync(path, text);
@@ -403,7 +412,7 @@ testFew([
     }
   }],
 
-  ["-c gives a line to the shell", async () => {
+  ["-c runs a line in the shell", async () => {
     const args = ["run", "line", "-c", 'echo "$LOCK_KEY" | cat; exit 4'];
     const env = { REDIS_URL: server.url };
     const { code, stdout, stderr } = await runToExit(args, { env });
@@ -439,15 +448,15 @@ testFew([
       [["free", "d"], "dep:1"],
       [["forget", "d"], "dep:1"],
       [["free", "a["], "a[b"],
-      // Bash takes a colon for the end of a word.
+      // Bash treats a colon as the end of a word.
       [["free", "dep", ":", ""], "1"],
     ] as const;
     for (const [words, offer] of keys) {
-      // A busy machine may need longer than the second that completion takes at most.
+      // A busy machine may need more than the one second that completion allows.
       const patient = stdout.replace("--limit 1s", "--limit 40s");
       assertEquals(await offered(patient, words), [offer], words.join(" "));
     }
-    // Of a server with many keys, only those that fit, and not for long.
+    // A server may have many keys, so the search has a pattern and a time limit.
     const call = scratchFile("call");
     const double = `${stdout}\nlock-cli() { echo "$*" > ${call}; }`;
     await offered(double, ["show", "a["]);
@@ -456,14 +465,14 @@ testFew([
     assertEquals(all.slice(0, names.length), names);
     const programs = await offered(stdout, ["run", "x", "--", "ech"]);
     assert(programs.includes("echo"));
-    // As in a .bashrc.
+    // This is the line that users add to .bashrc.
     const own = 'eval "$(lock-cli completion bash)"';
     assertEquals(await offered(own, ["o"]), ["once"]);
     holder.kill("SIGKILL");
     await holder.exited;
   }],
 
-  ["zsh is told the same by the same lines", async () => {
+  ["the completion for zsh has the same logic as that for bash", async () => {
     const [bash, zsh] = await Promise.all(
       ["bash", "zsh"].map((shell) => callShared(["completion", shell])),
     );

@@ -49,13 +49,13 @@ after(async () => {
   await server.stop();
 });
 
-/** Holds `key`, as any program with the library may. */
+/** Acquires `key` through the library. */
 function hold(key: string, label: string): Promise<DistributedLock> {
   const options = { label, autoExtend: true, fencing: true };
   return acquireLock(other.client, key, options);
 }
 
-/** Stands in line for `key` until it is disposed of. */
+/** Waits in the queue for `key` until the result is disposed. */
 async function wait(key: string, label: string): Promise<AsyncDisposable> {
   const controller = new AbortController();
   const { signal } = controller;
@@ -66,7 +66,7 @@ async function wait(key: string, label: string): Promise<AsyncDisposable> {
   );
   const line = `{${key}}:line`;
   await until(
-    `${label} is in line`,
+    `${label} is in the queue`,
     async () => Number(await server.command("ZCARD", line)) > 0,
   );
   return {
@@ -77,7 +77,7 @@ async function wait(key: string, label: string): Promise<AsyncDisposable> {
   };
 }
 
-/** Has the program hold `key` until it is disposed of. */
+/** Starts lock-cli, which holds `key` until the result is disposed. */
 async function run(key: string, label: string): Promise<Cli> {
   const own = ["--label", label, "--ttl", "6s"];
   const args = ["run", key, ...own, "--", "sh", "-c", "echo up; cat"];
@@ -88,10 +88,10 @@ async function run(key: string, label: string): Promise<Cli> {
 
 const invoke = (...args: string[]) => callShared(args, { env });
 
-test("ls takes as long as there are answers, unless there is a limit", async () => {
+test("ls continues while the server replies, unless it has a time limit", async () => {
   const { setTimeout } = globalThis;
   let finishedScans = 0;
-  // A minute, as timers are 200 times as fast below.
+  // The scan seems to take a minute, because timers run 200 times faster below.
   const on = Object.assign(memory(), {
     async *scan() {
       yield "found";
@@ -114,13 +114,13 @@ test("ls takes as long as there are answers, unless there is a limit", async () 
     assertEquals(await find(), ["found"]);
     assertEquals(finishedScans, 1);
     assertEquals(await find(5_000), ["found"]);
-    assertEquals(finishedScans, 1, "it waited for the whole scan");
+    assertEquals(finishedScans, 1, "ls must not wait for the whole scan");
   } finally {
     Object.assign(globalThis, { setTimeout });
   }
 });
 
-test("ls and watch say since when several hold a lock", async () => {
+test("ls and watch show how long a lock with several holders has been held", async () => {
   const on = memory();
   await using _ = await acquireLock(on, "api", { permits: 2, label: "a" });
   await using _1 = await acquireLock(on, "api", { permits: 2, label: "b" });
@@ -134,45 +134,48 @@ test("ls and watch say since when several hold a lock", async () => {
 });
 
 testFew([
-  ["ls is a table of who holds what, by pattern", async () => {
-    await using _ = await hold("a:2", "web-2");
-    await using _1 = await hold("a:1", "web-1");
-    await using _2 = await wait("a:1", "web-3");
-    const { code, stdout, stderr } = await invoke("ls", "a:*");
-    assertEquals([code, stderr], [0, ""]);
-    const time = "(\\d+ms|\\d+s)";
-    assertMatch(
-      stdout,
-      new RegExp(
-        `^KEY  HOLDER +HELD +LEFT +QUEUE\n` +
-          `a:1  web-1 +${time} +${time} +1\n` +
-          `a:2  web-2 +${time} +${time} +0\n$`,
-      ),
-    );
-    assertEquals((await invoke("ls", "-q", "a:*")).stdout, "a:1\na:2\n");
-    const queued = async () =>
-      (await invoke("ls", "-q", "--waiting", "a:*")).stdout === "a:1\n";
-    await until("it has waited for more than a second", queued);
-    const [first, second] = JSON.parse(
-      (await invoke("ls", "--json", "a:*")).stdout,
-    );
-    assertEquals([first.key, first.label, first.waiting], [
-      "a:1",
-      "web-1",
-      1,
-    ]);
-    assertEquals(first.line[0].label, "web-3");
-    assertEquals([second.key, second.held], ["a:2", true]);
-    assert(second.heldMs > 0 && second.remainingMs > 0);
-    assertEquals(await invoke("ls", "b:*"), {
-      code: 0,
-      stdout: "",
-      stderr: "",
-    });
-  }],
+  [
+    "ls lists the locks that match a pattern, with their holders and queues",
+    async () => {
+      await using _ = await hold("a:2", "web-2");
+      await using _1 = await hold("a:1", "web-1");
+      await using _2 = await wait("a:1", "web-3");
+      const { code, stdout, stderr } = await invoke("ls", "a:*");
+      assertEquals([code, stderr], [0, ""]);
+      const time = "(\\d+ms|\\d+s)";
+      assertMatch(
+        stdout,
+        new RegExp(
+          `^KEY  HOLDER +HELD +LEFT +QUEUE\n` +
+            `a:1  web-1 +${time} +${time} +1\n` +
+            `a:2  web-2 +${time} +${time} +0\n$`,
+        ),
+      );
+      assertEquals((await invoke("ls", "-q", "a:*")).stdout, "a:1\na:2\n");
+      const queued = async () =>
+        (await invoke("ls", "-q", "--waiting", "a:*")).stdout === "a:1\n";
+      await until("ls --waiting lists the lock", queued);
+      const [first, second] = JSON.parse(
+        (await invoke("ls", "--json", "a:*")).stdout,
+      );
+      assertEquals([first.key, first.label, first.waiting], [
+        "a:1",
+        "web-1",
+        1,
+      ]);
+      assertEquals(first.line[0].label, "web-3");
+      assertEquals([second.key, second.held], ["a:2", true]);
+      assert(second.heldMs > 0 && second.remainingMs > 0);
+      assertEquals(await invoke("ls", "b:*"), {
+        code: 0,
+        stdout: "",
+        stderr: "",
+      });
+    },
+  ],
 
   [
-    "a key that is a URL is shown as it is, a label without logins",
+    "a URL is shown unchanged in a key, and without credentials in a label",
     async () => {
       const key = "crawl:https://example.com/@me/post";
       const label = "see redis://:hunter2@localhost";
@@ -205,7 +208,7 @@ testFew([
     },
   ],
 
-  ["ls leaves out what other programs keep, unless told --all", async () => {
+  ["ls omits the keys of other programs, unless it has --all", async () => {
     await server.command("SET", "c:cache", "a value", "PX", 60_000);
     await server.command("SET", "c:\x1b[2J", "for good");
     await server.command("LPUSH", "c:list", "no string");
@@ -222,7 +225,7 @@ testFew([
   }],
 
   [
-    "show tells all of one lock, and by its exit code whether it is held",
+    "show prints the state of a lock, and exits with 1 if it is free",
     async () => {
       {
         await using _ = await hold("shown", "web-1");
@@ -254,7 +257,7 @@ testFew([
     },
   ],
 
-  ["show tells for how long a result is remembered", async () => {
+  ["show prints when a stored result expires", async () => {
     await once(other.client, "result", () => 7, { keep: 60 });
     const { code, stdout } = await invoke("show", "result");
     assertEquals(code, 1);
@@ -264,31 +267,37 @@ testFew([
     );
   }],
 
-  ["show and free name the lock that may be meant", async () => {
-    await using _ = await hold("lock:customer:17", "web-1");
-    const hint =
-      'lock-cli: did you mean "lock:customer:17"? That lock is held\n';
-    for (const args of [["show"], ["free", "-y"]]) {
-      const { code, stderr } = await invoke(...args, "customer:17");
-      assertEquals([code, stderr], [1, hint]);
-      const json = await invoke(...args, "--json", "customer:17");
-      assertEquals(JSON.parse(json.stderr).key, "lock:customer:17");
-    }
-  }],
+  [
+    "show and free suggest the key with the prefix lock: if that is held",
+    async () => {
+      await using _ = await hold("lock:customer:17", "web-1");
+      const hint =
+        'lock-cli: did you mean "lock:customer:17"? That lock is held\n';
+      for (const args of [["show"], ["free", "-y"]]) {
+        const { code, stderr } = await invoke(...args, "customer:17");
+        assertEquals([code, stderr], [1, hint]);
+        const json = await invoke(...args, "--json", "customer:17");
+        assertEquals(JSON.parse(json.stderr).key, "lock:customer:17");
+      }
+    },
+  ],
 
-  ["free keeps the data of a lock that may be meant", async () => {
-    await using _ = await hold("lock:customer:18", "web-1");
-    await server.command("SET", "customer:18", "Ann");
-    const { code, stderr } = await invoke("free", "-y", "customer:18");
-    assertEquals(code, 69);
-    assertMatch(
-      stderr,
-      /"lock:customer:18"\? That lock is held\n.*has no expiry/,
-    );
-    assertEquals(await server.command("GETDEL", "customer:18"), "Ann");
-  }],
+  [
+    "free refuses to delete data if the key with the prefix lock: is held",
+    async () => {
+      await using _ = await hold("lock:customer:18", "web-1");
+      await server.command("SET", "customer:18", "Ann");
+      const { code, stderr } = await invoke("free", "-y", "customer:18");
+      assertEquals(code, 69);
+      assertMatch(
+        stderr,
+        /"lock:customer:18"\? That lock is held\n.*has no expiry/,
+      );
+      assertEquals(await server.command("GETDEL", "customer:18"), "Ann");
+    },
+  ],
 
-  ["show says of what is no lock that it is none", async () => {
+  ["show reports a key that holds other data than a lock", async () => {
     await server.command("LPUSH", "list", "x");
     const { code, stderr } = await invoke("show", "list");
     assertEquals(code, 69);
@@ -296,7 +305,7 @@ testFew([
     assertStringIncludes(stderr, data);
   }],
 
-  ["so do run and once", async () => {
+  ["run and once report a key that holds other data than a lock", async () => {
     await server.command("LPUSH", "a list", "x");
     for (const args of [["run", "-n"], ["run"], ["once", "--keep", "1h"]]) {
       const { code, stdout, stderr } = await invoke(
@@ -313,7 +322,7 @@ testFew([
     }
   }],
 
-  ["free frees with --yes alone where nobody can be asked", async () => {
+  ["without a terminal, free needs --yes", async () => {
     await using cli = await run("freed", "web-1");
     const unconfirmed = await invoke("free", "freed");
     assertEquals([unconfirmed.code, unconfirmed.stdout], [64, ""]);
@@ -330,7 +339,7 @@ testFew([
     ]);
   }],
 
-  ["free gives the lock to the next in line", async () => {
+  ["free passes the lock to the next waiter", async () => {
     await using holder = await run("next", "web-1");
     const args = ["run", "-v", "next", "--label", "web-2", "--", "true"];
     await using waiter = lockCli(args, { env });
@@ -340,7 +349,7 @@ testFew([
     assertEquals(await holder.exited, 76);
   }],
 
-  ["watch prints what changes, where there is no terminal", async () => {
+  ["without a terminal, watch prints a line for each change", async () => {
     const args = ["watch", "w:*", "--every", "100ms"];
     await using plain = lockCli(args, { env });
     await using json = lockCli([...args, "--json"], { env });
@@ -366,21 +375,24 @@ testFew([
     assertEquals(plain.stderr, "");
   }],
 
-  ["watch --waiting calls no lock free whose waiter has left", async () => {
-    const args = ["watch", "left:*", "--waiting", "--every", "100ms"];
-    await using watching = lockCli(args, { env });
-    await using lock = await hold("left:1", "web-1");
-    {
-      await using _ = await wait("left:1", "web-2");
-      await watching.waitForOutput(/1 waiting/);
-    }
-    await watching.waitForOutput(/0 waiting|free/);
-    assert(!watching.stdout.includes("free"), watching.stdout);
-    await lock.release();
-    await watching.waitForOutput(/left:1 free/);
-  }],
+  [
+    "watch --waiting doesn't report a lock as free when its last waiter leaves",
+    async () => {
+      const args = ["watch", "left:*", "--waiting", "--every", "100ms"];
+      await using watching = lockCli(args, { env });
+      await using lock = await hold("left:1", "web-1");
+      {
+        await using _ = await wait("left:1", "web-2");
+        await watching.waitForOutput(/1 waiting/);
+      }
+      await watching.waitForOutput(/0 waiting|free/);
+      assert(!watching.stdout.includes("free"), watching.stdout);
+      await lock.release();
+      await watching.waitForOutput(/left:1 free/);
+    },
+  ],
 
-  ["watch names no number of waiters on a quorum", async () => {
+  ["watch omits the number of waiters on a quorum", async () => {
     await using _ = await hold("voted", "web-1");
     await using second = await startRedis();
     await using third = await startRedis();
@@ -394,21 +406,21 @@ testFew([
     assert(!watching.stdout.includes("waiting"), watching.stdout);
   }],
 
-  ["a signal ends watch at a pipe that nobody reads", async () => {
+  ["a signal stops watch even if its output is blocked", async () => {
     await using own = await startRedis();
     const fill = `for i = 1, 300 do redis.call("SET", ARGV[1] .. i, i) end`;
     await own.command("EVAL", fill, 0, "k".repeat(500));
     const pipe = scratchFile("unread");
     const shell =
       'mkfifo "$0"; exec 3<>"$0"; (head -c 1 <&3 &); exec "$@" watch -a >&3';
-    // Deno blocks in the write, and handles no signal then.
+    // Deno handles no signals while a write blocks.
     const program = runtime === "deno" ? [binary()] : PROGRAM;
     await using watching = launch("sh", ["-c", shell, pipe, ...program], {
       env: { REDIS_URL: own.url },
     });
     await watching.waitForOutput(/./);
     watching.kill("SIGTERM");
-    await until("it has ended", () => !isAlive(watching.pid));
+    await until("watch has exited", () => !isAlive(watching.pid));
     assertEquals([await watching.exited, watching.stderr], [143, ""]);
   }],
 ]);
@@ -439,10 +451,13 @@ else {
       await terminal.shows(/^t:\* +0 locks +[\d:]+$/);
       terminal.type("\x03");
       assertEquals(await terminal.exited, 0);
-      assert(terminal.raw.includes("\x1b[?25h"), "the cursor is back");
+      assert(
+        terminal.raw.includes("\x1b[?25h"),
+        "the cursor must be visible again",
+      );
     }],
 
-    ["watch KEY shows the queue by name", async () => {
+    ["watch KEY shows the label of each waiter", async () => {
       await using _ = await hold("one", "web-1");
       await using terminal = openTerminal(
         `exec ${program} watch one --every 200ms`,
@@ -467,29 +482,32 @@ else {
       );
       await terminal.shows(/^many:\* +6 locks/);
       await until(
-        "it is redrawn",
+        "the table is redrawn",
         () => terminal.raw.split("KEY").length > 3,
       );
       assertEquals(terminal.lines.length, 5);
       assertEquals(terminal.lines.at(-1), "… and 4 more");
     }],
 
-    ["free asks at a terminal, and takes no for an answer", async () => {
-      await using holder = await run("asked", "web-1");
-      for (const input of ["n", "", "y"]) {
-        await using terminal = openTerminal(`exec ${program} free asked`, {
-          env,
-        });
-        await terminal.shows(
-          /"asked" is held by web-1 for .*Free it\? \[y\/N\]/,
-        );
-        terminal.type(`${input}\n`);
-        assertEquals(await terminal.exited, input === "y" ? 0 : 1);
-        const isHeld = await server.command("EXISTS", "asked") === 1;
-        assertEquals(isHeld, input !== "y");
-      }
-      assertEquals(await holder.exited, 76);
-    }],
+    [
+      "free prompts at a terminal, and releases the lock only after a yes",
+      async () => {
+        await using holder = await run("asked", "web-1");
+        for (const input of ["n", "", "y"]) {
+          await using terminal = openTerminal(`exec ${program} free asked`, {
+            env,
+          });
+          await terminal.shows(
+            /"asked" is held by web-1 for .*Free it\? \[y\/N\]/,
+          );
+          terminal.type(`${input}\n`);
+          assertEquals(await terminal.exited, input === "y" ? 0 : 1);
+          const isHeld = await server.command("EXISTS", "asked") === 1;
+          assertEquals(isHeld, input !== "y");
+        }
+        assertEquals(await holder.exited, 76);
+      },
+    ],
 
     ["the prompt of free warns that a finished job can run again", async () => {
       await invoke("once", "done", "--keep", "1h", "--", "true");
@@ -498,14 +516,24 @@ else {
       assertMatch(terminal.raw, /finished with exit code 0, and can run again/);
     }],
 
-    ["free spares the writer that has followed a reader", async () => {
-      const reader = await acquireLock(other.client, "read", { shared: true });
-      await using terminal = openTerminal(`exec ${program} free read`, { env });
-      await terminal.shows(/Free it\?/);
-      await reader.release();
-      const writer = await hold("read", "web-2");
-      terminal.type("y\n");
-      assertEquals([await terminal.exited, await writer.release()], [1, true]);
-    }],
+    [
+      "free doesn't release a writer that replaced a reader during the prompt",
+      async () => {
+        const reader = await acquireLock(other.client, "read", {
+          shared: true,
+        });
+        await using terminal = openTerminal(`exec ${program} free read`, {
+          env,
+        });
+        await terminal.shows(/Free it\?/);
+        await reader.release();
+        const writer = await hold("read", "web-2");
+        terminal.type("y\n");
+        assertEquals([await terminal.exited, await writer.release()], [
+          1,
+          true,
+        ]);
+      },
+    ],
   ]);
 }

@@ -18,7 +18,7 @@ import { keep, retryUntilReady } from "../src/commands/keep.ts";
 import { acquireOnce, RunByAnother, storeExitCode } from "../src/lock/once.ts";
 import { after } from "../src/system/timers.ts";
 
-test("once ends though the exit code of the other run never arrives", async () => {
+test("once finishes even if the read of the other run's exit code gets no reply", async () => {
   const on = memory();
   on.results!.read = () => new Promise(() => {});
   await using _ = await acquireLock(on, "k", { ttl: 600 });
@@ -29,7 +29,7 @@ test("once ends though the exit code of the other run never arrives", async () =
   );
 });
 
-test("once runs if --keep ends right after its refusal", async () => {
+test("once runs the command if --keep ends just after its attempt was refused", async () => {
   const on = memory();
   const kept = await acquireLock(on, "k", { ttl: 600 });
   const acquire = () => acquireLock(on, "k").finally(() => kept.release());
@@ -39,7 +39,7 @@ test("once runs if --keep ends right after its refusal", async () => {
 });
 
 for (const failures of [1, 2]) {
-  test(`once takes no earlier run for this one after ${failures} failed reads`, async () => {
+  test(`once doesn't mistake an earlier run for the current one after ${failures} failed reads`, async () => {
     const on = memory();
     const options = { ttl: 600, fencing: true };
     const earlier = await acquireLock(on, "k", options);
@@ -63,14 +63,14 @@ for (const failures of [1, 2]) {
   });
 }
 
-test("once does not take the lease of a run that then ends for the end of --keep", async () => {
+test("once doesn't mistake the lease of a finishing run for the end of --keep", async () => {
   const on = memory();
   const other = await acquireLock(on, "k", { ttl: 30, fencing: true });
   const inspect = on.inspect!.bind(on);
   on.inspect = (key) =>
     inspect(key).finally(async () => {
       await storeExitCode(on, other, 0, 600_000);
-      // As at the end of `--keep`.
+      // The lock would also become free at the end of `--keep`.
       await other.release();
     });
   await assertRejects(
@@ -87,16 +87,19 @@ test("once does not take the lease of a run that then ends for the end of --keep
 const HELD = { ttl: 600, autoExtend: true };
 const store = () => Promise.resolve();
 
-test("a short rest does not become a whole lease at a distant server", async () => {
+test("with slow replies, a short remainder of --keep isn't renewed to a full lease", async () => {
   const on = memory();
   const extend = on.extend.bind(on);
   on.extend = (...args) => extend(...args).finally(() => after(250));
   const lock = await acquireLock(on, "k", HELD);
   assertEquals(await keep(on, lock, 500, store), undefined);
-  await until("it is free", async () => !(await inspectLock(on, "k")).held);
+  await until(
+    "the lock is free",
+    async () => !(await inspectLock(on, "k")).held,
+  );
 });
 
-test("a start in the last part of --keep finds a lease that ends with it", async () => {
+test("once shortens its lease to the remainder of --keep", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const lock = await acquireLock(on, "k", HELD);
@@ -105,14 +108,14 @@ test("a start in the last part of --keep finds a lease that ends with it", async
   assert(remainingMs !== undefined && remainingMs <= 700, `${remainingMs} ms`);
 });
 
-test("a lease that could not be shortened is kept long enough", async () => {
+test("once reports no loss if it can't shorten its lease", async () => {
   const on = memory();
-  on.extend = () => Promise.reject(new LockBackendError("k", "No answer"));
+  on.extend = () => Promise.reject(new LockBackendError("k", "No reply"));
   const lock = await acquireLock(on, "k", HELD);
   assertEquals(await keep(on, lock, 60_000, store), undefined);
 });
 
-test("a loss is reported though --keep ends before the lease is shortened", async () => {
+test("a loss is reported even if --keep ends before the lease is shortened", async () => {
   const on = memory({ clock: new FakeClock() });
   const lock = await acquireLock(on, "k", HELD);
   await forceRelease(on, "k");
@@ -122,14 +125,14 @@ test("a loss is reported though --keep ends before the lease is shortened", asyn
   assertEquals(loss?.reason, "taken");
 });
 
-test("the exit code is stored though the first extension had no answer", async () => {
+test("the exit code is stored even if the first extensions fail", async () => {
   const on = memory({ clock: new FakeClock() });
   const lock = await acquireLock(on, "k", { ttl: 30, autoExtend: true });
   const { extend } = on;
   let failures = 2;
   on.extend = () => {
     if (--failures === 0) on.extend = extend;
-    return Promise.reject(new LockBackendError("k", "No answer"));
+    return Promise.reject(new LockBackendError("k", "No reply"));
   };
   let stored = 0;
   const loss = await keep(on, lock, 29_900, () => Promise.resolve(stored++));
@@ -137,7 +140,7 @@ test("the exit code is stored though the first extension had no answer", async (
   await lock.release();
 });
 
-test("a lease is shortened though the clock was set meanwhile", async () => {
+test("once shortens its lease even if the wall clock jumps", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const lock = await acquireLock(on, "k", HELD);
@@ -151,7 +154,7 @@ test("a lease is shortened though the clock was set meanwhile", async () => {
   assert(remainingMs !== undefined && remainingMs <= 700, `${remainingMs} ms`);
 });
 
-test("a pooler that is full is asked again", async () => {
+test("once retries its extension if the pooler is full", async () => {
   const on = memory({ clock: new FakeClock() });
   const lock = await acquireLock(on, "k", HELD);
   const { extend } = on;
@@ -165,18 +168,18 @@ test("a pooler that is full is asked again", async () => {
   assertEquals(await keep(on, lock, 3_600_000, store), undefined);
 });
 
-test("a server has its 10 s after a silent connection was given up", async () => {
+test("once retries for 10 s after the client has dropped an unresponsive connection", async () => {
   const clock = FakeTimers.install({
     toFake: ["setTimeout", "clearTimeout", "performance"],
   });
   try {
     const startedAt = clock.now;
     let isDone = false;
-    // As extend(): it gives up after 5 s, and the next waits behind it for the connection.
+    // Like extend(), this times out after 5 s, and the next call waits for the same connection.
     void retryUntilReady(async () => {
       if (clock.now - startedAt > 19_000) return void (isDone = true);
       await after(clock.now - startedAt < 10_000 ? 5_000 : 0);
-      throw new LockBackendError("k", "No answer");
+      throw new LockBackendError("k", "No reply");
     });
     await clock.tickAsync(20_000);
     assert(isDone);

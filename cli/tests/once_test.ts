@@ -1,4 +1,4 @@
-/** `once`: of several hosts a few seconds apart one does it. */
+/** `once` runs a command on only one of several hosts that start at about the same time. */
 import { assert, assertEquals, assertMatch } from "@std/assert";
 import { existsSync, readFileSync } from "node:fs";
 import { createServer } from "node:net";
@@ -15,7 +15,7 @@ const once = (...args: (string | number)[]) => invoke("once", ...args);
 const left = async (key: string) => Number(await redis("PTTL", key));
 
 testFew([
-  ["of two hosts one runs it, and the other says nothing", async () => {
+  ["only one host runs the command, and the others print nothing", async () => {
     const logFile = scratchFile("once");
     const args = ["--keep", "1h", "--", "sh", "-c", `echo x >> ${logFile}`];
     const startedAt = Date.now();
@@ -27,27 +27,30 @@ testFew([
     const silent = { code: 0, stdout: "", stderr: "" };
     assertEquals(both, [silent, silent, silent]);
     assertEquals(readFileSync(logFile, "utf8"), "x\n");
-    // From the start, not from the end; and nobody is left to renew it.
+    // `--keep` counts from the start of the command, and nothing renews the lock afterwards.
     const leftMs = await left("job");
     const mostMs = 3_600_000;
     assert(leftMs <= mostMs, `${leftMs} ms`);
     assert(leftMs > mostMs - (Date.now() - startedAt) - 1_000, `${leftMs} ms`);
   }],
 
-  ["a key that never expires is not taken for a run", async () => {
-    await redis("SET", "setting", "of the user");
-    const { code, stderr } = await once(
-      "setting",
-      "--keep",
-      "1h",
-      "-c",
-      "true",
-    );
-    assertEquals(code, 69);
-    assertMatch(stderr, /^lock-cli: "setting" has no expiry, so it may hold/);
-  }],
+  [
+    "once fails on a key without an expiry, instead of skipping the command",
+    async () => {
+      await redis("SET", "setting", "of the user");
+      const { code, stderr } = await once(
+        "setting",
+        "--keep",
+        "1h",
+        "-c",
+        "true",
+      );
+      assertEquals(code, 69);
+      assertMatch(stderr, /^lock-cli: "setting" has no expiry, so it may hold/);
+    },
+  ],
 
-  ["who was not first can be told, in words or by an exit code", async () => {
+  ["a host that skips the run reports it with -v, --json or -E", async () => {
     const keep = ["--keep", "1m", "--label", "web-1"];
     assertEquals((await once("tell", ...keep, "--", "true")).code, 0);
     const { code, stderr } = await once(
@@ -64,49 +67,65 @@ testFew([
     assertEquals([report.event, report.label], ["taken", "web-1"]);
   }],
 
-  ["a start at the end of --keep waits for it, and runs", async () => {
-    const args = ["hourly", "--keep", "4s", "-E", 75, "--", "true"];
-    assertEquals((await once(...args)).code, 0);
-    await until("the end is near", async () => await left("hourly") < 1_900);
-    const { code, stderr } = await once("--json", "-v", ...args);
-    assertEquals(code, 0);
-    const leftMs = await left("hourly");
-    assert(leftMs > 0, "it is kept again");
-    const events = stderr.trim().split("\n").map((line) => JSON.parse(line));
-    const { waitedMs } = events.find(({ event }) => event === "acquired");
-    // As if it had begun in time, or each run would be later than the last one.
-    assert(leftMs <= 4_000 - waitedMs + 5, `${leftMs} ms after ${waitedMs}`);
-  }],
+  [
+    "a call in the last part of --keep waits until it ends, and then runs the command",
+    async () => {
+      const args = ["hourly", "--keep", "4s", "-E", 75, "--", "true"];
+      assertEquals((await once(...args)).code, 0);
+      await until(
+        "--keep has almost ended",
+        async () => await left("hourly") < 1_900,
+      );
+      const { code, stderr } = await once("--json", "-v", ...args);
+      assertEquals(code, 0);
+      const leftMs = await left("hourly");
+      assert(leftMs > 0, "the new run must keep the lock");
+      const events = stderr.trim().split("\n").map((line) => JSON.parse(line));
+      const { waitedMs } = events.find(({ event }) => event === "acquired");
+      // The wait counts toward `--keep`, or each run would start later than the one before.
+      assert(leftMs <= 4_000 - waitedMs + 5, `${leftMs} ms after ${waitedMs}`);
+    },
+  ],
 
-  ["a run is known after the server has forgotten its token", async () => {
-    const args = ["weekly", "--keep", "1w", "--keep-failed", "-c", "exit 7"];
-    assertEquals((await once(...args)).code, 7);
-    const [fence] = await redis("KEYS", "*weekly*fenc*") as string[];
-    // As after a day.
-    assertEquals(await redis("DEL", fence), 1);
-    assertEquals((await once("--wait", "1s", ...args)).code, 7);
-    await redis("PEXPIRE", "weekly", 1_500);
-    assertEquals((await call("once", ...args)).code, 7, "the next run is due");
-  }],
+  [
+    "a finished run is recognized after its fencing token has expired",
+    async () => {
+      const args = ["weekly", "--keep", "1w", "--keep-failed", "-c", "exit 7"];
+      assertEquals((await once(...args)).code, 7);
+      const [fence] = await redis("KEYS", "*weekly*fenc*") as string[];
+      // The server removes the token after a day.
+      assertEquals(await redis("DEL", fence), 1);
+      assertEquals((await once("--wait", "1s", ...args)).code, 7);
+      await redis("PEXPIRE", "weekly", 1_500);
+      assertEquals(
+        (await call("once", ...args)).code,
+        7,
+        "the next run is due",
+      );
+    },
+  ],
 
-  ["a run that has just ended does not look like the last one", async () => {
-    await using own = await startRedis();
-    await using wire = await startProxy(own.port);
-    const args = ["once", "job", "--keep", "1h"];
-    await using first = await holdOn({ REDIS_URL: wire.url }, args);
-    wire.delayReplies(300);
-    const ended = first.end();
-    await until("its exit code is stored", async () => {
-      const keys = await own.command("KEYS", "*result*") as string[];
-      return keys.length > 0;
-    });
-    // With less, another host would wait for the end of --keep, and run it.
-    const leftMs = Number(await own.command("PTTL", "job"));
-    assert(leftMs > 3_000_000, `${leftMs} ms`);
-    assertEquals(await ended, 0, first.stderr);
-  }],
+  [
+    "the lock is extended to --keep before the exit code is stored",
+    async () => {
+      await using own = await startRedis();
+      await using wire = await startProxy(own.port);
+      const args = ["once", "job", "--keep", "1h"];
+      await using first = await holdOn({ REDIS_URL: wire.url }, args);
+      wire.delayReplies(300);
+      const ended = first.end();
+      await until("the exit code is stored", async () => {
+        const keys = await own.command("KEYS", "*result*") as string[];
+        return keys.length > 0;
+      });
+      // With a shorter lease, another host would wait for its end, and run the command again.
+      const leftMs = Number(await own.command("PTTL", "job"));
+      assert(leftMs > 3_000_000, `${leftMs} ms`);
+      assertEquals(await ended, 0, first.stderr);
+    },
+  ],
 
-  ["a command may end within a round trip of --keep", async () => {
+  ["once succeeds if --keep is shorter than a round trip", async () => {
     await using own = await startRedis();
     await using wire = await startProxy(own.port);
     wire.delayReplies(150);
@@ -115,12 +134,12 @@ testFew([
     assertEquals(outcome, { code: 0, stdout: "", stderr: "" });
   }],
 
-  ["a run that is skipped long after the last one is reported", async () => {
+  ["once warns if it skips a run after more than half of --keep", async () => {
     const run = (keep: string) =>
       once("often", "--label", "web-1", "--keep", keep, "--", "true");
     assertEquals((await run("1h")).code, 0);
     assertEquals(await run("1h"), { code: 0, stdout: "", stderr: "" });
-    // That is more than half of --keep ago.
+    // With this `--keep`, the first run started more than half of it ago.
     const { code, stderr } = await run("1ms");
     assertEquals(code, 0);
     const line = /^lock-cli: skipping "often": web-1 ran it \d+m?s ago, .*\n$/;
@@ -149,39 +168,45 @@ testFew([
   ["once warns about a job that has outlived its fencing token", async () => {
     const job = ["for days", "--keep", "1ms"];
     await using _ = await holdOn(env, ["once", ...job]);
-    await until("it is renewed", () => redis("EXISTS", "{for days}:since"));
+    await until(
+      "the lock is renewed",
+      () => redis("EXISTS", "{for days}:since"),
+    );
     // The server removes the token after a day.
     assertEquals(await redis("DEL", "{for days}:fence"), 1);
     assertMatch((await once(...job, "--", "true")).stderr, /is still running/);
   }],
 
-  ["who waits gets the exit code of the run that it waited for", async () => {
-    const wait = async (exitCode: number) => {
-      const key = `ends with ${exitCode}`;
-      const args = ["once", key, "--keep", "1h", "--keep-failed"];
-      const shell = `echo up $$; read x; exit ${exitCode}`;
-      await using first = await holdOn(env, args, shell);
-      await using second = start(
-        ...args,
-        "--wait",
-        "1h",
-        "--",
-        "echo",
-        "twice",
-      );
-      await queued(key, 1);
-      assertEquals(await first.end(), exitCode);
-      assertEquals([await second.exited, second.stdout], [exitCode, ""]);
-      return second.stderr;
-    };
-    const outputs = await Promise.all([wait(0), wait(3)]);
-    const line =
-      'lock-cli: "ends with 3" was run by another host, and exited ' +
-      "with 3\n";
-    assertEquals(outputs, ["", line]);
-  }],
+  [
+    "a waiting host exits with the code of the run that it waited for",
+    async () => {
+      const wait = async (exitCode: number) => {
+        const key = `ends with ${exitCode}`;
+        const args = ["once", key, "--keep", "1h", "--keep-failed"];
+        const shell = `echo up $$; read x; exit ${exitCode}`;
+        await using first = await holdOn(env, args, shell);
+        await using second = start(
+          ...args,
+          "--wait",
+          "1h",
+          "--",
+          "echo",
+          "twice",
+        );
+        await queued(key, 1);
+        assertEquals(await first.end(), exitCode);
+        assertEquals([await second.exited, second.stdout], [exitCode, ""]);
+        return second.stderr;
+      };
+      const outputs = await Promise.all([wait(0), wait(3)]);
+      const line =
+        'lock-cli: "ends with 3" was run by another host, and exited ' +
+        "with 3\n";
+      assertEquals(outputs, ["", line]);
+    },
+  ],
 
-  ["it is let go when its time is over, and no sooner", async () => {
+  ["the lock becomes free when --keep ends, and no sooner", async () => {
     const startedAt = performance.now();
     await once("short", "--keep", "2s", "--", "true");
     const { code } = await call("run", "-w", "15s", "short", "--", "true");
@@ -191,7 +216,7 @@ testFew([
   }],
 
   [
-    "a command that takes longer than that is renewed, and frees it",
+    "if the command outlasts --keep, the lock is renewed and then released",
     async () => {
       const shell = "sleep 3; echo $LOCK_KEY";
       const keep = ["--keep", "200ms", "--ttl", "2s"];
@@ -210,7 +235,7 @@ testFew([
   ],
 
   [
-    "a command that fails frees it, so that another host may try",
+    "if the command fails, the lock is released so that another host can try",
     async () => {
       const { code } = await once("fail", "--keep", "1h", "--", "false");
       assertEquals(code, 1);
@@ -222,14 +247,14 @@ testFew([
     },
   ],
 
-  ["--keep-failed keeps it all the same", async () => {
+  ["--keep-failed keeps the lock after the command has failed", async () => {
     const args = ["broken", "--keep", "1h", "--keep-failed"];
     assertEquals((await once(...args, "--", "false")).code, 1);
     assert(await left("broken") > 3_500_000);
   }],
 
   [
-    "the deadline is when the lease ends, not what is kept after it",
+    "LOCK_DEADLINE_MS is the end of the lease, not of --keep",
     async () => {
       const shell = "echo $LOCK_DEADLINE_MS";
       const times = ["--keep", "1h", "--ttl", "5s"];
@@ -240,63 +265,73 @@ testFew([
     },
   ],
 
-  ["what can't be kept is not kept in silence", async () => {
-    await using own = await startRedis();
-    const keep = ["--keep", "1h", "--ttl", "20s", "--grace", "1s"];
-    const cli = await holdOn({ REDIS_URL: own.url }, ["once", "away", ...keep]);
-    own.freeze();
-    assertEquals(await cli.end(), 76, cli.stderr);
-    const text =
-      'lock-cli: "away" may expire before --keep is over: the server is unavailable';
-    assertEquals(cli.stderr, `${text}\n`);
-    own.thaw();
-  }],
+  [
+    "once exits with 76 if an outage prevents it from keeping the lock",
+    async () => {
+      await using own = await startRedis();
+      const keep = ["--keep", "1h", "--ttl", "20s", "--grace", "1s"];
+      const cli = await holdOn({ REDIS_URL: own.url }, [
+        "once",
+        "away",
+        ...keep,
+      ]);
+      own.freeze();
+      assertEquals(await cli.end(), 76, cli.stderr);
+      const text =
+        'lock-cli: "away" may expire before --keep is over: the server is unavailable';
+      assertEquals(cli.stderr, `${text}\n`);
+      own.thaw();
+    },
+  ],
 
-  ["nor where the command was to go on without the lock", async () => {
-    const keep = ["--keep", "1h", "--on-lost", "ignore"];
-    const hold = (key: string, url: string, ...more: string[]) =>
-      holdOn(
-        { REDIS_URL: url },
-        ["once", key, ...keep, ...more],
-        "echo up $$; read x; exit $x",
+  [
+    "with --on-lost ignore, once still reports a lock that it couldn't keep",
+    async () => {
+      const keep = ["--keep", "1h", "--on-lost", "ignore"];
+      const hold = (key: string, url: string, ...more: string[]) =>
+        holdOn(
+          { REDIS_URL: url },
+          ["once", key, ...keep, ...more],
+          "echo up $$; read x; exit $x",
+        );
+      const warning =
+        "may expire before --keep is over: the server is unavailable";
+      await using own = await startRedis();
+      const away = await hold("away", own.url);
+      await own.kill();
+      // Occupy the port, or another test could start a server without the lock on it.
+      const nobody = createServer((socket) => socket.destroy());
+      await new Promise<void>((done) =>
+        nobody.listen(own.port, "127.0.0.1", done)
       );
-    const warning =
-      "may expire before --keep is over: the server is unavailable";
-    await using own = await startRedis();
-    const away = await hold("away", own.url);
-    await own.kill();
-    // Nobody else may get the port: it would be a server without the lock.
-    const nobody = createServer((socket) => socket.destroy());
-    await new Promise<void>((done) =>
-      nobody.listen(own.port, "127.0.0.1", done)
-    );
-    away.write("0\n");
-    assertEquals(await away.exited, 76, away.stderr);
-    nobody.close();
-    assertEquals(away.stderr, `lock-cli: "away" ${warning}\n`);
-    const freed = await hold("freed", env.REDIS_URL, "--ttl", "10m");
-    await redis("DEL", "freed");
-    freed.write("0\n");
-    assertEquals(await freed.exited, 76, freed.stderr);
-    const lost =
-      "was lost before the command finished, because it was deleted on the server";
-    assertEquals(freed.stderr, `lock-cli: "freed" ${lost}\n`);
-    // One that failed had nothing to keep: its own code says more.
-    const failed = await hold("failed", env.REDIS_URL, "--ttl", "10m");
-    await redis("DEL", "failed");
-    failed.write("5\n");
-    assertEquals(await failed.exited, 5, failed.stderr);
-    assertEquals(failed.stderr, `lock-cli: "failed" ${lost}\n`);
-    // What was said as it happened is not said again.
-    const notified = await hold("told", env.REDIS_URL, "--ttl", "900ms");
-    await redis("DEL", "told");
-    await notified.waitForOutput(/the command continues\n/);
-    notified.write("0\n");
-    assertEquals(await notified.exited, 76, notified.stderr);
-    assertEquals(notified.stderr.split("\n").length, 2, notified.stderr);
-  }],
+      away.write("0\n");
+      assertEquals(await away.exited, 76, away.stderr);
+      nobody.close();
+      assertEquals(away.stderr, `lock-cli: "away" ${warning}\n`);
+      const freed = await hold("freed", env.REDIS_URL, "--ttl", "10m");
+      await redis("DEL", "freed");
+      freed.write("0\n");
+      assertEquals(await freed.exited, 76, freed.stderr);
+      const lost =
+        "was lost before the command finished, because it was deleted on the server";
+      assertEquals(freed.stderr, `lock-cli: "freed" ${lost}\n`);
+      // A failed run doesn't keep the lock anyway, so its own exit code is more useful.
+      const failed = await hold("failed", env.REDIS_URL, "--ttl", "10m");
+      await redis("DEL", "failed");
+      failed.write("5\n");
+      assertEquals(await failed.exited, 5, failed.stderr);
+      assertEquals(failed.stderr, `lock-cli: "failed" ${lost}\n`);
+      // A loss that was reported during the command is not reported again.
+      const notified = await hold("told", env.REDIS_URL, "--ttl", "900ms");
+      await redis("DEL", "told");
+      await notified.waitForOutput(/the command continues\n/);
+      notified.write("0\n");
+      assertEquals(await notified.exited, 76, notified.stderr);
+      assertEquals(notified.stderr.split("\n").length, 2, notified.stderr);
+    },
+  ],
 
-  ["once wants to know for how long", async () => {
+  ["once without --keep is a usage error", async () => {
     const { code, stderr } = await once("job", "--", "true");
     assertEquals(code, 64);
     assertMatch(stderr, /^lock-cli: once needs --keep TIME: .*\n$/);

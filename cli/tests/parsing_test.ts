@@ -1,4 +1,4 @@
-/** URLs and times of the command line that are cut off or changed. */
+/** Parsing of URLs and times that are truncated or corrupted at random. */
 import process from "node:process";
 
 import { assert, assertEquals, assertNotMatch } from "@std/assert";
@@ -16,9 +16,9 @@ const URLS = [
 ];
 
 often(
-  "a spoilt URL leads to a server, or to a message without its password",
+  "a corrupted URL gives a valid address, or an error without its password",
   (random) => {
-    // No variable can contain a zero.
+    // An environment variable can't contain a null character.
     const url = spoilText(pick(URLS, random), random).replaceAll("\0", "");
     process.env.SPOILT_URL = url;
     try {
@@ -38,7 +38,7 @@ often(
   },
 );
 
-often("a time is read as it is shown", (random) => {
+often("a formatted time can be parsed again", (random) => {
   const ms = Math.floor(10 ** (9 * random()));
   const shown = showDuration(ms);
   const read = readDuration(shown);
@@ -46,12 +46,15 @@ often("a time is read as it is shown", (random) => {
   assertEquals(showDuration(read), shown);
 });
 
-often("a spoilt time is none, or a number of milliseconds", (random) => {
-  const text = spoilText(
-    pick(["1h30m", "250ms", "1.5s", "30", "2min 5sec"], random),
-    random,
-  );
-  const ms = readDuration(text);
-  assert(ms === undefined || ms >= 0, `"${text}" gave ${ms}`);
-  assert(ms === undefined || /^[\d. a-z]+$/.test(text), text);
-});
+often(
+  "a corrupted time is rejected, or gives a number of milliseconds",
+  (random) => {
+    const text = spoilText(
+      pick(["1h30m", "250ms", "1.5s", "30", "2min 5sec"], random),
+      random,
+    );
+    const ms = readDuration(text);
+    assert(ms === undefined || ms >= 0, `"${text}" gave ${ms}`);
+    assert(ms === undefined || /^[\d. a-z]+$/.test(text), text);
+  },
+);

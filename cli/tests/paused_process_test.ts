@@ -22,12 +22,12 @@ import { after } from "../src/system/timers.ts";
 const SLEEPS = [
   { what: "within the lease", leftMs: 10_000, failures: 0 },
   { what: "into the last second of the lease", leftMs: 900, failures: 0 },
-  { what: "after which the network is late", leftMs: 60_000, failures: 1 },
+  { what: "followed by a brief network failure", leftMs: 60_000, failures: 1 },
 ];
 
 for (const { what, leftMs, failures } of SLEEPS) {
-  test(`a sleep ${what} leads to a renewal, and stops nothing`, async () => {
-    // No renewal is ever due by this clock.
+  test(`a sleep ${what} causes a renewal, and doesn't stop the command`, async () => {
+    // This clock stands still, so no regular renewal becomes due.
     const clock = new FakeClock();
     const on = memory({ clock });
     const lock = await acquireLock(on, "k", { ttl: 3_600, autoExtend: true });
@@ -46,7 +46,7 @@ for (const { what, leftMs, failures } of SLEEPS) {
       clock.stall(1);
       clock.suspend(wholeMs - leftMs);
       await until(
-        "it has looked",
+        "the lock is renewed or reported as lost",
         () => lock.remainingMs === wholeMs || reasons[0],
       );
       assertEquals(reasons, []);
@@ -58,7 +58,7 @@ for (const { what, leftMs, failures } of SLEEPS) {
   });
 }
 
-test("after a sleep beyond the lease, a release without an answer is a loss", async () => {
+test("after a sleep beyond the lease, a release without a reply is a loss", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const lock = await acquireLock(on, "k");
@@ -96,7 +96,7 @@ test("after Ctrl-Z and a sleep, the command doesn't continue before the server h
   assertFalse(isResumed);
 });
 
-test("an answer counts that came while the program was suspended", async () => {
+test("a reply that arrived while lock-cli was suspended is not a timeout", async () => {
   const loss = new LockLostError("k", "deleted");
   const reply = new Promise((_, reject) =>
     setTimeout(() => {
@@ -107,7 +107,7 @@ test("an answer counts that came while the program was suspended", async () => {
   assertEquals(await lossOf(reply, 500), loss);
 });
 
-test("without an answer, a program that was suspended still goes on", async () => {
+test("after a suspension, a request without a reply still times out", async () => {
   const waiting = lossOf(new Promise(() => {}), 10);
   stall(200);
   assertEquals(await waiting, undefined);

@@ -1,4 +1,4 @@
-/** Every command on PostgreSQL, and what is said where it can't be used. */
+/** Every subcommand on PostgreSQL, and the messages if the server can't be used. */
 import { assertEquals, assertMatch, assertStringIncludes } from "@std/assert";
 import { Buffer } from "node:buffer";
 import {
@@ -72,7 +72,7 @@ before(async () => {
 });
 after(() => server.stop());
 
-/** What PgBouncer sends to refuse a login. */
+/** Builds the message with which PgBouncer refuses a login. */
 function refusalOfPooler(message: string): Buffer {
   const fields = `SFATAL\0C08P01\0M${message}\0\0`;
   const length = String.fromCharCode(4 + fields.length);
@@ -110,7 +110,7 @@ testFew([
     },
   ],
 
-  ["run holds a lock that ls, show, watch and free know", async () => {
+  ["ls, show, watch and free work on a lock that run holds", async () => {
     const { port } = server;
     await using holder = await holdOn(env, ["run", "a", "--label", "web-1"]);
     await using next = lockCli(["run", "-v", "a", "--", "true"], { env });
@@ -134,7 +134,7 @@ testFew([
     assertEquals(await other.end(), 0);
   }],
 
-  ["a key without the keyPrefix of the URL is warned of", async () => {
+  ["a key without the URL's keyPrefix gets a warning", async () => {
     const LOCK_SERVER = `${server.url}?keyPrefix=app:`;
     const run = (key: string) =>
       runToExit(["run", "-n", key, "--", "true"], { env: { LOCK_SERVER } });
@@ -150,24 +150,31 @@ testFew([
     });
   }],
 
-  ["a crash right after the exit undoes no release", async () => {
-    const settings = { wal_writer_delay: "10s" };
-    await using own = await startPostgres({ settings });
-    const say = (...args: string[]) =>
-      runToExit(args, { env: { LOCK_SERVER: own.url } });
-    const { stdout: token } = await say("acquire", "a", "--ttl", "1h");
-    const isBack = async (key: string) => {
-      await own.restart();
-      return JSON.parse((await say("show", "--json", key)).stdout).held;
-    };
-    assertEquals((await say("release", "a", token.trim())).code, 0);
-    assertEquals(await isBack("a"), false);
-    assertEquals((await say("run", "b", "--", "/no/such/program")).code, 127);
-    assertEquals(await isBack("b"), false, "after a command that can't start");
-  }],
+  [
+    "a release survives a crash of the server just after lock-cli exits",
+    async () => {
+      const settings = { wal_writer_delay: "10s" };
+      await using own = await startPostgres({ settings });
+      const say = (...args: string[]) =>
+        runToExit(args, { env: { LOCK_SERVER: own.url } });
+      const { stdout: token } = await say("acquire", "a", "--ttl", "1h");
+      const isBack = async (key: string) => {
+        await own.restart();
+        return JSON.parse((await say("show", "--json", key)).stdout).held;
+      };
+      assertEquals((await say("release", "a", token.trim())).code, 0);
+      assertEquals(await isBack("a"), false);
+      assertEquals((await say("run", "b", "--", "/no/such/program")).code, 127);
+      assertEquals(
+        await isBack("b"),
+        false,
+        "after a command that can't start",
+      );
+    },
+  ],
 
   [
-    "a lock whose grant or release is cut off is not left to nobody",
+    "no lock is left behind if the connection breaks during a grant or a release",
     async () => {
       await using proxy = await startProxy(server.port);
       const LOCK_SERVER = server.url.replace(
@@ -183,7 +190,7 @@ testFew([
       proxy.refuse(true);
       proxy.cut();
       const ended = holder.end();
-      await until("its release has failed", () => proxy.refused > 0);
+      await until("the release has failed", () => proxy.refused > 0);
       proxy.refuse(false);
       assertEquals(await ended, 0, holder.stderr);
       assertEquals((await invoke("show", "cut")).code, 1);
@@ -197,7 +204,7 @@ testFew([
 
   ...["1h", "50s"].map((keep) =>
     [
-      `once --keep ${keep} outlasts a connection that went silent`,
+      `once --keep ${keep} stores its exit code despite an unresponsive connection`,
       async () => {
         await using proxy = await startProxy(server.port);
         const LOCK_SERVER = `postgres://lock@${proxy.host}:${proxy.port}/lock`;
@@ -213,12 +220,12 @@ testFew([
     ] as const
   ),
 
-  ["an answer that takes 5 s still counts", async () => {
+  ["once waits for a reply that takes 5 s, without reconnecting", async () => {
     await using proxy = await startProxy(server.port);
     const LOCK_SERVER = `postgres://lock@${proxy.host}:${proxy.port}/lock`;
     const once = ["once", "slow", "--keep", "50s", "--ttl", "2m"];
     await using holder = await holdOn({ LOCK_SERVER }, once);
-    // So ends each answer with one row.
+    // Each reply with one row ends with this text.
     const deliver = proxy.keepBack("SELECT 1");
     proxy.refuse(true);
     const ended = holder.end();
@@ -227,7 +234,7 @@ testFew([
     assertEquals([await ended, holder.stderr, proxy.refused], [0, "", 0]);
   }],
 
-  ["watch goes on after a moment without the server", async () => {
+  ["watch continues after a brief outage", async () => {
     await using proxy = await startProxy(server.port);
     const { port } = proxy;
     const LOCK_SERVER = "postgres://lock@/lock";
@@ -242,13 +249,13 @@ testFew([
     await watching.waitForOutput(/watched held/);
     wire.refuse(true);
     wire.cut();
-    await until("it has failed", () => wire.refused > 0);
+    await until("the proxy has refused a connection", () => wire.refused > 0);
     wire.refuse(false);
     assertEquals(await holder.end(), 0);
     await watching.waitForOutput(/watched free/);
   }],
 
-  ["watch replaces a connection that is silent", async () => {
+  ["watch replaces an unresponsive connection", async () => {
     await using holder = await holdOn(env, ["run", "muted"]);
     await using wire = await startProxy(server.port);
     await using watching = lockCli(["watch", "muted", "--every", "100ms"], {
@@ -261,29 +268,33 @@ testFew([
   }],
 
   ...["1h", "1ms"].map((keep) =>
-    [`once --keep ${keep} outlasts a moment without the server`, async () => {
-      await using wire = await startProxy(server.port);
-      const LOCK_SERVER = `postgres://lock@127.0.0.1:${wire.port}/lock`;
-      const args = ["once", `moment:${keep}`, "--keep", keep];
-      await using holder = await holdOn({ LOCK_SERVER }, args);
-      await using other = lockCli([
-        ...args,
-        "-v",
-        "--wait",
-        "1m",
-        "--",
-        "false",
-      ], { env });
-      await other.waitForOutput(/waiting for/);
-      wire.refuse(true);
-      wire.cut();
-      let hasEnded = false;
-      const ended = holder.end().finally(() => hasEnded = true);
-      await until("it has failed", () => wire.refused > 5 || hasEnded);
-      wire.refuse(false);
-      assertEquals(await ended, 0, holder.stderr);
-      assertEquals(await other.exited, 0, other.stderr);
-    }] as const
+    [
+      `once --keep ${keep} stores its exit code despite a brief outage`,
+      async () => {
+        await using wire = await startProxy(server.port);
+        const LOCK_SERVER = `postgres://lock@127.0.0.1:${wire.port}/lock`;
+        const args = ["once", `moment:${keep}`, "--keep", keep];
+        await using holder = await holdOn({ LOCK_SERVER }, args);
+        await using other = lockCli([
+          ...args,
+          "-v",
+          "--wait",
+          "1m",
+          "--",
+          "false",
+        ], { env });
+        await other.waitForOutput(/waiting for/);
+        wire.refuse(true);
+        wire.cut();
+        let hasEnded = false;
+        const ended = holder.end().finally(() => hasEnded = true);
+        await until("the proxy has refused a connection", () =>
+          wire.refused > 5 || hasEnded);
+        wire.refuse(false);
+        assertEquals(await ended, 0, holder.stderr);
+        assertEquals(await other.exited, 0, other.stderr);
+      },
+    ] as const
   ),
 
   ["a waiter that is interrupted leaves the queue", async () => {
@@ -297,7 +308,7 @@ testFew([
     assertEquals(await holder.end(), 0);
   }],
 
-  ["acquire, extend and release, with permits and shared", async () => {
+  ["acquire, extend and release work with --permits and --shared", async () => {
     for (const sharing of [["--permits", "2"], ["--shared"]]) {
       const key = `steps${sharing[0]}`;
       const acquire = ["acquire", key, "--ttl", "1m", ...sharing];
@@ -315,24 +326,30 @@ testFew([
     }
   }],
 
-  ["once runs it on one host, and tells the others how it ended", async () => {
-    const once = ["once", "job", "--keep", "1m", "--keep-failed"];
-    const run = (code: number, ...args: string[]) =>
-      invoke(...once, ...args, "--", "sh", "-c", `exit ${code}`);
-    assertEquals((await run(3)).code, 3);
-    assertEquals((await run(0, "-E", "75")).code, 75);
-    assertEquals((await run(0, "--wait", "10s")).code, 3);
-  }],
+  [
+    "once runs the command on one host, and a waiting host gets its exit code",
+    async () => {
+      const once = ["once", "job", "--keep", "1m", "--keep-failed"];
+      const run = (code: number, ...args: string[]) =>
+        invoke(...once, ...args, "--", "sh", "-c", `exit ${code}`);
+      assertEquals((await run(3)).code, 3);
+      assertEquals((await run(0, "-E", "75")).code, 75);
+      assertEquals((await run(0, "--wait", "10s")).code, 3);
+    },
+  ],
 
-  ["without a name in the URL, the user is that of the system", async () => {
-    // As under cron, which does not set $USER.
-    const LOCK_SERVER = `postgres://127.0.0.1:${server.port}/postgres`;
-    const args = ["show", "k"];
-    const { code, stderr } = await runToExit(args, {
-      env: { LOCK_SERVER, USER: "" },
-    });
-    assertEquals([code, stderr], [1, ""]);
-  }],
+  [
+    "without a user name in the URL, lock-cli logs in as the system user",
+    async () => {
+      // Cron doesn't set $USER either.
+      const LOCK_SERVER = `postgres://127.0.0.1:${server.port}/postgres`;
+      const args = ["show", "k"];
+      const { code, stderr } = await runToExit(args, {
+        env: { LOCK_SERVER, USER: "" },
+      });
+      assertEquals([code, stderr], [1, ""]);
+    },
+  ],
 
   ["run waits while the server has too many connections", async () => {
     const url = server.url.replace("lock@", "postgres@");
@@ -392,7 +409,7 @@ testFew([
     assertStringIncludes(stderr, "no such user");
   }],
 
-  ["run waits while the database takes no connections", async () => {
+  ["run waits while the database accepts no connections", async () => {
     const url = server.url.replace("lock@", "postgres@");
     await using admin = await pgKind.open(url);
     await admin.query(
@@ -408,12 +425,15 @@ testFew([
     assertStringIncludes(refused.stderr, "not accepting connections (55000)");
     const earlier = logins();
     const waiting = run("--wait", "30s");
-    await until("it has tried again", () => logins() >= earlier + 4);
+    await until(
+      "lock-cli has retried its login",
+      () => logins() >= earlier + 4,
+    );
     await admin.query("ALTER DATABASE shut ALLOW_CONNECTIONS true");
     assertEquals((await waiting).code, 0);
   }],
 
-  ["no setting of TLS is passed over in silence", async () => {
+  ["no TLS setting is silently ignored", async () => {
     const url = server.url.replace("127.0.0.1", "localhost");
     const calls: [string, Record<string, string>, number, string][] = [
       ["", { PGSSLMODE: "required" }, 64, "PGSSLMODE is not supported"],
@@ -453,81 +473,90 @@ testFew([
     assertEquals(wrong, []);
   }],
 
-  ["the reason is named, and no password", async () => {
-    const { port } = server;
-    const here = `127.0.0.1:${port}`;
-    const none = await freePort();
-    // A server without TLS says so by this letter.
-    const withoutTls = createServer((socket) =>
-      socket.once("data", () => socket.write("N")).on("error", () => {})
-    );
-    await new Promise<void>((done) => withoutTls.listen(0, "127.0.0.1", done));
-    const { port: plain } = withoutTls.address() as { port: number };
-    const password = encodeURIComponent("s3same/ @");
-    const calls: [url: string, code: number, expected: string][] = [
-      [`lock@127.0.0.1:${none}/x`, 69, `:${none}/x: connection refused`],
-      [`closed:hunter2@${here}/lock`, 69, "user name or password (28P01)"],
-      [
-        `closed@${here}/lock`,
-        69,
-        `${here}/lock: the server requires a password`,
-      ],
-      [`closed:${password}@${here}/postgres`, 69, "GRANT USAGE"],
-      [`lock@${here}/none`, 69, "no such database (3D000)"],
-      [`lock@${here}/private`, 69, "may not connect to the database (42501)"],
-      [`lock@${here}/lock?sslmode=require`, 69, "not trusted (see --cacert)"],
-      [`lock@${here}/lock?sslmode=no-verify`, 1, ""],
-      [`lock@${here}/lock?ssl=false`, 1, ""],
-      [`lock@${here}/lock?sslcrl=revoked.pem`, 64, "sslcrl is not supported"],
-      [`lock@${here}/lock?requiressl=1`, 64, "requiressl is not supported"],
-      [`lock@${here}/lock?gssencmode=disable`, 1, ""],
-      [`lock@${here}/lock?options=-crole=nobody`, 69, "such as a role"],
-      [`lock@${here}/lock?options=-cnone=1`, 69, "not recognize a parameter"],
-      [`lock@127.0.0.1:${plain}/x?channel_binding=require`, 69, "has no TLS"],
-      [
-        `lock@${here}/lock?channel_binding=require&sslmode=disable`,
-        64,
-        "remove one",
-      ],
-      [`closed:${password}@${here}/lock?options=-crole=lock`, 69, "set a role"],
-      [`lock@127.0.0.1:${plain}/x?sslmode=prefer`, 69, "?sslmode=disable"],
-      [`lock:hunter2/x@${here}/lock`, 64, "is not a valid server URL"],
-      [`lock:2/hunter2@${here}/lock`, 64, "is not a valid server URL"],
-      [`lock@${here},${here}/lock`, 64, "specify one host"],
-      [`lock@localhost,127.0.0.1:${port}/lock`, 64, "specify one host"],
-      [`/lock?host=localhost,127.0.0.1&port=${port}`, 64, "specify one host"],
-      [`lock@${here}/lock?hostaddr=127.0.0.1`, 64, "hostaddr is not"],
-      [`lock@${here}/?dbname=private`, 64, "dbname is not"],
-      [`lock@${here}/lock?service=app`, 64, "service is not"],
-      [`lock@${here}/lock?sslrootcert=/none`, 64, "cannot read /none"],
-      [`/lock?host=127.0.0.1&port=${port}&user=lock&password=hunter2`, 1, ""],
-      [`lock:hunter2@/lock?host=127.0.0.1&port=${port}`, 1, ""],
-    ];
-    for (const [rest, code, expected] of calls) {
-      const url = `postgres://${rest}`;
-      const outcome = await callShared(["show", "k"], {
-        env: { LOCK_SERVER: url },
-      });
-      assertEquals(outcome.code, code, `${rest}: ${outcome.stderr}`);
-      assertStringIncludes(outcome.stderr, expected);
-      const { stderr } = await invoke("show", "k", url);
-      for (const text of [outcome.stderr, stderr]) {
-        assertEquals(/hunter2|s3same/.test(text), false, text);
+  [
+    "a failed connection is reported with its reason, and without the password",
+    async () => {
+      const { port } = server;
+      const here = `127.0.0.1:${port}`;
+      const none = await freePort();
+      // A server without TLS replies with this letter.
+      const withoutTls = createServer((socket) =>
+        socket.once("data", () => socket.write("N")).on("error", () => {})
+      );
+      await new Promise<void>((done) =>
+        withoutTls.listen(0, "127.0.0.1", done)
+      );
+      const { port: plain } = withoutTls.address() as { port: number };
+      const password = encodeURIComponent("s3same/ @");
+      const calls: [url: string, code: number, expected: string][] = [
+        [`lock@127.0.0.1:${none}/x`, 69, `:${none}/x: connection refused`],
+        [`closed:hunter2@${here}/lock`, 69, "user name or password (28P01)"],
+        [
+          `closed@${here}/lock`,
+          69,
+          `${here}/lock: the server requires a password`,
+        ],
+        [`closed:${password}@${here}/postgres`, 69, "GRANT USAGE"],
+        [`lock@${here}/none`, 69, "no such database (3D000)"],
+        [`lock@${here}/private`, 69, "may not connect to the database (42501)"],
+        [`lock@${here}/lock?sslmode=require`, 69, "not trusted (see --cacert)"],
+        [`lock@${here}/lock?sslmode=no-verify`, 1, ""],
+        [`lock@${here}/lock?ssl=false`, 1, ""],
+        [`lock@${here}/lock?sslcrl=revoked.pem`, 64, "sslcrl is not supported"],
+        [`lock@${here}/lock?requiressl=1`, 64, "requiressl is not supported"],
+        [`lock@${here}/lock?gssencmode=disable`, 1, ""],
+        [`lock@${here}/lock?options=-crole=nobody`, 69, "such as a role"],
+        [`lock@${here}/lock?options=-cnone=1`, 69, "not recognize a parameter"],
+        [`lock@127.0.0.1:${plain}/x?channel_binding=require`, 69, "has no TLS"],
+        [
+          `lock@${here}/lock?channel_binding=require&sslmode=disable`,
+          64,
+          "remove one",
+        ],
+        [
+          `closed:${password}@${here}/lock?options=-crole=lock`,
+          69,
+          "set a role",
+        ],
+        [`lock@127.0.0.1:${plain}/x?sslmode=prefer`, 69, "?sslmode=disable"],
+        [`lock:hunter2/x@${here}/lock`, 64, "is not a valid server URL"],
+        [`lock:2/hunter2@${here}/lock`, 64, "is not a valid server URL"],
+        [`lock@${here},${here}/lock`, 64, "specify one host"],
+        [`lock@localhost,127.0.0.1:${port}/lock`, 64, "specify one host"],
+        [`/lock?host=localhost,127.0.0.1&port=${port}`, 64, "specify one host"],
+        [`lock@${here}/lock?hostaddr=127.0.0.1`, 64, "hostaddr is not"],
+        [`lock@${here}/?dbname=private`, 64, "dbname is not"],
+        [`lock@${here}/lock?service=app`, 64, "service is not"],
+        [`lock@${here}/lock?sslrootcert=/none`, 64, "cannot read /none"],
+        [`/lock?host=127.0.0.1&port=${port}&user=lock&password=hunter2`, 1, ""],
+        [`lock:hunter2@/lock?host=127.0.0.1&port=${port}`, 1, ""],
+      ];
+      for (const [rest, code, expected] of calls) {
+        const url = `postgres://${rest}`;
+        const outcome = await callShared(["show", "k"], {
+          env: { LOCK_SERVER: url },
+        });
+        assertEquals(outcome.code, code, `${rest}: ${outcome.stderr}`);
+        assertStringIncludes(outcome.stderr, expected);
+        const { stderr } = await invoke("show", "k", url);
+        for (const text of [outcome.stderr, stderr]) {
+          assertEquals(/hunter2|s3same/.test(text), false, text);
+        }
       }
-    }
-    withoutTls.close();
-    const tls = server.url.replace("127.0.0.1", "localhost");
-    const args = ["show", "k", "--server", tls, "--cacert", CERTIFICATE];
-    assertEquals(await invoke(...args), await invoke("show", "k"));
-    const off = `${tls}?sslmode=disable`;
-    const both = await invoke("ls", "--server", off, "--cacert", CERTIFICATE);
-    assertStringIncludes(both.stderr, "remove one of them");
-    const hosted =
-      `${tls}?sslmode=require&channel_binding=require&sslrootcert=${CERTIFICATE}`;
-    assertEquals((await invoke("show", "k", "--server", hosted)).code, 1);
-    const three = [1, 2, 3].flatMap(() => ["--server", server.url]);
-    const quorum = await invoke("ls", ...three);
-    assertEquals(quorum.code, 64);
-    assertStringIncludes(quorum.stderr, "a quorum needs Redis servers");
-  }],
+      withoutTls.close();
+      const tls = server.url.replace("127.0.0.1", "localhost");
+      const args = ["show", "k", "--server", tls, "--cacert", CERTIFICATE];
+      assertEquals(await invoke(...args), await invoke("show", "k"));
+      const off = `${tls}?sslmode=disable`;
+      const both = await invoke("ls", "--server", off, "--cacert", CERTIFICATE);
+      assertStringIncludes(both.stderr, "remove one of them");
+      const hosted =
+        `${tls}?sslmode=require&channel_binding=require&sslrootcert=${CERTIFICATE}`;
+      assertEquals((await invoke("show", "k", "--server", hosted)).code, 1);
+      const three = [1, 2, 3].flatMap(() => ["--server", server.url]);
+      const quorum = await invoke("ls", ...three);
+      assertEquals(quorum.code, 64);
+      assertStringIncludes(quorum.stderr, "a quorum needs Redis servers");
+    },
+  ],
 ]);

@@ -15,7 +15,7 @@ import { acquireOnce } from "../src/lock/once.ts";
 
 const JOB = { key: "k", keepMs: 60_000 };
 
-/** Another host has the vote of one server, until that was looked at. */
+/** Returns a quorum with one server down. Another host has one vote, until it is inspected. */
 async function split() {
   const members = [memory(), memory(), memory()];
   const [, second, third] = members;
@@ -30,7 +30,7 @@ async function split() {
 
 for (const waitMs of [0, 1]) {
   test(
-    `once takes split votes for no run of another host, waiting ${waitMs} ms`,
+    `once doesn't mistake split votes for another host's run, with a wait of ${waitMs} ms`,
     async () => {
       const on = await split();
       const start = () =>
@@ -39,11 +39,11 @@ for (const waitMs of [0, 1]) {
       await assertRejects(start, LockNotAcquiredError);
       assertEquals(await lock.release(), true);
     },
-    { allowTimers: "the server that is away is cleaned up" },
+    { allowTimers: "the clean-up of the server that is down continues" },
   );
 }
 
-test("once takes a lock that is reserved for a waiter for no run of another host", async () => {
+test("once doesn't mistake a reservation for a waiter for another host's run", async () => {
   const members = [memory(), memory(), memory()];
   const reservation = { key: "k", owner: "next * turn", ttlMs: 60_000 };
   for (const member of members) {
@@ -61,13 +61,13 @@ test("once takes a lock that is reserved for a waiter for no run of another host
   assertEquals(await lock.release(), true);
 });
 
-test("a lock that changes hands is looked at again", async () => {
+test("show inspects a quorum's lock again while its state is unknown", async () => {
   const servers = { on: await split(), names: [], connectionError() {} };
   assertEquals((await stateOf(servers, "k")).held, false);
 });
 
 test(
-  "a lock whose other vote is away is shown, and freed by its id",
+  "a quorum's lock is shown and freed by its id while one server is down",
   async () => {
     const members = [memory(), memory(), memory()];
     const [, second, third] = members;
@@ -82,5 +82,5 @@ test(
     assertEquals(await forceRelease(on, "k[1]*", { id }), true);
     await (await acquireLock(on, "k[1]*")).release();
   },
-  { allowTimers: "the server that is away is cleaned up" },
+  { allowTimers: "the clean-up of the server that is down continues" },
 );

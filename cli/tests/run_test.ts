@@ -44,7 +44,7 @@ import {
 
 const { env, redis, invoke, call, start, hold, queued } = onServer();
 
-/** Prints its process, and runs until a signal ends it. */
+/** Prints its pid, and runs until a signal ends it. */
 const WAITER = "echo up $$; while :; do sleep 0.2; done";
 
 async function isGone(key: string) {
@@ -63,12 +63,12 @@ testFew([
     await isGone("through");
   }],
 
-  ["run says nothing of its own", async () => {
+  ["run prints nothing if it succeeds", async () => {
     const { code, stdout, stderr } = await call("run", "quiet", "--", "true");
     assertEquals([code, stdout, stderr], [0, "", ""]);
   }],
 
-  ["the command is told key, fencing token and deadline", async () => {
+  ["the command gets the key, the fencing token and the deadline", async () => {
     const shell = "echo $LOCK_KEY $LOCK_FENCING_TOKEN $LOCK_DEADLINE_MS";
     const first = await call("run", "told", "--", "sh", "-c", shell);
     const token = await redis("GET", "{told}:fence");
@@ -77,22 +77,28 @@ testFew([
     assertEquals([key, own], ["told", token]);
     const leftMs = Number(deadline) - Date.now();
     assert(leftMs > 5_000 && leftMs < 30_000, `${leftMs} ms`);
-    assert(Number(second.stdout.split(" ")[1]) > Number(own), "must grow");
+    assert(
+      Number(second.stdout.split(" ")[1]) > Number(own),
+      "the token must increase",
+    );
   }],
 
-  ["several keys are taken as one, each with its token", async () => {
-    const shell = 'echo "up $$\n$LOCK_FENCING_TOKENS"; read x';
-    const cli = await holdOn(env, ["run", "b:2", "a:1"], shell);
-    const tokens = JSON.parse(cli.stdout.split("\n")[1]);
-    assertEquals(Object.keys(tokens), ["a:1", "b:2"]);
-    assert(Object.values(tokens).every(Number.isSafeInteger));
-    const { code, stderr } = await invoke("run", "-n", "b:2", "--", "true");
-    assertEquals(code, 75);
-    assertStringIncludes(stderr, `"b:2" is taken`);
-    assertEquals(await cli.end(), 0);
-    await isGone("a:1");
-    await isGone("b:2");
-  }],
+  [
+    "several keys are acquired together, each with its own fencing token",
+    async () => {
+      const shell = 'echo "up $$\n$LOCK_FENCING_TOKENS"; read x';
+      const cli = await holdOn(env, ["run", "b:2", "a:1"], shell);
+      const tokens = JSON.parse(cli.stdout.split("\n")[1]);
+      assertEquals(Object.keys(tokens), ["a:1", "b:2"]);
+      assert(Object.values(tokens).every(Number.isSafeInteger));
+      const { code, stderr } = await invoke("run", "-n", "b:2", "--", "true");
+      assertEquals(code, 75);
+      assertStringIncludes(stderr, `"b:2" is taken`);
+      assertEquals(await cli.end(), 0);
+      await isGone("a:1");
+      await isGone("b:2");
+    },
+  ],
 
   ["if one of several keys is lost, the others are released", async () => {
     await using cli = await holdOn(
@@ -105,53 +111,68 @@ testFew([
     assertEquals(await redis("EXISTS", "rest:a"), 0);
   }],
 
-  ["taken is 75 and names holder, since when, and the queue", async () => {
-    await using _ = await hold("taken", "--label", "web-3");
-    const takenMessage =
-      /^lock-cli: "taken" is taken: held by web-3 for \S+( \S+)?, since [\d :-]+(?:; (.*))?\n$/;
-    const first = await invoke("run", "-n", "taken", "--", "true");
-    assertEquals([first.code, first.stdout], [75, ""]);
-    assertEquals(takenMessage.exec(first.stderr)?.[2], undefined, first.stderr);
-    await using waiter = start("run", "taken", "--", "true");
-    await queued("taken", 1);
-    // After a timeout, the position in the queue is reported.
-    const args = ["--wait", "300ms", "-E", 9, "taken", "--", "true"];
-    const second = await invoke("run", ...args);
-    assertEquals([second.code, second.stdout], [9, ""]);
-    const reached = "position in the queue: 2";
-    assertEquals(takenMessage.exec(second.stderr)?.[2], reached, second.stderr);
-    assertEquals(waiter.stderr, "", "who waits on a pipe is silent");
-    const third = await invoke("run", "-n", "taken", "--", "true");
-    assertEquals(
-      takenMessage.exec(third.stderr)?.[2],
-      "1 waiting",
-      third.stderr,
-    );
-    const { stderr } = await invoke(
-      "run",
-      "-n",
-      "--json",
-      "taken",
-      "--",
-      "true",
-    );
-    const { heldMs, ...fields } = JSON.parse(stderr);
-    assertEquals([fields.event, fields.key, fields.label], [
-      "taken",
-      "taken",
-      "web-3",
-    ]);
-    assert(heldMs > 0 && fields.place === 2, stderr);
-  }],
+  [
+    "a taken lock exits with 75, and the message names the holder and the queue",
+    async () => {
+      await using _ = await hold("taken", "--label", "web-3");
+      const takenMessage =
+        /^lock-cli: "taken" is taken: held by web-3 for \S+( \S+)?, since [\d :-]+(?:; (.*))?\n$/;
+      const first = await invoke("run", "-n", "taken", "--", "true");
+      assertEquals([first.code, first.stdout], [75, ""]);
+      assertEquals(
+        takenMessage.exec(first.stderr)?.[2],
+        undefined,
+        first.stderr,
+      );
+      await using waiter = start("run", "taken", "--", "true");
+      await queued("taken", 1);
+      // After a timeout, the position in the queue is reported.
+      const args = ["--wait", "300ms", "-E", 9, "taken", "--", "true"];
+      const second = await invoke("run", ...args);
+      assertEquals([second.code, second.stdout], [9, ""]);
+      const reached = "position in the queue: 2";
+      assertEquals(
+        takenMessage.exec(second.stderr)?.[2],
+        reached,
+        second.stderr,
+      );
+      assertEquals(
+        waiter.stderr,
+        "",
+        "a waiter without a terminal must print nothing",
+      );
+      const third = await invoke("run", "-n", "taken", "--", "true");
+      assertEquals(
+        takenMessage.exec(third.stderr)?.[2],
+        "1 waiting",
+        third.stderr,
+      );
+      const { stderr } = await invoke(
+        "run",
+        "-n",
+        "--json",
+        "taken",
+        "--",
+        "true",
+      );
+      const { heldMs, ...fields } = JSON.parse(stderr);
+      assertEquals([fields.event, fields.key, fields.label], [
+        "taken",
+        "taken",
+        "web-3",
+      ]);
+      assert(heldMs > 0 && fields.place === 2, stderr);
+    },
+  ],
 
-  ["a key that never expires is called so", async () => {
+  ["run reports that a taken key has no expiry", async () => {
     await redis("SET", "setting", "of the user");
     const { code, stderr } = await invoke("run", "-n", "setting", "--", "true");
     assertEquals(code, 75);
     assertMatch(stderr, /held by another program; it has no expiry, so it may/);
   }],
 
-  ["a label of several lines can't pretend to be a message", async () => {
+  ["control characters in a label can't forge a message", async () => {
     const label = "nice\nlock-cli: \x1b[2Jred";
     await using _ = await hold("sly", "--label", label);
     const { stderr } = await invoke("run", "-n", "sly", "--", "true");
@@ -159,7 +180,7 @@ testFew([
   }],
 
   [
-    "two shells take turns, and who waits is told of nothing but its turn",
+    "concurrent commands run one at a time, and waiters print nothing",
     async () => {
       const logFile = scratchFile("turns");
       const shell = `echo in >> ${logFile}; sleep 0.1; echo out >> ${logFile}`;
@@ -175,7 +196,7 @@ testFew([
   ],
 
   [
-    "run is given the lock by the one before, and has its full lease",
+    "a waiter has its full lease when it gets the lock",
     async () => {
       await using holder = await hold("given");
       await using waiter = start("run", "-v", "given", "--", "sleep", 9);
@@ -191,8 +212,8 @@ testFew([
     await using holder = await hold("renewed", "--ttl", "3s");
     let renewals = 0;
     let leftBefore = Infinity;
-    // At a third each time: without, the lease would be over by then.
-    await until("it is renewed four times", async () => {
+    // Each renewal comes after a third of the lease, so four of them outlast the first lease.
+    await until("the lock is renewed four times", async () => {
       const left = Number(await redis("PTTL", "renewed"));
       if (left > leftBefore) renewals++;
       leftBefore = left;
@@ -204,7 +225,7 @@ testFew([
   }],
 
   [
-    "signals go to the whole group, and the exit code tells of them",
+    "signals are forwarded to all processes, and lock-cli exits with the command's code",
     async () => {
       const logFile = scratchFile("signals");
       const inner = `trap "echo inner >> ${logFile}; exit" TERM; echo ready; ` +
@@ -214,7 +235,10 @@ testFew([
       await cli.waitForOutput(/ready/);
       cli.kill("SIGTERM");
       assertEquals(await cli.exited, 143);
-      await until("the inner one heard it", () => existsSync(logFile));
+      await until(
+        "the inner shell has received the signal",
+        () => existsSync(logFile),
+      );
       await isGone("group");
       for (const signal of ["HUP", "INT", "QUIT", "USR1", "USR2"]) {
         const shell = `trap "exit 42" ${signal}; ${WAITER}`;
@@ -225,52 +249,58 @@ testFew([
     },
   ],
 
-  ["a command that is no more is no command: 127, or 126", async () => {
-    const none = await invoke("run", "none", "--", "no-such-thing");
-    assertEquals(none.code, 127);
-    assertStringIncludes(
-      none.stderr,
-      'cannot run "no-such-thing": command not found',
-    );
-    const file = await invoke("run", "none", "--", "/etc/passwd");
-    assertEquals(file.code, 126, file.stderr);
-    await isGone("none");
-  }],
+  [
+    "a missing command exits with 127, and one that isn't executable with 126",
+    async () => {
+      const none = await invoke("run", "none", "--", "no-such-thing");
+      assertEquals(none.code, 127);
+      assertStringIncludes(
+        none.stderr,
+        'cannot run "no-such-thing": command not found',
+      );
+      const file = await invoke("run", "none", "--", "/etc/passwd");
+      assertEquals(file.code, 126, file.stderr);
+      await isGone("none");
+    },
+  ],
 
-  ["so is one that the system refuses at once", async () => {
-    const [loop, busy] = ["loop", "busy"].map(scratchFile);
-    symlinkSync(loop, loop);
-    copyFileSync("/bin/sh", busy);
-    chmodSync(busy, 0o755);
-    const [outer, inner] = ["outer", "inner"].map(scratchFile);
-    writeFileSync(outer, `#!${inner}\n`, { mode: 0o755 });
-    writeFileSync(inner, "#!/no/such/loader\n", { mode: 0o755 });
-    const open = openSync(busy, "r+");
-    try {
-      for (
-        const [program, code, why] of [
-          ["/etc/passwd/x", 126, "a part of its path is not a directory"],
-          [loop, 126, "too many symbolic links"],
-          [busy, 126, "another process is writing to it"],
-          [
-            outer,
-            127,
-            "a file that it needs is missing; it may be built for another system",
-          ],
-          ["x".repeat(300), 127, "command not found"],
-        ] as const
-      ) {
-        const outcome = await invoke("run", "refused", "--", program);
-        const stderr = `lock-cli: cannot run "${program}": ${why}\n`;
-        assertEquals(outcome, { code, stdout: "", stderr });
-        await isGone("refused");
+  [
+    "a command that the system refuses to start exits with 126 or 127, with the reason",
+    async () => {
+      const [loop, busy] = ["loop", "busy"].map(scratchFile);
+      symlinkSync(loop, loop);
+      copyFileSync("/bin/sh", busy);
+      chmodSync(busy, 0o755);
+      const [outer, inner] = ["outer", "inner"].map(scratchFile);
+      writeFileSync(outer, `#!${inner}\n`, { mode: 0o755 });
+      writeFileSync(inner, "#!/no/such/loader\n", { mode: 0o755 });
+      const open = openSync(busy, "r+");
+      try {
+        for (
+          const [program, code, why] of [
+            ["/etc/passwd/x", 126, "a part of its path is not a directory"],
+            [loop, 126, "too many symbolic links"],
+            [busy, 126, "another process is writing to it"],
+            [
+              outer,
+              127,
+              "a file that it needs is missing; it may be built for another system",
+            ],
+            ["x".repeat(300), 127, "command not found"],
+          ] as const
+        ) {
+          const outcome = await invoke("run", "refused", "--", program);
+          const stderr = `lock-cli: cannot run "${program}": ${why}\n`;
+          assertEquals(outcome, { code, stdout: "", stderr });
+          await isGone("refused");
+        }
+      } finally {
+        closeSync(open);
       }
-    } finally {
-      closeSync(open);
-    }
-  }],
+    },
+  ],
 
-  ["with --json a failure is a line of JSON as well", async () => {
+  ["with --json, a failure is reported as a line of JSON", async () => {
     const nowhere = ["--redis", "unix:///no/such.sock"];
     const calls: [args: string[], exitCode: number, expected: RegExp][] = [
       [["run", "k", "--json", ...nowhere, "--", "true"], 69, /cannot connect/],
@@ -292,7 +322,7 @@ testFew([
       assertEquals(fields, { event: "failed", exitCode });
       assertMatch(message, expected);
     }
-    // That is the command's.
+    // After `--`, the option belongs to the command.
     const theirs = ["run", "k", ...nowhere, "--", "echo", "--json"];
     const { stderr } = await invoke(...theirs);
     assertMatch(stderr, /^lock-cli: cannot connect/);
@@ -313,7 +343,7 @@ testFew([
   }],
 
   [
-    "a lock taken by force ends the whole group, the stubborn by SIGKILL",
+    "a forced release stops all processes, with SIGKILL if they ignore SIGTERM",
     async () => {
       const shell = `trap '' TERM; sh -c "${
         WAITER.replaceAll("$", "\\$")
@@ -327,7 +357,11 @@ testFew([
         cli.stderr,
         /^lock-cli: "forced" was lost, because [^:]+: stopping the command\n$/,
       );
-      assertEquals(isAlive(cli.command), false, "it was inherited SIG_IGN");
+      assertEquals(
+        isAlive(cli.command),
+        false,
+        "the child that ignores SIGTERM must be killed",
+      );
     },
   ],
 
@@ -341,18 +375,21 @@ testFew([
     );
   }],
 
-  ["--on-lost ignore lets the command go on, and says so", async () => {
-    const args = ["run", "--on-lost", "ignore", "--ttl", "900ms", "ignored"];
-    await using cli = await holdOn(env, args, "echo up $$; read x; exit 5");
-    await invoke("free", "--yes", "ignored");
-    await cli.waitForOutput(
-      /"ignored" was lost, because [^;]+; the command continues\n/,
-    );
-    assertEquals(await cli.end(), 5);
-  }],
+  [
+    "--on-lost ignore reports the loss, and lets the command continue",
+    async () => {
+      const args = ["run", "--on-lost", "ignore", "--ttl", "900ms", "ignored"];
+      await using cli = await holdOn(env, args, "echo up $$; read x; exit 5");
+      await invoke("free", "--yes", "ignored");
+      await cli.waitForOutput(
+        /"ignored" was lost, because [^;]+; the command continues\n/,
+      );
+      assertEquals(await cli.end(), 5);
+    },
+  ],
 
   [
-    "the command is gone before a server that is silent would let others in",
+    "during an outage, the command is stopped before its lease expires",
     async () => {
       const tryBy = async (how: "freeze" | "kill") => {
         await using own = await startRedis();
@@ -372,7 +409,7 @@ testFew([
         const beats = readFileSync(logFile, "utf8").split("\n");
         const lastMs = Number(beats.at(-2)) / 1e6;
         assert(lastMs < expiresAt, `${lastMs - expiresAt} ms too late`);
-        // Not for fear at the first silence, either.
+        // The command must not be stopped at the first failed renewal either.
         assert(lastMs > expiresAt - 5_000, `${expiresAt - lastMs} ms early`);
         if (how === "freeze") own.thaw();
       };
@@ -380,7 +417,7 @@ testFew([
     },
   ],
 
-  ["a server that comes back in time is none the wiser", async () => {
+  ["a brief outage doesn't stop the command, and isn't reported", async () => {
     await using own = await startRedis();
     const args = ["run", "--ttl", "12s", "back"];
     await using cli = await holdOn({ REDIS_URL: own.url }, args);
@@ -397,7 +434,7 @@ testFew([
   }],
 
   [
-    "kill -9 takes the command along; the lock ends with its lease",
+    "after kill -9, the watchdog stops the command and the lease expires",
     async () => {
       const args = ["run", "--ttl", "2s", "--grace", "300ms", "killed"];
       const stubborn = `trap '' TERM; ${WAITER}`;
@@ -406,16 +443,19 @@ testFew([
       cli.kill("SIGKILL");
       const startedAt = Date.now();
       await until("the command is gone", () => !isAlive(cli.command));
-      // It is not known to be gone any sooner than the lease is.
+      // Nothing releases the lock, because the command could still be running.
       const next = await call("run", "-w", "8s", "killed", "--", "true");
       assertEquals(next.code, 0);
-      assert(Date.now() - startedAt > 500, "before the lease was over");
+      assert(
+        Date.now() - startedAt > 500,
+        "the lock was free before its lease expired",
+      );
     },
   ],
 
-  ["kill -9 leaves the command its grace", async () => {
+  ["after kill -9, the command gets --grace to clean up", async () => {
     const logFile = scratchFile("tidied");
-    // Whichever of the processes is looked at last, it has ended at once.
+    // The children exit immediately, and the watchdog must still wait for the shell.
     const shell = `trap 'sleep 0.5; touch ${logFile}; exit' TERM; ` +
       "for i in 1 2 3 4 5 6 7 8 9; do sleep 60 & done; echo up $$; wait";
     await using cli = await holdOn(env, ["run", "tidy"], shell);
@@ -425,8 +465,8 @@ testFew([
     assert(existsSync(logFile));
   }],
 
-  ["after kill -9 no shell goes on to its next command", async () => {
-    // Many, as each would only by chance.
+  ["after kill -9, no shell continues with its next command", async () => {
+    // We start many shells, because each one would continue only by chance.
     const shell =
       "for i in $(seq 60); do (sleep 60; echo next) & done; echo up $$; wait";
     await using cli = await holdOn(env, ["run", "steps"], shell);
@@ -436,19 +476,22 @@ testFew([
     assertEquals(cli.stdout.match(/next/g), null);
   }],
 
-  ["kill -9 takes the command along where tools are missing", async () => {
-    const bare = { ...env, PATH: scratchFile("nothing") };
-    const shell = "echo up $$; exec /bin/sleep 60";
-    const args = ["run", "bare", "--", "/bin/sh", "-c", shell];
-    await using cli = lockCli(args, { env: bare });
-    await cli.waitForOutput(/^up \d+$/m);
-    await until("the watchdog runs", () => hasWatchdog(cli.pid));
-    cli.kill("SIGKILL");
-    const command = Number(cli.stdout.slice(3));
-    await until("the command is gone", () => !isAlive(command));
-  }],
+  [
+    "after kill -9, the watchdog stops the command even without awk and grep",
+    async () => {
+      const bare = { ...env, PATH: scratchFile("nothing") };
+      const shell = "echo up $$; exec /bin/sleep 60";
+      const args = ["run", "bare", "--", "/bin/sh", "-c", shell];
+      await using cli = lockCli(args, { env: bare });
+      await cli.waitForOutput(/^up \d+$/m);
+      await until("the watchdog runs", () => hasWatchdog(cli.pid));
+      cli.kill("SIGKILL");
+      const command = Number(cli.stdout.slice(3));
+      await until("the command is gone", () => !isAlive(command));
+    },
+  ],
 
-  ["kill -9 lets the command be with --on-lost ignore", async () => {
+  ["with --on-lost ignore, the command survives kill -9", async () => {
     const args = ["run", "--ttl", "1s", "--on-lost", "ignore", "orphan"];
     await using cli = await holdOn(env, args, WAITER);
     cli.kill("SIGKILL");
@@ -459,7 +502,7 @@ testFew([
   }],
 
   [
-    "how the command itself ended is told, also if the lock was lost",
+    "the command's own exit is reported even if the lock was lost",
     async () => {
       const events = (cli: Cli) =>
         cli.stderr.trim().split("\n").map((line) => JSON.parse(line))
@@ -468,12 +511,12 @@ testFew([
       const begin = (...args: (string | number)[]) =>
         holdOn(env, ["run", ...args], "echo up $$; read x; exit 3");
       const lost = { event: "lost", reason: "deleted" };
-      // Found lost as it is to be released.
+      // The release discovers the loss.
       const late = await begin("--json", "--ttl", "10m", "late");
       await redis("DEL", "late");
       assertEquals(await late.end(), 76, late.stderr);
       assertEquals(events(late), [lost, { event: "ended", exitCode: 3 }]);
-      // Found lost on the way, and stopped for it.
+      // A renewal discovers the loss, so the command is stopped.
       const own = ["--ttl", "10s", "--permits", 2, "stopped"];
       const stopped = await begin("--json", ...own);
       const words = await begin("-v", ...own);
@@ -489,47 +532,53 @@ testFew([
     },
   ],
 
-  ["a command that is ended by any signal is told by its number", async () => {
-    for (const name of ["BUS", "SYS", "VTALRM", "PROF"] as const) {
-      const number = constants.signals[`SIG${name}`];
-      const shell = ["sh", "-c", `ulimit -c 0; kill -${number} $$`];
-      const { code } = await invoke("run", name, "--", ...shell);
-      assertEquals(code, 128 + number, name);
-    }
-  }],
+  [
+    "a command that is killed by a signal gives 128 plus the signal's number",
+    async () => {
+      for (const name of ["BUS", "SYS", "VTALRM", "PROF"] as const) {
+        const number = constants.signals[`SIG${name}`];
+        const shell = ["sh", "-c", `ulimit -c 0; kill -${number} $$`];
+        const { code } = await invoke("run", name, "--", ...shell);
+        assertEquals(code, 128 + number, name);
+      }
+    },
+  ],
 
-  ["the script of the manual locks itself, also with set -u", async () => {
-    const manual = readFileSync(`${ROOT}/docs/cli.md`, "utf8");
-    const [line] = /^\[.* exec lock-cli run .*$/m.exec(manual)!;
-    const [script, program] = [scratchFile("self"), scratchFile("lock-cli")];
-    const write = (path: string, text: string) =>
-      writeFileSync(path, `#!/bin/sh\n${text}\n`, { mode: 0o755 });
-    write(
-      program,
-      `exec ${PROGRAM.map(word).join(" ")} "$@"`,
-    );
-    write(script, `set -u\n${line}\necho "$LOCK_KEY $1"`);
-    const PATH = `${dirname(program)}:${process.env.PATH}`;
-    await using cli = launch(script, ["it"], { env: { ...env, PATH } });
-    assertEquals(
-      [await cli.exited, cli.stdout],
-      [0, "lock:report it\n"],
-      cli.stderr,
-    );
-  }],
+  [
+    "the manual's script that locks itself works, even with set -u",
+    async () => {
+      const manual = readFileSync(`${ROOT}/docs/cli.md`, "utf8");
+      const [line] = /^\[.* exec lock-cli run .*$/m.exec(manual)!;
+      const [script, program] = [scratchFile("self"), scratchFile("lock-cli")];
+      const write = (path: string, text: string) =>
+        writeFileSync(path, `#!/bin/sh\n${text}\n`, { mode: 0o755 });
+      write(
+        program,
+        `exec ${PROGRAM.map(word).join(" ")} "$@"`,
+      );
+      write(script, `set -u\n${line}\necho "$LOCK_KEY $1"`);
+      const PATH = `${dirname(program)}:${process.env.PATH}`;
+      await using cli = launch(script, ["it"], { env: { ...env, PATH } });
+      assertEquals(
+        [await cli.exited, cli.stdout],
+        [0, "lock:report it\n"],
+        cli.stderr,
+      );
+    },
+  ],
 
-  ["nothing is left running once a command has ended", async () => {
+  ["the watchdog exits after the command has finished", async () => {
     const cli = start("run", "tidy", "--", "sh", "-c", "echo up $$");
     assertEquals(await cli.exited, 0);
     await until("no watchdog is left", () => !hasWatchdog(cli.pid));
   }],
 ]);
 
-/** Two who said that they run, each in a whole line: their processes. */
+/** Waits until two processes have each printed a whole line with their pid. Returns the pids. */
 async function bothUp(terminal: Terminal): Promise<number[]> {
   const found = () =>
     [...terminal.raw.matchAll(/up (\d+)\r/g)].map(([, pid]) => Number(pid));
-  await until("both are up", () => found().length === 2);
+  await until("both processes have started", () => found().length === 2);
   return found();
 }
 
@@ -538,33 +587,43 @@ const program = PROGRAM.map(word).join(" ");
 if (missing !== undefined) test.unavailable("run at a terminal", missing);
 else {
   testFew([
-    ["at a terminal one live line tells who holds it, and goes", async () => {
-      await using holder = await hold("live", "--label", "web-3");
-      await using first = start("run", "live", "--", "true");
-      await queued("live", 1);
-      const line = `${program} run live -- echo done`;
-      await using terminal = openTerminal(line, { env });
-      await terminal.shows(
-        /^lock-cli: "live" held by web-3 for \S+( \S+)?, position 2, waiting [1-9]\d*s$/,
-      );
-      assertEquals(terminal.lines.length, 1, "it is redrawn in place");
-      first.kill("SIGINT");
-      await terminal.shows(/, position 1, /);
-      holder.kill("SIGTERM");
-      assertEquals(await terminal.exited, 0);
-      assertEquals(terminal.lines, ["done"]);
-    }],
+    [
+      "at a terminal, the waiting line names the holder, and is erased after the wait",
+      async () => {
+        await using holder = await hold("live", "--label", "web-3");
+        await using first = start("run", "live", "--", "true");
+        await queued("live", 1);
+        const line = `${program} run live -- echo done`;
+        await using terminal = openTerminal(line, { env });
+        await terminal.shows(
+          /^lock-cli: "live" held by web-3 for \S+( \S+)?, position 2, waiting [1-9]\d*s$/,
+        );
+        assertEquals(
+          terminal.lines.length,
+          1,
+          "the line must be redrawn in place",
+        );
+        first.kill("SIGINT");
+        await terminal.shows(/, position 1, /);
+        holder.kill("SIGTERM");
+        assertEquals(await terminal.exited, 0);
+        assertEquals(terminal.lines, ["done"]);
+      },
+    ],
 
-    ["of several keys, it names the one that somebody else has", async () => {
-      await using holder = await hold("two:b", "--label", "web-3");
-      const line = `${program} run --label me two:a two:b -- true`;
-      await using terminal = openTerminal(line, { env });
-      await terminal.shows(/^lock-cli: "two:b" held by web-3 /);
-      await holder.end();
-      assertEquals(await terminal.exited, 0);
-    }],
+    [
+      "with several keys, the waiting line names the one that is taken",
+      async () => {
+        await using holder = await hold("two:b", "--label", "web-3");
+        const line = `${program} run --label me two:a two:b -- true`;
+        await using terminal = openTerminal(line, { env });
+        await terminal.shows(/^lock-cli: "two:b" held by web-3 /);
+        await holder.end();
+        assertEquals(await terminal.exited, 0);
+      },
+    ],
 
-    ["Ctrl-C at a terminal while waiting leaves nothing behind", async () => {
+    ["Ctrl-C at a terminal removes the waiter from the queue", async () => {
       await using _ = await hold("leave");
       await using terminal = openTerminal(`${program} run leave -- true`, {
         env,
@@ -591,18 +650,18 @@ else {
       await terminal.shows(/int 2/);
       process.kill(pid, "SIGUSR1");
       assertEquals(await terminal.exited, 9);
-      assert(!terminal.raw.includes("int 3"), "told twice");
+      assert(!terminal.raw.includes("int 3"), "a Ctrl-C arrived twice");
       await isGone("once");
     }],
 
-    ["a command at a terminal can ask for a password there", async () => {
+    ["a command at a terminal can read from /dev/tty", async () => {
       const shell = "read x < /dev/tty; echo got $x";
       await using terminal = openTerminal(
         `${program} run tty -- sh -c ${word(shell)}`,
         { env },
       );
       await until(
-        "it runs",
+        "the lock is held",
         async () => await redis("EXISTS", "tty"),
       );
       terminal.type("sesame\n");
@@ -611,7 +670,7 @@ else {
     }],
 
     [
-      "a lock lost at a terminal ends the command and its children",
+      "at a terminal, a lost lock stops the command and its children",
       async () => {
         const shell = `trap '' TERM; sh -c ${word(WAITER)} & sh -c ${
           word(WAITER)
@@ -629,9 +688,9 @@ else {
     ],
 
     [
-      "kill -9 at a terminal takes the command and its children along",
+      "at a terminal, kill -9 stops the command and its children",
       async () => {
-        // Nor may the end of the terminal be what terminates them.
+        // They also ignore SIGHUP, so that closing the terminal can't be what stops them.
         const shell = `trap '' TERM HUP; echo cli $PPID; sh -c ${
           word(WAITER)
         } & sh -c ${word(WAITER)}`;

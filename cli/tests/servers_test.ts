@@ -1,4 +1,4 @@
-/** Where the lock lives: URLs, quorums, TLS, and what is said where it fails. */
+/** Connecting to Redis: URLs, TLS, quorums, and the messages if that fails. */
 import {
   assert,
   assertEquals,
@@ -61,7 +61,7 @@ after(async () => {
   await closed.stop();
 });
 
-/** Every command comes to a server by the same way. */
+/** Runs `show`, which connects in the same way as every other subcommand. */
 const at = (url: string, ...args: string[]) =>
   callShared(["show", "key", ...args], { env: { REDIS_URL: url } });
 const run = (url: string, ...args: string[]) =>
@@ -69,14 +69,14 @@ const run = (url: string, ...args: string[]) =>
     env: { REDIS_URL: url },
   });
 const silent = { code: 0, stdout: "", stderr: "" };
-/** What `at` comes to where nobody has it. */
+/** The outcome of `at()` if the lock is free. */
 const free = {
   code: 1,
   stdout: "key            key\nholder         nobody\nqueue          nobody\n",
   stderr: "",
 };
 
-/** What is said where the server can't be had. */
+/** Checks that lock-cli exited with 69 and one line without secrets. Returns the message. */
 async function refusal(outcome: Promise<Outcome>): Promise<string> {
   const { code, stdout, stderr } = await outcome;
   assertEquals([code, stdout], [69, ""], stderr);
@@ -88,12 +88,12 @@ async function refusal(outcome: Promise<Outcome>): Promise<string> {
 
 function assertNoSecret(text: string): void {
   for (const secret of [PASSWORD, QUOTED, "s3same", "hunter2"]) {
-    assert(!text.includes(secret), `it shows the password: ${text}`);
+    assert(!text.includes(secret), `the password is visible: ${text}`);
   }
 }
 
 testFew([
-  ["a server that is not there is named, with the reason", async () => {
+  ["an unreachable server is named, with the reason", async () => {
     const port = await freePort();
     assertEquals(
       await refusal(at(`redis://:${QUOTED}@127.0.0.1:${port}`)),
@@ -109,7 +109,7 @@ testFew([
   }],
 
   [
-    "a server that falls silent after the handshake is given up on",
+    "connecting times out if the server stops replying after the handshake",
     async () => {
       await using wire = await startProxy(open.port);
       wire.keepBack("PONG");
@@ -120,7 +120,7 @@ testFew([
     },
   ],
 
-  ["a password that a typing error has misplaced is not shown", async () => {
+  ["a password in the wrong part of a URL is not shown", async () => {
     const here = `127.0.0.1:${await freePort()}`;
     const urls = [
       `postgres://lock@${here}/db&password=hunter2`,
@@ -134,17 +134,17 @@ testFew([
     }
   }],
 
-  ["a key without the keyPrefix of the URL is warned of", async () => {
+  ["a key without the URL's keyPrefix gets a warning", async () => {
     const { code, stderr } = await run(`${open.url}/9?keyPrefix=app:`);
     assertEquals(code, 0);
     assertStringIncludes(stderr, 'write "app:key"');
     assertEquals(await run(`${open.url}/9?keyPrefix=k&tls=false`), silent);
   }],
 
-  ["a server with too many clients says so", async () => {
+  ["a server with too many connections is reported as such", async () => {
     await using full = await startRedis();
     await full.command("CONFIG", "SET", "maxclients", 1);
-    // It hangs up at once, which may take its words along.
+    // The server closes the connection immediately, so its error reply may be lost.
     assertMatch(
       await refusal(run(full.url)),
       /: (the server has|the connection was closed.*; the server may have) too many connections/,
@@ -166,7 +166,7 @@ testFew([
     );
   }],
 
-  ["a server that says nothing is given up on", async () => {
+  ["connecting to an unresponsive server times out", async () => {
     await using frozen = await startRedis();
     frozen.freeze();
     assertEquals(
@@ -177,7 +177,7 @@ testFew([
   }],
 
   [
-    "user and password are taken from the URL, and shown nowhere",
+    "the user name and password come from the URL, and are never shown",
     async () => {
       const { port } = closed;
       const where = `127.0.0.1:${port}`;
@@ -201,12 +201,12 @@ testFew([
         await refusal(run(`redis://guest:guest@${where}`)),
         new RegExp(`^${where}: .* EVAL and EVALSHA.*NOPERM`),
       );
-      // One too many is no fault.
+      // A password that the server doesn't need is not an error.
       assertEquals(await at(`redis://:hunter2@127.0.0.1:${open.port}`), free);
     },
   ],
 
-  ["a right that is missing is named, and PING is not needed", async () => {
+  ["a missing permission is named, and PING is not required", async () => {
     const here = `127.0.0.1:${open.port}`;
     await open.command(
       ...["ACL", "SETUSER", "few", "on", ">few", "~few", "~{few}:*", "&*"],
@@ -227,7 +227,7 @@ testFew([
   }],
 
   [
-    "a password on the command line is gone from the list of processes",
+    "a password on the command line is removed from the process list",
     async () => {
       const url = `redis://:${QUOTED}@127.0.0.1:${closed.port}`;
       const args = ["run", "titled", "--redis", url, "--", "sh", "-c"];
@@ -265,7 +265,7 @@ testFew([
     },
   ],
 
-  ["database and Unix socket are taken from the URL", async () => {
+  ["the database and the Unix socket come from the URL", async () => {
     const shell = ["sh", "-c", "echo up; cat"];
     const args = ["run", "three", "--", ...shell];
     for (
@@ -292,39 +292,48 @@ testFew([
     );
   }],
 
-  ["the path of a socket is decoded, unless it is a plain one", async () => {
-    const path = scratchFile("my redis.sock");
-    symlinkSync(SOCKET, path);
-    const url = `unix://${path.replace(" ", "%20")}`;
-    for (const redis of [url, path]) {
-      const { code, stderr } = await callShared(["ls", "--redis", redis]);
-      assertEquals([code, stderr], [0, ""], redis);
-    }
-  }],
+  [
+    "a socket's path is percent-decoded in a URL, and can also be given directly",
+    async () => {
+      const path = scratchFile("my redis.sock");
+      symlinkSync(SOCKET, path);
+      const url = `unix://${path.replace(" ", "%20")}`;
+      for (const redis of [url, path]) {
+        const { code, stderr } = await callShared(["ls", "--redis", redis]);
+        assertEquals([code, stderr], [0, ""], redis);
+      }
+    },
+  ],
 
-  ["an empty REDIS_URL is no way to say localhost", async () => {
-    for (const REDIS_URL of ["", " "]) {
-      const { code, stdout, stderr } = await at(REDIS_URL);
-      assertEquals([code, stdout], [64, ""]);
-      assertStringIncludes(stderr, "REDIS_URL is set but empty");
-    }
-    const args = ["ls", "--redis", "env:EMPTY"];
-    const { code, stderr } = await callShared(args, { env: { EMPTY: "" } });
-    assertEquals([code, stderr], [
-      64,
-      "lock-cli: --redis: the variable EMPTY is empty\n",
-    ]);
-  }],
+  [
+    "an empty REDIS_URL is a usage error, and doesn't mean localhost",
+    async () => {
+      for (const REDIS_URL of ["", " "]) {
+        const { code, stdout, stderr } = await at(REDIS_URL);
+        assertEquals([code, stdout], [64, ""]);
+        assertStringIncludes(stderr, "REDIS_URL is set but empty");
+      }
+      const args = ["ls", "--redis", "env:EMPTY"];
+      const { code, stderr } = await callShared(args, { env: { EMPTY: "" } });
+      assertEquals([code, stderr], [
+        64,
+        "lock-cli: --redis: the variable EMPTY is empty\n",
+      ]);
+    },
+  ],
 
-  ["quotation marks around a variable do not belong to the URL", async () => {
-    const { url } = open;
-    for (const quoted of [`"${url}"`, `'${url}'`, `${url}\n`]) {
-      assertEquals(await at(quoted), free, quoted);
-      const args = ["show", "key", "--server", "env:QUOTED"];
-      assertEquals(await callShared(args, { env: { QUOTED: quoted } }), free);
-    }
-    assertStringIncludes((await at('""')).stderr, "set but empty");
-  }],
+  [
+    "quotes and a trailing newline are removed from a URL in a variable",
+    async () => {
+      const { url } = open;
+      for (const quoted of [`"${url}"`, `'${url}'`, `${url}\n`]) {
+        assertEquals(await at(quoted), free, quoted);
+        const args = ["show", "key", "--server", "env:QUOTED"];
+        assertEquals(await callShared(args, { env: { QUOTED: quoted } }), free);
+      }
+      assertStringIncludes((await at('""')).stderr, "set but empty");
+    },
+  ],
 
   ["-v names the server, without its password", async () => {
     const url = `redis://:${QUOTED}@127.0.0.1:${closed.port}/4`;
@@ -334,7 +343,7 @@ testFew([
     assertNoSecret(stderr);
   }],
 
-  ["what is no URL is refused without being shown", async () => {
+  ["an invalid URL is rejected without being shown", async () => {
     for (
       const url of [
         "hunter2",
@@ -381,7 +390,7 @@ testFew([
     }
   }],
 
-  ["rediss:// speaks TLS, with whom --cacert trusts", async () => {
+  ["rediss:// uses TLS, and trusts the certificates of --cacert", async () => {
     const { key, cert } = certificateFor("localhost");
     const cacert = scratchFile("ca.pem");
     writeFileSync(cacert, cert);
@@ -429,7 +438,7 @@ testFew([
   }],
 
   [
-    "a wrong password is not called a missing one where there is no HELLO",
+    "on a server without HELLO, a wrong password isn't reported as missing",
     async () => {
       await using old = await startRedis({
         args: ["--rename-command", "HELLO", ""],
@@ -443,65 +452,76 @@ testFew([
     },
   ],
 
-  ["a server that wants a certificate of its clients says so", async () => {
-    const { key, cert } = certificateFor("localhost");
-    const [keyFile, certFile] = ["own.key", "own.pem"].map((name) =>
-      scratchFile(name)
-    );
-    writeFileSync(keyFile, key);
-    writeFileSync(certFile, cert);
-    const port = await freePort();
-    await using _strict = await startRedis({
-      args: [
-        ...["--tls-port", String(port), "--tls-key-file", keyFile],
-        ...["--tls-cert-file", certFile, "--tls-ca-cert-file", certFile],
-      ],
-    });
-    assertStringIncludes(
-      await refusal(at(`rediss://localhost:${port}`, "--cacert", certFile)),
-      "the server requires a client certificate",
-    );
-  }],
+  [
+    "a server that requires a client certificate is reported as such",
+    async () => {
+      const { key, cert } = certificateFor("localhost");
+      const [keyFile, certFile] = ["own.key", "own.pem"].map((name) =>
+        scratchFile(name)
+      );
+      writeFileSync(keyFile, key);
+      writeFileSync(certFile, cert);
+      const port = await freePort();
+      await using _strict = await startRedis({
+        args: [
+          ...["--tls-port", String(port), "--tls-key-file", keyFile],
+          ...["--tls-cert-file", certFile, "--tls-ca-cert-file", certFile],
+        ],
+      });
+      assertStringIncludes(
+        await refusal(at(`rediss://localhost:${port}`, "--cacert", certFile)),
+        "the server requires a client certificate",
+      );
+    },
+  ],
 
-  ["a node of a Cluster says so, unless the key is its own", async () => {
-    await using cluster = await startCluster();
-    const home = await Promise.all(
-      cluster.masters.map(({ command }) =>
-        command("GET", "key").then(() => true, () => false)
-      ),
-    );
-    assertEquals(home.filter(Boolean).length, 1);
-    assertStringIncludes(
-      await refusal(at(`${cluster.urls[0]}/2`)),
-      "the database does not exist",
-    );
-    for (const [i, url] of cluster.urls.entries()) {
-      if (home[i]) assertEquals(await at(url), free);
-      else {
-        const where = `127.0.0.1:${cluster.masters[i].port}`;
-        const what = "part of a Redis Cluster, which is not supported";
-        const message = await refusal(at(url));
-        assertStringIncludes(message, where);
-        assertStringIncludes(message, what);
+  [
+    "a Cluster node is reported as unsupported, unless it owns the key",
+    async () => {
+      await using cluster = await startCluster();
+      const home = await Promise.all(
+        cluster.masters.map(({ command }) =>
+          command("GET", "key").then(() => true, () => false)
+        ),
+      );
+      assertEquals(home.filter(Boolean).length, 1);
+      assertStringIncludes(
+        await refusal(at(`${cluster.urls[0]}/2`)),
+        "the database does not exist",
+      );
+      for (const [i, url] of cluster.urls.entries()) {
+        if (home[i]) assertEquals(await at(url), free);
+        else {
+          const where = `127.0.0.1:${cluster.masters[i].port}`;
+          const what = "part of a Redis Cluster, which is not supported";
+          const message = await refusal(at(url));
+          assertStringIncludes(message, where);
+          assertStringIncludes(message, what);
+        }
       }
-    }
-  }],
+    },
+  ],
 
-  ["free reaches the waiters of a quorum on its slowest server", async () => {
-    await using first = await startRedis();
-    await using second = await startRedis();
-    await using third = await startRedis();
-    await using slow = await startProxy(first.port);
-    slow.delayReplies(50);
-    for (const server of [first, second, third]) {
-      await server.command("SET", "q", "holder", "PX", 60_000);
-    }
-    await first.command("SET", "q:turn", "holder", "PX", 60_000);
-    const env = { REDIS_URL: [slow.url, second.url, third.url].join(" ") };
-    const { code, stderr } = await callShared(["free", "q", "--yes"], { env });
-    assertEquals(code, 0, stderr);
-    assertEquals(await first.command("EXISTS", "q:turn"), 0);
-  }],
+  [
+    "free also reaches the slowest server of a quorum, which may have the waiters",
+    async () => {
+      await using first = await startRedis();
+      await using second = await startRedis();
+      await using third = await startRedis();
+      await using slow = await startProxy(first.port);
+      slow.delayReplies(50);
+      for (const server of [first, second, third]) {
+        await server.command("SET", "q", "holder", "PX", 60_000);
+      }
+      await first.command("SET", "q:turn", "holder", "PX", 60_000);
+      const env = { REDIS_URL: [slow.url, second.url, third.url].join(" ") };
+      const { code, stderr } = await callShared(["free", "q", "--yes"], {
+        env,
+      });
+      assertEquals(code, 0, stderr);
+      assertEquals(await first.command("EXISTS", "q:turn"), 0);
+    },
+  ],
 
   [
     "release reaches a server of a quorum that takes longer to connect",
@@ -518,7 +538,7 @@ testFew([
         on(third.url),
       );
       await until(
-        "all have it",
+        "the third server has the lock",
         () => third.command("EXISTS", "q").then(Boolean),
       );
       slow.delayReplies(50);
@@ -532,7 +552,7 @@ testFew([
   ],
 
   [
-    "a server that hangs does not hide why another can't be reached",
+    "an unresponsive server doesn't hide why another one is unreachable",
     async () => {
       await using silent = await startProxy(open.port);
       silent.hold(true);
@@ -549,7 +569,7 @@ testFew([
     },
   ],
 
-  ["three servers make a quorum, of which one may be away", async () => {
+  ["a quorum of three servers works while one of them is down", async () => {
     const servers = await Promise.all([1, 2, 3].map(() => startRedis()));
     try {
       const urls = servers.map(({ url }) => url);
@@ -560,7 +580,7 @@ testFew([
         if (dead) await servers[2].kill();
         await using cli = lockCli(args, { isOpen: true });
         await cli.waitForOutput(/up \d+/);
-        // What only one server knows: the answer of the others is waited for.
+        // Only one server has each of these values, so lock-cli has to wait for the others.
         await servers[1].command("SET", "{q}:fence", 1);
         await servers[0].command("SET", "q:turn", "x", "PX", 60_000);
         const env = { REDIS_URL: urls.join(dead ? " " : ",") };
@@ -613,7 +633,7 @@ testFew([
     }
   }],
 
-  ["who gives up while a server says nothing is let go", async () => {
+  ["SIGINT stops run and watch while the server is unresponsive", async () => {
     await using own = await startRedis();
     const env = { REDIS_URL: own.url };
     await own.command("SET", "seen", "another", "PX", 60_000);
@@ -630,7 +650,7 @@ testFew([
     own.thaw();
   }],
 
-  ["patience ends though the server is gone", async () => {
+  ["--wait and SIGTERM still end a wait while the server is down", async () => {
     await using own = await startRedis();
     await own.command("SET", "gone", "another", "PX", 60_000);
     const options = { env: { REDIS_URL: own.url } };

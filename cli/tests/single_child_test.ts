@@ -45,7 +45,7 @@ testFew([
   ...[["run"], ["once", "--keep", "1h"]].map((
     args,
   ): [string, () => Promise<void>] => [
-    `${args[0]} signals only the command while that runs`,
+    `${args[0]} signals only the command while it is running`,
     async () => {
       await using cli = await hold(WRAPPER, ...args, `only:${args[0]}`);
       for (const name of ["USR1", "TERM"] as const) {
@@ -57,29 +57,35 @@ testFew([
     },
   ]),
 
-  ["the remaining processes get the signal, and keep the lock", async () => {
-    await using cli = await hold(WRAPPER, "run", "rest");
-    cli.kill("SIGTERM");
-    await cli.waitForOutput(/wrapper got TERM/);
-    assertEquals(cli.stdout.includes("job got"), false);
-    // This ends the wrapper. The job must still get SIGTERM, and not this signal.
-    cli.kill("SIGUSR2");
-    await cli.waitForOutput(/job got TERM/);
-    await cli.waitForOutput(/"rest" is held until all processes/);
-    assertEquals(await redis("EXISTS", "rest"), 1);
-    cli.kill("SIGUSR1");
-    await cli.waitForOutput(/job got USR1/);
-    assertEquals(await finishJob(cli), ["TERM", "USR1"]);
-    assertEquals(await cli.exited, 7);
-    assertEquals(await redis("EXISTS", "rest"), 0);
-  }],
+  [
+    "the remaining processes get the signal after the command exits, and keep the lock",
+    async () => {
+      await using cli = await hold(WRAPPER, "run", "rest");
+      cli.kill("SIGTERM");
+      await cli.waitForOutput(/wrapper got TERM/);
+      assertEquals(cli.stdout.includes("job got"), false);
+      // This ends the wrapper. The job must still get SIGTERM, and not this signal.
+      cli.kill("SIGUSR2");
+      await cli.waitForOutput(/job got TERM/);
+      await cli.waitForOutput(/"rest" is held until all processes/);
+      assertEquals(await redis("EXISTS", "rest"), 1);
+      cli.kill("SIGUSR1");
+      await cli.waitForOutput(/job got USR1/);
+      assertEquals(await finishJob(cli), ["TERM", "USR1"]);
+      assertEquals(await cli.exited, 7);
+      assertEquals(await redis("EXISTS", "rest"), 0);
+    },
+  ],
 
-  ["they also get another signal that has killed the command", async () => {
-    await using cli = await hold(`sh ${JOB} & wait`, "run", "killed");
-    cli.kill("SIGUSR1");
-    await cli.waitForOutput(/job got USR1/);
-    assertEquals(await finishJob(cli), ["USR1"]);
-  }],
+  [
+    "the remaining processes also get any other signal that killed the command",
+    async () => {
+      await using cli = await hold(`sh ${JOB} & wait`, "run", "killed");
+      cli.kill("SIGUSR1");
+      await cli.waitForOutput(/job got USR1/);
+      assertEquals(await finishJob(cli), ["USR1"]);
+    },
+  ],
 
   ["a lost lock stops all processes, with one SIGTERM each", async () => {
     const shell = `trap 'echo wrapper got TERM; trap - TERM' TERM
@@ -106,7 +112,7 @@ if (missing !== undefined) {
       await using terminal = openTerminal(line, { env });
       await terminal.shows(/^up \d+$/m);
       const [, cli, job] = /parent (\d+)\s+up (\d+)/.exec(terminal.raw)!;
-      // Hold lock-cli back, or the kernel could merge its SIGINT with that of the terminal.
+      // Suspend lock-cli, or the kernel could merge its SIGINT with that of the terminal.
       process.kill(Number(cli), "SIGSTOP");
       terminal.type("\x03");
       await terminal.shows(/job got INT/);

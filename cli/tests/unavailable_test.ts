@@ -59,12 +59,12 @@ test("each server of a quorum that failed has its own reason", async () => {
   assertMatch(error.message, /1 and 3/);
 });
 
-test("a server that hangs up before the first write has closed the connection", () => {
+test("EPIPE is reported as a closed connection", () => {
   const error = errorWith("write EPIPE", { code: "EPIPE" });
   assertEquals(reasonOf(error), "the connection was closed (EPIPE)");
 });
 
-test("a reply with the word ERR has its reason, and is no closed connection", () => {
+test("an ERR reply is explained, and isn't reported as a closed connection", () => {
   const reasons = {
     "ERR max number of clients reached": "the server has too many connections",
     "ERR max requests limit exceeded": "the server's request limit is exceeded",
@@ -76,7 +76,7 @@ test("a reply with the word ERR has its reason, and is no closed connection", ()
   }
 });
 
-test("a certificate for another host is not called untrusted", () => {
+test("a certificate for another host isn't reported as untrusted", () => {
   const code = "ERR_TLS_CERT_ALTNAME_INVALID";
   assertEquals(
     reasonOf(errorWith("Hostname/IP does not match", { code })),
@@ -91,7 +91,7 @@ test("a database that the user may not select is named as the cause", () => {
   );
 });
 
-test("a server that takes no writes for now says why", () => {
+test("BUSY and NOREPLICAS replies are explained", () => {
   assertEquals(
     ["BUSY x", "NOREPLICAS x"].map((it) => reasonOf(new Error(it))),
     [
@@ -101,7 +101,7 @@ test("a server that takes no writes for now says why", () => {
   );
 });
 
-test("a database that is being swapped is asked again", async () => {
+test("a request is retried while a database is being swapped", async () => {
   const errors = [
     ["3D000", "InitPostgres"],
     ["42501", "CheckMyDatabase"],
@@ -114,7 +114,7 @@ test("a database that is being swapped is asked again", async () => {
   assertEquals(count, 3);
 });
 
-test("a connection to PostgreSQL that was closed is not called unresponsive", () => {
+test("a closed connection to PostgreSQL isn't reported as unresponsive", () => {
   const cause = new Error("Connection terminated unexpectedly");
   assertEquals(
     reasonOf(new LockBackendError("k", "failed", cause)),
