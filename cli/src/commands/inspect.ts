@@ -228,7 +228,7 @@ export async function locksOf(
       locks.push(info);
     }
     // Checking every lock would cost a round trip for each.
-    await inBatches(locks.filter(isKept), (info) => addExitCode(on, info));
+    for (const info of locks.filter(isKept)) await addExitCode(on, info);
   };
   try {
     // The library limits the time for each reply, but a large server needs many replies.

@@ -77,8 +77,7 @@ export async function acquireOnce(
     return await acquireUnlessHeld(on, key, waitMs, (ms) => acquire(ms, []));
   }
   // If the read fails, we know nothing about other runs, and only the lock decides.
-  const read = () =>
-    awaitAtMost(REPLY_MS, results.read(key).then(toRun)).catch(() => undefined);
+  const read = () => replyTo(results.read(key).then(toRun));
   const before = waitMs > 0 ? await read() : undefined;
   try {
     return await acquire(0, []);
@@ -208,14 +207,17 @@ export async function storeExitCode(
 export async function addExitCode(on: Backend, info: LockState): Promise<void> {
   const { key, held, fencingToken } = info;
   if (!held || on.results === undefined) return;
-  const reading = Promise.all([on.results.read(key), on.inspect?.(key)]);
-  const [stored, entry] =
-    await awaitAtMost(REPLY_MS, reading).catch(() => {}) ?? [];
-  const { id, exitCode } = toRun(stored);
+  // Concurrent requests would use both connections to PostgreSQL, and leave none in reserve.
+  const { id, exitCode } = toRun(await replyTo(on.results.read(key)));
+  if (exitCode === undefined || !isRunOf(fencingToken, id)) return;
   // If the holder got no fencing token, the last token is that of an earlier holder.
-  const isHolder = FENCED_OWNER.test(entry?.owner ?? "") &&
-    isRunOf(fencingToken, id);
-  if (isHolder && exitCode !== undefined) info.exitCode = exitCode;
+  const entry = on.inspect && await replyTo(on.inspect(key));
+  if (FENCED_OWNER.test(entry?.owner ?? "")) info.exitCode = exitCode;
+}
+
+/** Waits for the reply to `request`. Returns `undefined` if it fails or times out. */
+function replyTo<T>(request: Promise<T>): Promise<T | undefined> {
+  return awaitAtMost(REPLY_MS, request).catch(() => undefined);
 }
 
 /** The id of the run with this fencing token. The library's own ids start with random digits. */
