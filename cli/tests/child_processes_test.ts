@@ -31,12 +31,16 @@ const groupOf = (leader: number) =>
   listProcesses().filter(({ group }) => group === leader).map(({ pid }) => pid);
 
 /** Kills lock-cli while it runs `shell`, and waits until the watchdog has stopped every process. */
-async function killAbove(key: string, shell: string): Promise<void> {
+async function killAbove(
+  key: string,
+  shell: string,
+  grace = "100ms",
+): Promise<void> {
   // The reader exits when the last process closes the pipe, even one that is never listed.
   const pipe = scratchFile(key);
   execFileSync("mkfifo", [pipe]);
   await using reader = launch("cat", [pipe]);
-  const args = ["run", "--grace", "100ms", key];
+  const args = ["run", "--grace", grace, key];
   await using cli = await holdOn(
     { ...env, LC_ALL: "C.UTF-8" },
     args,
@@ -92,7 +96,8 @@ if (process.platform !== "linux") {
     ["the watchdog stops a late child of a process without LOCK_JOB", () => {
       const worker =
         `trap "sleep 99 &" TERM; echo up $$; while :; do sleep 1; done`;
-      return killAbove("bare", `env -i setsid sh -c '${worker}' & wait`);
+      // The child has to start before SIGKILL, because nothing can find it once it is orphaned.
+      return killAbove("bare", `env -i setsid sh -c '${worker}' & wait`, "8s");
     }],
 
     [

@@ -34,6 +34,7 @@ import {
   scratchFile,
   testFew,
 } from "./support/cli.ts";
+import { SHORT_LEASE } from "./support/on_server.ts";
 import { openTerminal, terminalMissing, word } from "./support/terminal.ts";
 
 let server: RedisServer;
@@ -79,7 +80,7 @@ async function wait(key: string, label: string): Promise<AsyncDisposable> {
 
 /** Starts lock-cli, which holds `key` until the result is disposed. */
 async function run(key: string, label: string): Promise<Cli> {
-  const own = ["--label", label, "--ttl", "6s"];
+  const own = ["--label", label, ...SHORT_LEASE];
   const args = ["run", key, ...own, "--", "sh", "-c", "echo up; cat"];
   const cli = lockCli(args, { env, isOpen: true });
   await cli.waitForOutput(/up/);

@@ -7,9 +7,9 @@ import { startProxy } from "../../tests/support/proxy.ts";
 import { startRedis } from "../../tests/support/redis_server.ts";
 import { until } from "../../tests/support/until.ts";
 import { scratchFile, testFew } from "./support/cli.ts";
-import { holdOn, onServer } from "./support/on_server.ts";
+import { holdOn, onServer, SHORT_LEASE } from "./support/on_server.ts";
 
-const { env, redis, invoke, call, start, queued } = onServer();
+const { env, redis, invoke, call, start, queued, renewed } = onServer();
 
 const once = (...args: (string | number)[]) => invoke("once", ...args);
 const left = async (key: string) => Number(await redis("PTTL", key));
@@ -70,20 +70,29 @@ testFew([
   [
     "a call in the last part of --keep waits until it ends, and then runs the command",
     async () => {
-      const args = ["hourly", "--keep", "4s", "-E", 75, "--", "true"];
+      const args = ["hourly", "--keep", "1h", "-E", 75, "--", "true"];
       assertEquals((await once(...args)).code, 0);
+      await redis("PEXPIRE", "hourly", 300_000);
+      await using next = start("once", "--json", "-v", ...args);
+      await queued("hourly", 1);
+      const queuedAtMs = await left("hourly");
       await until(
-        "--keep has almost ended",
-        async () => await left("hourly") < 1_900,
+        "it has waited for a second",
+        async () => await left("hourly") < queuedAtMs - 1_000,
       );
-      const { code, stderr } = await once("--json", "-v", ...args);
-      assertEquals(code, 0);
+      await invoke("free", "--yes", "hourly");
+      assertEquals(await next.exited, 0, next.stderr);
       const leftMs = await left("hourly");
-      assert(leftMs > 0, "the new run must keep the lock");
-      const events = stderr.trim().split("\n").map((line) => JSON.parse(line));
+      assert(leftMs > 3_000_000, "the new run must keep the lock");
+      const events = next.stderr.trim().split("\n").map((line) =>
+        JSON.parse(line)
+      );
       const { waitedMs } = events.find(({ event }) => event === "acquired");
       // The wait counts toward `--keep`, or each run would start later than the one before.
-      assert(leftMs <= 4_000 - waitedMs + 5, `${leftMs} ms after ${waitedMs}`);
+      assert(
+        leftMs <= 3_600_000 - waitedMs + 5,
+        `${leftMs} ms after ${waitedMs}`,
+      );
     },
   ],
 
@@ -218,18 +227,19 @@ testFew([
   [
     "if the command outlasts --keep, the lock is renewed and then released",
     async () => {
-      const shell = "sleep 3; echo $LOCK_KEY";
-      const keep = ["--keep", "200ms", "--ttl", "2s"];
-      const outcome = await call(
+      await using cli = await holdOn(env, [
         "once",
         "long",
-        ...keep,
-        "--",
-        "sh",
-        "-c",
-        shell,
-      );
-      assertEquals(outcome, { code: 0, stdout: "long\n", stderr: "" });
+        "--keep",
+        "1ms",
+        ...SHORT_LEASE,
+      ]);
+      await renewed("long", 1);
+      assertEquals([await cli.end(), cli.stdout, cli.stderr], [
+        0,
+        `up ${cli.command}\n`,
+        "",
+      ]);
       assertEquals(await redis("EXISTS", "long"), 0);
     },
   ],
@@ -257,11 +267,11 @@ testFew([
     "LOCK_DEADLINE_MS is the end of the lease, not of --keep",
     async () => {
       const shell = "echo $LOCK_DEADLINE_MS";
-      const times = ["--keep", "1h", "--ttl", "5s"];
+      const times = ["--keep", "1h", "--ttl", "30s"];
       const args = [...times, "--", "sh", "-c", shell];
       const { stdout } = await call("once", "until", ...args);
       const leftMs = Number(stdout) - Date.now();
-      assert(leftMs <= 5_000, `${leftMs} ms`);
+      assert(leftMs <= 30_000, `${leftMs} ms`);
     },
   ],
 
@@ -322,7 +332,7 @@ testFew([
       assertEquals(await failed.exited, 5, failed.stderr);
       assertEquals(failed.stderr, `lock-cli: "failed" ${lost}\n`);
       // A loss that was reported during the command is not reported again.
-      const notified = await hold("told", env.REDIS_URL, "--ttl", "900ms");
+      const notified = await hold("told", env.REDIS_URL, ...SHORT_LEASE);
       await redis("DEL", "told");
       await notified.waitForOutput(/the command continues\n/);
       notified.write("0\n");

@@ -34,7 +34,7 @@ import {
   scratchFile,
   testFew,
 } from "./support/cli.ts";
-import { holdOn, onServer } from "./support/on_server.ts";
+import { holdOn, onServer, SHORT_LEASE } from "./support/on_server.ts";
 import {
   openTerminal,
   type Terminal,
@@ -42,7 +42,7 @@ import {
   word,
 } from "./support/terminal.ts";
 
-const { env, redis, invoke, call, start, hold, queued } = onServer();
+const { env, redis, invoke, call, start, hold, queued, renewed } = onServer();
 
 /** Prints its pid, and runs until a signal ends it. */
 const WAITER = "echo up $$; while :; do sleep 0.2; done";
@@ -126,9 +126,9 @@ testFew([
       );
       await using waiter = start("run", "taken", "--", "true");
       await queued("taken", 1);
-      // After a timeout, the position in the queue is reported.
-      const args = ["--wait", "300ms", "-E", 9, "taken", "--", "true"];
-      const second = await invoke("run", ...args);
+      // After a timeout, the position in the queue is reported, if there was time to join it.
+      const args = ["--wait", "8s", "-E", 9, "taken", "--", "true"];
+      const second = await call("run", ...args);
       assertEquals([second.code, second.stdout], [9, ""]);
       const reached = "position in the queue: 2";
       assertEquals(
@@ -199,7 +199,7 @@ testFew([
     "a waiter has its full lease when it gets the lock",
     async () => {
       await using holder = await hold("given");
-      await using waiter = start("run", "-v", "given", "--", "sleep", 9);
+      await using waiter = start("run", "-v", "given", "--", "sleep", 99);
       await waiter.waitForOutput(/waiting for "given", position 1/);
       holder.kill("SIGTERM");
       await waiter.waitForOutput(/acquired "given"/);
@@ -209,16 +209,9 @@ testFew([
   ],
 
   ["the lock is renewed for as long as the command runs", async () => {
-    await using holder = await hold("renewed", "--ttl", "3s");
-    let renewals = 0;
-    let leftBefore = Infinity;
+    await using holder = await hold("renewed", ...SHORT_LEASE);
     // Each renewal comes after a third of the lease, so four of them outlast the first lease.
-    await until("the lock is renewed four times", async () => {
-      const left = Number(await redis("PTTL", "renewed"));
-      if (left > leftBefore) renewals++;
-      leftBefore = left;
-      return renewals === 4;
-    });
+    await renewed("renewed", 4);
     const { code } = await invoke("run", "-n", "renewed", "--", "true");
     assertEquals(code, 75);
     assertEquals(holder.stderr, "");
@@ -366,7 +359,7 @@ testFew([
   ],
 
   ["a lock that someone else now holds is reported as such", async () => {
-    await using cli = await hold("replaced", "--ttl", "9s");
+    await using cli = await hold("replaced", ...SHORT_LEASE);
     await redis("SET", "replaced", "another owner", "EX", 60);
     assertEquals(await cli.exited, 76);
     assertEquals(
@@ -378,7 +371,7 @@ testFew([
   [
     "--on-lost ignore reports the loss, and lets the command continue",
     async () => {
-      const args = ["run", "--on-lost", "ignore", "--ttl", "900ms", "ignored"];
+      const args = ["run", "--on-lost", "ignore", ...SHORT_LEASE, "ignored"];
       await using cli = await holdOn(env, args, "echo up $$; read x; exit 5");
       await invoke("free", "--yes", "ignored");
       await cli.waitForOutput(
@@ -419,7 +412,7 @@ testFew([
 
   ["a brief outage doesn't stop the command, and isn't reported", async () => {
     await using own = await startRedis();
-    const args = ["run", "--ttl", "12s", "back"];
+    const args = ["run", "--ttl", "12s", "--grace", "100ms", "back"];
     await using cli = await holdOn({ REDIS_URL: own.url }, args);
     own.freeze();
     // A renewal is due after four seconds.
@@ -436,20 +429,17 @@ testFew([
   [
     "after kill -9, the watchdog stops the command and the lease expires",
     async () => {
-      const args = ["run", "--ttl", "2s", "--grace", "300ms", "killed"];
+      const args = ["run", "--ttl", "10m", "--grace", "300ms", "killed"];
       const stubborn = `trap '' TERM; ${WAITER}`;
       await using cli = await holdOn(env, args, stubborn);
       await until("the watchdog runs", () => hasWatchdog(cli.pid));
       cli.kill("SIGKILL");
-      const startedAt = Date.now();
       await until("the command is gone", () => !isAlive(cli.command));
       // Nothing releases the lock, because the command could still be running.
-      const next = await call("run", "-w", "8s", "killed", "--", "true");
-      assertEquals(next.code, 0);
-      assert(
-        Date.now() - startedAt > 500,
-        "the lock was free before its lease expired",
-      );
+      const leftMs = Number(await redis("PTTL", "killed"));
+      assert(leftMs > 0 && leftMs <= 600_000, `${leftMs} ms`);
+      await redis("PEXPIRE", "killed", 1);
+      assertEquals((await call("run", "killed", "--", "true")).code, 0);
     },
   ],
 
@@ -492,7 +482,7 @@ testFew([
   ],
 
   ["with --on-lost ignore, the command survives kill -9", async () => {
-    const args = ["run", "--ttl", "1s", "--on-lost", "ignore", "orphan"];
+    const args = ["run", "--on-lost", "ignore", "orphan"];
     await using cli = await holdOn(env, args, WAITER);
     cli.kill("SIGKILL");
     await cli.exited;
@@ -517,7 +507,7 @@ testFew([
       assertEquals(await late.end(), 76, late.stderr);
       assertEquals(events(late), [lost, { event: "ended", exitCode: 3 }]);
       // A renewal discovers the loss, so the command is stopped.
-      const own = ["--ttl", "10s", "--permits", 2, "stopped"];
+      const own = ["--ttl", "15s", "--grace", "3s", "--permits", 2, "stopped"];
       const stopped = await begin("--json", ...own);
       const words = await begin("-v", ...own);
       await redis("DEL", "stopped", "{stopped}:holders");

@@ -635,18 +635,22 @@ testFew([
 
   ["SIGINT stops run and watch while the server is unresponsive", async () => {
     await using own = await startRedis();
-    const env = { REDIS_URL: own.url };
-    await own.command("SET", "seen", "another", "PX", 60_000);
+    await using watched = await startProxy(own.port);
+    await own.command("SET", "seen", "another", "PX", 600_000);
     const often = ["watch", "*", "--all", "--every", "100ms"];
-    await using watching = lockCli(often, { env });
+    await using watching = lockCli(often, { env: { REDIS_URL: watched.url } });
     await watching.waitForOutput(/seen/);
+    await watched.loseNext();
     own.freeze();
-    await using connecting = lockCli(["run", "key", "--", "true"], { env });
-    await new Promise((done) => setTimeout(done, 2_000));
-    connecting.kill("SIGINT");
     watching.kill("SIGINT");
-    assertEquals(await connecting.exited, 130, connecting.stderr);
     assertEquals(await watching.exited, 0, watching.stderr);
+    await using wire = await startProxy(own.port);
+    await using connecting = lockCli(["run", "key", "--", "true"], {
+      env: { REDIS_URL: wire.url },
+    });
+    await until("run has sent its first request", () => wire.seen !== "");
+    connecting.kill("SIGINT");
+    assertEquals(await connecting.exited, 130, connecting.stderr);
     own.thaw();
   }],
 

@@ -10,6 +10,17 @@ import { callShared, type Cli, lockCli, runToExit } from "./cli.ts";
 
 type Args = (string | number)[];
 
+/**
+ * Options for a test that waits for a renewal. The lease is short enough for that, and the short
+ * `--grace` lets a renewal be late by several seconds before lock-cli stops the command.
+ */
+export const SHORT_LEASE: readonly string[] = [
+  "--ttl",
+  "10s",
+  "--grace",
+  "100ms",
+];
+
 /** A lock-cli process that is running a command under a lock. */
 export interface Holder extends Cli {
   /** The command's pid. */
@@ -34,6 +45,8 @@ export interface OnServer {
   hold(...args: Args): Promise<Holder>;
   /** Waits until the queue for `key` has `count` requests. */
   queued(key: string, count: number): Promise<void>;
+  /** Waits until the lock of `key` has been renewed `count` times. */
+  renewed(key: string, count: number): Promise<void>;
 }
 
 /** Starts a server before the tests of the file, and stops it after them. */
@@ -57,6 +70,16 @@ export function onServer(): OnServer {
         `${count} requests for ${key}`,
         async () => await server.command("ZCARD", `{${key}}:line`) === count,
       );
+    },
+    async renewed(key, count) {
+      let renewals = 0;
+      let leftBefore = Infinity;
+      await until(`${key} is renewed ${count} time(s)`, async () => {
+        const left = Number(await server.command("PTTL", key));
+        if (left > leftBefore) renewals++;
+        leftBefore = left;
+        return renewals === count;
+      });
     },
   };
 }
