@@ -37,9 +37,21 @@ try {
     await cli.waitForOutput(/up|waiting/);
     return cli;
   };
-  await using _ = await hold("deploy", "ci@web-3 pid 4711: deploy.sh", "cat");
-  await using _1 = await hold("report", "ci@web-1 pid 812: report.py", "cat");
-  await using _2 = await hold("deploy", "ci@web-2 pid 2290: deploy.sh", "cat");
+  await using _ = await hold(
+    "lock:deploy",
+    "ci@web-3 pid 4711: deploy.sh",
+    "cat",
+  );
+  await using _1 = await hold(
+    "lock:report",
+    "ci@web-1 pid 812: report.py",
+    "cat",
+  );
+  await using _2 = await hold(
+    "lock:deploy",
+    "ci@web-2 pid 2290: deploy.sh",
+    "cat",
+  );
   await using terminal = openTerminal(`exec bash --rcfile ${rc} -i`, {
     env,
     columns: COLUMNS,
@@ -52,12 +64,15 @@ try {
     await terminal.shows(shows);
   };
   await enter("lock-cli ls", /report .*\n\$$/);
-  await enter("lock-cli show deploy", / {2}1 .*\n\$$/);
+  await enter("lock-cli show lock:deploy", / {2}1 .*\n\$$/);
   await enter(
-    "lock-cli run --no-wait deploy -- ./deploy.sh; echo $?",
+    "lock-cli run --no-wait lock:deploy -- ./deploy.sh; echo $?",
     /^75\n\$$/m,
   );
-  await enter("lock-cli run deploy -- ./deploy.sh", /position 2, waiting 2s$/);
+  await enter(
+    "lock-cli run lock:deploy -- ./deploy.sh",
+    /position 2, waiting 2s$/,
+  );
   lines = terminal.lines;
 } finally {
   await server.stop();
