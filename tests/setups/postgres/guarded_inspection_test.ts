@@ -1,4 +1,4 @@
-/** A lock that a guarded transaction keeps never looks free, whatever has happened to its lease. */
+/** A lock that a guarded transaction keeps is never shown as free, even if its lease has ended. */
 import { assert, assertEquals } from "@std/assert";
 import pg from "pg";
 

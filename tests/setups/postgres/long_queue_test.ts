@@ -1,4 +1,4 @@
-/** Many waiters or holders of one key cost PostgreSQL no more each than a few do. */
+/** PostgreSQL's work for each waiter or holder doesn't grow with their number. */
 import { assert, assertEquals } from "@std/assert";
 import pg from "pg";
 
@@ -34,14 +34,14 @@ after(async () => {
   await server.stop();
 });
 
-/** The answers of a function that takes several requests. */
+/** The replies of a function that takes several requests. */
 async function call(name: string, argument: object) {
   const text = `SELECT dreamer_lock.${name}($1)::jsonb AS replies`;
   const { rows } = await client.query(text, [JSON.stringify(argument)]);
   return Object.values<Record<string, number>>(rows[0].replies);
 }
 
-/** By how much `work` raises a counter of `table`. */
+/** Returns how much `work` increases a statistics counter of `table`. */
 async function count(
   counter: string,
   table: string,
@@ -60,19 +60,19 @@ async function count(
   }
 }
 
-/** A request of a process that counts as alive, as nobody can see whether it listens. */
+/** A request whose process counts as alive, because the server can't see whether it listens. */
 const requestOf = (key: string, permits: number) => (
   { ...claimOf(key, permits, "0123456789abcdef*"), fencing: false, seq: 1 }
 );
 
-/** Enqueues new requests, and returns them as they are repeated. */
+/** Enqueues new requests, and returns them in the form in which they poll. */
 async function enqueue(key: string, permits: number[]) {
   const requests = permits.map((each) => requestOf(key, each));
   const replies = await call("enqueue", requests);
   return requests.map((it, i) => ({ ...it, ticket: replies[i].ticket }));
 }
 
-test("waiters that poll together don't each count from the head of the queue", async () => {
+test("a poll for many waiters doesn't scan the queue once for each of them", async () => {
   await enqueue("queue", [2, 2]);
   let waiting: object[] = [];
   const entering = await count("idx_tup_fetch", "queue", async () => {
@@ -89,7 +89,7 @@ test("waiters that poll together don't each count from the head of the queue", a
   assert(repeating > 0 && repeating < 5 * MANY, `${repeating} rows`);
 });
 
-test("waiters that poll together are told what each would be told alone", async () => {
+test("waiters that poll together get the same replies as they would alone", async () => {
   const [sooner, later] = [requestOf("mixed", 2), requestOf("mixed", 2)];
   await call("enqueue", [sooner, { ...later, ttlMs: 600_000 }]);
   const all = await enqueue("mixed", [2, 2, 0, 2, 0, 0, 2, 2, 2]);
@@ -118,7 +118,7 @@ test("waiters that poll together are told what each would be told alone", async 
   assertEquals((await client.query(polled, [since])).rowCount, ours.length);
 });
 
-test("holders that are renewed together have their row written once", async () => {
+test("renewing many holders of one key writes its row only once", async () => {
   const holders = await enqueue("held", Array(MANY).fill(MANY));
   const [alone] = await enqueue("alone", [0]);
   const strangers = [requestOf("held", MANY), requestOf("unknown", 0)];
@@ -138,7 +138,7 @@ test("holders that are renewed together have their row written once", async () =
   ]);
 });
 
-test("waiters for an exclusive holder leave its row to its renewals", async () => {
+test("the polls of waiters don't lock the row that an exclusive holder has to renew", async () => {
   const [holder, ...waiters] = await enqueue("led", [0, 0, 2]);
   const other = new pg.Client(url());
   await other.connect();
@@ -159,7 +159,7 @@ test("waiters for an exclusive holder leave its row to its renewals", async () =
 });
 
 for (const where of ["alone", "in a quorum"]) {
-  test(`${where}: many locks are listed by few statements, which leave the pool to renewals`, async () => {
+  test(`${where}: listing many locks takes few statements, so renewals still get a connection`, async () => {
     const pool = new pg.Pool({ connectionString: url(), max: 1 });
     const one = postgres(pool);
     const on = where === "alone"
@@ -187,7 +187,7 @@ for (const where of ["alone", "in a quorum"]) {
   });
 }
 
-test("while a lock is held, other statements get in between the withdrawals of many waiters", async () => {
+test("while a lock is held, the withdrawals of many waiters don't hold up other statements", async () => {
   const pool = new pg.Pool({ connectionString: url(), max: 1 });
   const on = postgres(pool);
   const queue = "SELECT FROM dreamer_lock.queue WHERE id = 'left'";
@@ -202,7 +202,7 @@ test("while a lock is held, other statements get in between the withdrawals of m
     await until("all wait", async () => await waiting() === 4 * MANY);
     abort.abort();
     assert(await waiting() > 0, "it has waited for all");
-    // Nothing is kept back after that, as the pool may be closed next.
+    // After the release, all withdrawals are sent, because the pool may be closed next.
     await lock.release();
     assertEquals(await waiting(), 0);
   } finally {

@@ -57,7 +57,7 @@ for (const { name, open } of [pgKind, postgresJs]) {
   );
 
   test(
-    `${name}: a guarded transaction keeps its lock, and a lost lock guards nothing`,
+    `${name}: a guarded transaction keeps its lock, and guard() rejects for a lost lock`,
     async () => {
       await using here = await open(pooler.url);
       await using there = await open(pooler.url);

@@ -7,7 +7,7 @@ import { pglite } from "../../support/postgres_clients.ts";
 import { test } from "../../support/test.ts";
 
 test(
-  "guard() refuses the database itself in place of a transaction",
+  "guard() refuses a PGlite database that is passed instead of its transaction",
   async () => {
     await using db = await pglite.open("");
     await using lock = await acquireLock(postgres(db.client), "k", {

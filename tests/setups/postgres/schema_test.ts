@@ -23,7 +23,7 @@ import {
 
 const { newDatabase, root, server, urlOf } = useDatabases();
 
-test("only the functions that inspect look as if a standby could run them", async () => {
+test("every public function except inspect and list is VOLATILE", async () => {
   const app = await pgKind.open(urlOf("lock", await newDatabase("volatile")));
   await withLock(postgres(app.client), "k", () => {});
   const rows = await app.query(
@@ -43,21 +43,21 @@ test("processes that start concurrently install the schema once", async () => {
     all.map((one, i) => withLock(postgres(one.client), `k${i}`, () => "done")),
   );
   assertEquals(results, all.map(() => "done"));
-  // Each further installation would hold up those who use locks.
+  // Every further installation would block the processes that use locks.
   const others = "SELECT FROM pg_proc p JOIN pg_namespace n " +
     "ON n.oid = p.pronamespace AND n.nspname = 'dreamer_lock' " +
     "WHERE p.xmin <> n.xmin";
   assertEquals(await all[0].query(others), []);
-  // Removed by hand, it is installed again.
+  // If someone drops the schema, the next call installs it again.
   await all[0].query("DROP SCHEMA dreamer_lock CASCADE");
   assertEquals(await lockAndRelease(all[0]), "done");
   await Promise.all(all.map((one) => one.close()));
 });
 
-test("tables that were dropped are named, and SETUP restores them", async () => {
+test("a call reports that tables were dropped, and SETUP restores them", async () => {
   await using db = await pgKind.open(urlOf("lock", await newDatabase("orm")));
   assertEquals(await lockAndRelease(db), "done");
-  // As an ORM does with tables that belong to no entity. The functions stay.
+  // Some ORMs drop the tables that belong to no entity, and leave the functions.
   for (const table of ["locks", "queue", "swept", "withdrawn"]) {
     await db.query(`DROP TABLE dreamer_lock.${table} CASCADE`);
   }
@@ -146,7 +146,7 @@ test("an application needs USAGE on the schema, and nothing else", async () => {
   assertEquals((await refused()).message, why);
   await owner.query("GRANT USAGE ON SCHEMA dreamer_lock TO app");
   assertEquals(await lockAndRelease(app), "done");
-  // Owners are secrets.
+  // The application must not read the tables, because owners are secrets.
   await assertRejects(() => app.query("SELECT * FROM dreamer_lock.locks"));
   for (const setting of ["role=lock", "log_statement=all"]) {
     const url = urlOf("app", name, `-c ${setting}`);
@@ -181,18 +181,18 @@ test("a process uses a newer schema, and does not replace it", async () => {
   );
 });
 
-test("what nobody uses is removed, and what is remembered stays", async () => {
+test("a sweep removes unused rows, and keeps held locks and stored results", async () => {
   await using db = await pgKind.open(server().url);
   const on = postgres(db.client);
   const held = await acquireLock(on, "held", { ttl: 60 });
   await lockAndRelease(db);
   await (await acquireLock(on, ["idle", "idle2"])).release();
   await once(on, "result", () => 7, { keep: 60 });
-  // As in a copy that was made of the schema alone.
+  // A dump of the schema without its data lacks this row too.
   await root().query("DELETE FROM dreamer_lock.swept");
   let calls = 0;
   const keys = async () => {
-    // One at a time.
+    // With `forMs: 0`, each call removes only one row.
     for (
       let next = '{"idleMs": 0, "forMs": 0}';
       next.startsWith("{");
@@ -210,7 +210,7 @@ test("what nobody uses is removed, and what is remembered stays", async () => {
   assertEquals(await keys(), ["result"]);
 });
 
-test("a row that was restored behind a newer one never comes back", async () => {
+test("a sweep also removes an older row that a restore left behind a newer one", async () => {
   await using db = await pgKind.open(urlOf("lock", await newDatabase("twice")));
   const on = postgres(db.client);
   await once(on, "k", () => "old", { keep: 600 });
@@ -223,7 +223,7 @@ test("a row that was restored behind a newer one never comes back", async () => 
   assertEquals(await once(on, "k", () => "next", { keep: 600 }), "next");
 });
 
-test("a dead waiter is removed from a key that remembers a token", async () => {
+test("a sweep removes a dead waiter, and keeps the key's fencing token", async () => {
   await using db = await pgKind.open(urlOf("lock", await newDatabase("dead")));
   const on = postgres(db.client);
   const { fencingToken } = await acquireLock(on, "k", { fencing: true });
@@ -238,7 +238,7 @@ test("a dead waiter is removed from a key that remembers a token", async () => {
   );
 });
 
-test("a dropped function is named by guard() and by other calls", async () => {
+test("guard() and other calls report that a function was dropped", async () => {
   await using db = await pgKind.open(urlOf("lock", await newDatabase("part")));
   const on = postgres(db.client);
   await using lock = await acquireLock(on, "k");
@@ -251,7 +251,7 @@ test("a dropped function is named by guard() and by other calls", async () => {
   await guarded();
 });
 
-test("a migration that runs SETUP again holds up no lock", async () => {
+test("a migration that runs SETUP again doesn't block locks", async () => {
   await using app = await pgKind.open(
     urlOf("lock", await newDatabase("again")),
   );

@@ -32,7 +32,7 @@ test("a pool gives its label to all of its locks", async () => {
   await app.close();
 });
 
-test("a database that publishes all of its tables has locks, too", async () => {
+test("locks work in a database that publishes all of its tables", async () => {
   const name = await newDatabase("published");
   await using owner = await pgKind.open(urlOf("postgres", name));
   await owner.query("CREATE PUBLICATION everything FOR ALL TABLES");
@@ -59,7 +59,7 @@ test("locks work where a backslash in a literal is an escape", async () => {
 });
 
 test("locks work through a client that renames columns", async () => {
-  // Statements are sent in another way where transactions are stricter.
+  // Under a stricter isolation level, the library sends its statements in another way.
   for (const level of ["read committed", "serializable"]) {
     const url = urlOf("lock", "lock");
     const sql = connect(url, {
@@ -81,7 +81,7 @@ const SHUT = [
 ];
 
 for (const [i, [setting, reason]] of SHUT.entries()) {
-  test(`a database with ${setting} is named as the cause, and waited for`, async () => {
+  test(`with ${setting}, the error names the cause, and a call with waitMs waits`, async () => {
     const name = await newDatabase(`shut${i}`);
     await root().query(`ALTER DATABASE ${name} ${setting}`);
     await using db = await pgKind.open(urlOf("lock", name));
@@ -118,9 +118,9 @@ const MOVES = [
 ];
 
 for (const [name, away, back, reason] of MOVES) {
-  test(`a database that is ${name} is named as the cause`, async () => {
+  test(`the error says that the database is ${name}`, async () => {
     const connectionString = urlOf("lock", await newDatabase(name));
-    // No connection outlasts its statement.
+    // Each connection is closed after one statement.
     const pool = new pg.Pool({ connectionString, maxUses: 1 });
     const [on, options] = [postgres(pool), { waitMs: Infinity }];
     try {
@@ -138,7 +138,7 @@ for (const [name, away, back, reason] of MOVES) {
 }
 
 test(
-  "stricter transactions are no obstacle, and a replica is reported",
+  "locks work under serializable isolation, and a read-only session gets a clear error",
   async () => {
     const strict = "-c default_transaction_isolation=serializable";
     await using db = await pgKind.open(urlOf("lock", "lock", strict));
@@ -163,7 +163,7 @@ test(
       message,
       'Cannot acquire "k": this server is a replica, or the user may only read',
     );
-    // Nor does it count that somebody has the lock there, or nobody.
+    // It also fails if the lock is taken, or if it only checks a free key.
     const lock = await acquireLock(on, "k");
     await assertRejects(
       () => lockAndRelease(replica),
@@ -177,10 +177,10 @@ test(
     );
     await lock.release();
   },
-  { allowTimers: "who waited listens on for a second" },
+  { allowTimers: "a subscription outlives its last waiter by a second" },
 );
 
-test("a standby is reported as a replica, also where transactions are serializable", async () => {
+test("a standby is reported as a replica, also under serializable isolation", async () => {
   await lockAndRelease(root());
   await using standby = await startPostgres({
     standbyOf: server(),
@@ -189,7 +189,7 @@ test("a standby is reported as a replica, also where transactions are serializab
   await using db = await pgKind.open(standby.url.replace("lock@", "postgres@"));
   await assertRejects(() => lockAndRelease(db), LockBackendError, "a replica");
 
-  // What it says of a lock may be behind, and it can't keep others from one.
+  // guard() fails too, because a standby's data may be old, and it can't keep a lock taken.
   await withLock(postgres(root().client), "k", (lock) =>
     assertRejects(
       () =>
@@ -202,7 +202,7 @@ test("a standby is reported as a replica, also where transactions are serializab
     ));
 });
 
-test("a key that the encoding lacks fails its own call only", async () => {
+test("a key that the database can't encode fails only its own call", async () => {
   await root().query(`CREATE DATABASE latin OWNER lock ENCODING 'LATIN1'
     LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0`);
   await using app = await pgKind.open(urlOf("lock", "latin"));
@@ -232,7 +232,7 @@ test("a result of any text can be inspected in SQL_ASCII", async () => {
   await releaseAll(on);
 });
 
-test("a database that is not in UTF-8 keeps any result, and names what a key lacks", async () => {
+test("a database that is not in UTF-8 stores any result, and explains why it can't store a key", async () => {
   await root().query(
     "CREATE DATABASE western OWNER lock ENCODING LATIN1 TEMPLATE template0",
   );

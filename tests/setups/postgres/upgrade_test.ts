@@ -173,11 +173,11 @@ test("calls that are running during an upgrade finish", async () => {
   await releaseAll(on);
 });
 
-test("an upgrade that fails costs no lock, and the next process tries again", async () => {
+test("a call gets its lock although the upgrade fails, and the next process tries again", async () => {
   await using owner = await openOld("failing");
   const first = await functionsOf(owner);
   await owner.transaction(async (_, query) => {
-    // Like a migration that is still running.
+    // This imitates a migration that is still running.
     await query(FIRST_SETUP);
     await lockAndRelease(owner);
   });

@@ -20,7 +20,7 @@ import { useDatabases } from "../../support/postgres_databases.ts";
 
 const { newDatabase, server, urlOf } = useDatabases();
 
-test("several keys that are released at once keep nobody waiting", async () => {
+test("several keys that are released concurrently all become free", async () => {
   await using db = await pgKind.open(urlOf("lock", await newDatabase("keys")));
   const on = postgres(db.client);
   // A key whose holder seems to be in a transaction is not passed to a waiter.
@@ -31,7 +31,7 @@ test("several keys that are released at once keep nobody waiting", async () => {
   }
 });
 
-test("a writer that died keeps no reader from joining the others", async () => {
+test("a dead writer in the queue doesn't block new readers", async () => {
   const url = urlOf("lock", await newDatabase("writer"));
   await using db = await pgKind.open(url);
   await using dying = await pgKind.open(url);
@@ -51,7 +51,7 @@ test("a writer that died keeps no reader from joining the others", async () => {
   await first.release();
 });
 
-test("a waiter that died keeps nobody from several keys", async () => {
+test("a dead waiter doesn't block a call for several keys", async () => {
   const url = urlOf("lock", await newDatabase("two_keys"));
   await using db = await pgKind.open(url);
   await using dying = await pgKind.open(url);
@@ -63,7 +63,7 @@ test("a waiter that died keeps nobody from several keys", async () => {
   await until("it waits", async () => (await db.query(count)).length === 1);
   await dying.close();
   await assertRejects(() => waiter, LockBackendError);
-  // It expires, as that of a holder that died, too.
+  // The lease expires without a release, as if the holder had died too.
   await expireOnPostgres(db, holder.key);
   await until("both are free", async () => {
     const both = await acquireLock(on, ["j", "k"], { throwOnFail: false });
@@ -71,11 +71,11 @@ test("a waiter that died keeps nobody from several keys", async () => {
   });
 });
 
-test("a waiter that is stopped keeps others from several keys only once", async () => {
+test("a paused waiter blocks a call for several keys for only one lease", async () => {
   await using db = await pgKind.open(urlOf("lock", await newDatabase("once")));
   const on = postgres(db.client);
   const holder = await acquireLock(on, "k", { ttl: 60 });
-  // It never asks again, and its process seems to listen.
+  // This waiter never polls again, but its process still seems to listen.
   const inbox = "0123456789abcdef";
   const session = new pg.Client(urlOf("lock", "once"));
   await session.connect();
@@ -89,7 +89,7 @@ test("a waiter that is stopped keeps others from several keys only once", async 
   }).finally(() => session.end());
 });
 
-test("a waiter that is stopped has the lock for 2 s at first", async () => {
+test("a waiter that has stopped polling gets a lease of only 2 seconds", async () => {
   await using wire = await startProxy(server().port);
   const url = urlOf("lock", await newDatabase("stopped"));
   await using db = await pgKind.open(url);
@@ -103,7 +103,7 @@ test("a waiter that is stopped has the lock for 2 s at first", async () => {
   const count = "SELECT FROM dreamer_lock.queue";
   await until("it waits", async () => (await db.query(count)).length === 1);
   wire.freeze();
-  // As after 4 seconds.
+  // Make its last poll 4 seconds old.
   await db.query("UPDATE dreamer_lock.queue SET asked = asked - 4000");
   await holder.release();
   const { held, remainingMs = Infinity } = await inspectLock(on, "k");
