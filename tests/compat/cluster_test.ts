@@ -14,54 +14,67 @@ let cluster: RedisCluster;
 before(async () => void (cluster = await startCluster()));
 after(() => cluster.stop());
 
-/** One for each master, whatever order the slots are in. */
+/** Returns three keys, to spread a lock over several slots. */
 const keysOf = (name: string) => ["a", "b", "c"].map((key) => `${name} ${key}`);
 
 test.sideBySide(
   clusterClients.flatMap(({ name, open }) => [
-    [`${name}: a Lock of @upstash/lock`, async () => {
-      await using here = await open(cluster.urls);
-      await using there = await open(cluster.urls);
-      const [lock, other] = [here, there].map(({ client }) =>
-        new Lock({ id: `upstash ${name}`, redis: client, lease: 10_000 })
-      );
-      assertEquals(await lock.acquire(), true);
-      assertEquals(await other.acquire({ retry: { attempts: 1 } }), false);
-      assertEquals(await lock.extend(50_000), true);
-      const { remainingMs } = await inspectLock(here.client, `upstash ${name}`);
-      assert(remainingMs! > 10_000, `${remainingMs}`);
-      assertEquals(await lock.release(), true);
-      assertEquals(await other.getStatus(), "FREE");
-    }],
-    [`${name}: a Debounce of two instances runs once`, async () => {
-      await using here = await open(cluster.urls);
-      await using there = await open(cluster.urls);
-      const id = `debounce ${name}`;
-      // A client connects to a master when it is first asked for a key there:
-      // a call that waits for that is not the last to come.
-      for (const { client } of [here, there]) await inspectLock(client, id);
-      const ran: number[] = [];
-      const [one, two] = [here, there].map(({ client }) =>
-        new Debounce({
-          id,
-          redis: client,
-          wait: 3_000,
-          callback: (nth: number) => void ran.push(nth),
-        })
-      );
-      const calls: Promise<void>[] = [];
-      // Each is to join after the one before, over two connections.
-      const burst = `{${id}}:burst`;
-      const lastToJoin = () => cluster.commandFor(burst, "HGET", burst, "last");
-      for (const nth of [0, 1, 2, 3]) {
-        const before = await lastToJoin();
-        calls.push((nth % 2 ? one : two).call(nth));
-        await until("it joins", async () => await lastToJoin() !== before);
-      }
-      await Promise.all(calls);
-      assertEquals(ran, [3]);
-    }],
-    [`${name}: a Redlock over keys of several slots`, async () => {
+    [
+      `${name}: an Upstash Lock is acquired, extended and released`,
+      async () => {
+        await using here = await open(cluster.urls);
+        await using there = await open(cluster.urls);
+        const [lock, other] = [here, there].map(({ client }) =>
+          new Lock({ id: `upstash ${name}`, redis: client, lease: 10_000 })
+        );
+        assertEquals(await lock.acquire(), true);
+        assertEquals(await other.acquire({ retry: { attempts: 1 } }), false);
+        assertEquals(await lock.extend(50_000), true);
+        const { remainingMs } = await inspectLock(
+          here.client,
+          `upstash ${name}`,
+        );
+        assert(remainingMs! > 10_000, `${remainingMs}`);
+        assertEquals(await lock.release(), true);
+        assertEquals(await other.getStatus(), "FREE");
+      },
+    ],
+    [
+      `${name}: a Debounce runs only the last call of two instances`,
+      async () => {
+        await using here = await open(cluster.urls);
+        await using there = await open(cluster.urls);
+        const id = `debounce ${name}`;
+        // A client connects to a master when it first uses a key there. Connect now, so that no
+        // call is delayed by that.
+        for (const { client } of [here, there]) await inspectLock(client, id);
+        const ran: number[] = [];
+        const [one, two] = [here, there].map(({ client }) =>
+          new Debounce({
+            id,
+            redis: client,
+            wait: 3_000,
+            callback: (nth: number) => void ran.push(nth),
+          })
+        );
+        const calls: Promise<void>[] = [];
+        // The calls use two connections, so wait until each has joined before making the next.
+        const burst = `{${id}}:burst`;
+        const lastToJoin = () =>
+          cluster.commandFor(burst, "HGET", burst, "last");
+        for (const nth of [0, 1, 2, 3]) {
+          const before = await lastToJoin();
+          calls.push((nth % 2 ? one : two).call(nth));
+          await until(
+            "the call has joined",
+            async () => await lastToJoin() !== before,
+          );
+        }
+        await Promise.all(calls);
+        assertEquals(ran, [3]);
+      },
+    ],
+    [`${name}: a Redlock locks keys in several slots`, async () => {
       await using here = await open(cluster.urls);
       await using there = await open(cluster.urls);
       const keys = keysOf(`redlock ${name}`);
@@ -74,7 +87,7 @@ test.sideBySide(
       assert(await held.release());
       assertEquals(await other.withLock(keys, 8_000, () => "done"), "done");
     }],
-    [`${name}: a RedisMutex over resources of several slots`, async () => {
+    [`${name}: a RedisMutex locks resources in several slots`, async () => {
       await using here = await open(cluster.urls);
       await using there = await open(cluster.urls);
       const names = keysOf(`mutex ${name}`);

@@ -45,9 +45,9 @@ after(async () => {
   await Promise.all(servers.map((each) => each.stop()));
 });
 
-/** A process of version 0.1, as far as a server can tell. */
+/** Sends the same commands as a process of version 0.1. */
 class Former {
-  /** By what servers know it, and what they have told it. */
+  /** The ID of its inbox, and the messages that have arrived there. */
   readonly inbox = "f39c4d5db88d1635";
   readonly messages: string[] = [];
   readonly #at: RedisServer;
@@ -63,7 +63,7 @@ class Former {
     return this.#subscriber.subscribe(`lock:inbox:${this.inbox}`);
   }
 
-  /** Asks for the lock: the answer in its fields. */
+  /** Requests the lock, and returns the fields of the reply. */
   async enqueue(key: string, member: string): Promise<string[]> {
     const keys = [key, `{${key}}:line`, `{${key}}:fence`];
     const args = [...keys, "", "", member, ""];
@@ -76,7 +76,7 @@ class Former {
     return reply.split(" ");
   }
 
-  /** Releases the lock to the next: the answer in its fields. */
+  /** Releases the lock to the next waiter, and returns the fields of the reply. */
   async release(key: string, owner: string): Promise<string[]> {
     const keys = [key, `{${key}}:line`, `{${key}}:fence`];
     const args = [...keys, owner, this.inbox, "", ""];
@@ -99,15 +99,15 @@ async function withFormer(fn: (it: Former) => Promise<void>): Promise<void> {
   }
 }
 
-/** So many wait for `key`, and their processes can be notified. */
+/** Waits until `key` has `count` waiters, all of which can be notified. */
 const queued = (key: string, count: number) =>
   until(
-    `${count} wait for ${key}`,
+    `the queue of ${key} has ${count} waiter(s)`,
     async () =>
       areInLine(await server.command("ZRANGE", `{${key}}:line`, 0, -1), count),
   );
 
-test("a lock of version 0.1 is taken, seen, and can be resumed", async () => {
+test("a lock of version 0.1 excludes others, and can be inspected and resumed", async () => {
   const owner = "5752d993abb0e548f2112c3762a76749@#:worker 7";
   const token = 1797782741991813;
   await server.command("SET", "report:7", owner, "PX", 20_000);
@@ -117,9 +117,9 @@ test("a lock of version 0.1 is taken, seen, and can be resumed", async () => {
   const seen = await inspectLock(client, "report:7");
   assertEquals([seen.held, seen.label], [true, "worker 7"]);
   assertEquals(seen.fencingToken, token);
-  // Its owner does not say how long its lease is.
+  // In version 0.1, an owner doesn't contain the length of the lease.
   assertEquals([seen.leaseMs, seen.autoExtend], [undefined, undefined]);
-  // As its toJSON() gave it, before it had made its lease whole.
+  // This is what toJSON() returned in version 0.1 for a lock that still had its short lease.
   const json = `{"key":"report:7","owner":"${owner}","ttl":20,` +
     `"autoExtend":false,"fencingToken":${token},"isShort":true}`;
   const lock = await DistributedLock.resume(client, json);
@@ -155,7 +155,7 @@ for (
   ] satisfies [string, LockOptions, number, string][]
 ) {
   test(
-    `both versions grant to each other in the order of arrival${what}`,
+    `both versions serve each other's waiters in order of arrival${what}`,
     () =>
       withFormer(async (former) => {
         const key = `mixed${tail}`;
@@ -167,16 +167,16 @@ for (
           key,
           `20000 ${tokens} ${owners[0]}`,
         );
-        // Taken, by one who will notify it, and it is the first who waits.
+        // The lock is taken, its holder will notify the waiter, and the waiter is first.
         assertEquals([reply[0], reply[5], reply[6]], ["0", "1", "0"]);
         const waiting = acquireLock(client, key, { ...PATIENT, ...options });
         await queued(key, 2);
         const last = await former.enqueue(key, `20000 ${tokens} ${owners[1]}`);
         assertEquals([last[0], last[5]], ["0", "3"]);
 
-        // To version 0.1.
+        // The current version grants the lock to version 0.1.
         assert(await first.release());
-        await until("it is notified", () => former.messages.length > 0);
+        await until("the waiter is notified", () => former.messages.length > 0);
         const [message] = former.messages.splice(0);
         const token = tokens === 0 ? "-" : "(\\d{16})";
         const pattern = `^turn 20000 \\d{10} \\d{1,6} ${token} ${owners[0]}$`;
@@ -185,18 +185,19 @@ for (
         const again = await former.enqueue(key, `20000 ${tokens} ${owners[0]}`);
         assertEquals([again[0], again[4]], ["1", message.split(" ")[4]]);
 
-        // By version 0.1, for two seconds that are made a whole lease.
+        // Version 0.1 grants the lock for two seconds, and the waiter extends it to its full ttl.
         const released = await former.release(key, owners[0]);
         assertEquals(released[0], "1");
         const lock = await waiting;
         assert(lock.remainingMs > 10_000, `${lock.remainingMs} ms`);
         assertStringIncludes(lock.owner, tail);
         if (tokens > 0) {
-          // Its own tokens were 16: one for each whom the grant could serve.
+          // Version 0.1 drew 16 tokens, one for each waiter that its grant could serve.
           assert(lock.fencingToken! >= Number(again[4]) + tokens);
         }
         assert(await lock.release());
-        await until("the last is notified", () => former.messages.length > 0);
+        await until("the last waiter is notified", () =>
+          former.messages.length > 0);
         assertStringIncludes(former.messages[0], owners[1]);
         assertEquals((await former.release(key, owners[1]))[0], "1");
         assertEquals(await server.command("EXISTS", key, `{${key}}:line`), 0);
@@ -215,9 +216,9 @@ test(
       await queued("forced", 1);
       assert(await forceRelease(client, "forced"));
       const lock = await waiting;
-      await until("it is told", () => former.messages.length > 0);
+      await until("version 0.1 is notified", () => former.messages.length > 0);
       assertEquals(former.messages, [`end ${owner}`]);
-      // The other way round.
+      // Now version 0.1 notifies the current version.
       const [, inbox] = lock.owner.split("@");
       const lost = new Promise<void>((resolve) =>
         lock.signal.addEventListener("abort", () => resolve())
@@ -250,8 +251,8 @@ test("obsolete notifications of version 0.1 do no harm", async () => {
   assert(await (await waiting).release());
 }, { allowTimers: SUBSCRIBED });
 
-test("what is kept beside a lock has the names of version 0.1", async () => {
-  // By the prefix of the client, and the key.
+test("a lock's queue has the same key as in version 0.1", async () => {
+  // The key of the queue, for each client prefix and each lock key.
   const names = {
     "": {
       "report": "{report}:line",
@@ -283,32 +284,36 @@ test("what is kept beside a lock has the names of version 0.1", async () => {
   }
 }, { allowTimers: SUBSCRIBED });
 
-test("tokens and debounced calls of version 0.1 count", async () => {
-  await server.command("SET", "{resource}:seen", "7");
-  const write = (token: number) => fencedSet(client, "resource", "v", token);
-  assertEquals([await write(6), await write(8)], [false, true]);
+test(
+  "fencing tokens and debounced calls of version 0.1 are honored",
+  async () => {
+    await server.command("SET", "{resource}:seen", "7");
+    const write = (token: number) => fencedSet(client, "resource", "v", token);
+    assertEquals([await write(6), await write(8)], [false, true]);
 
-  // A call of another process, for which this one stands in.
-  const now = (Date.now() - 10) * 1_000;
-  const call = { due: now + 100_000, last: now, at: now, wait: 50_000 };
-  const burst = "{search}:burst";
-  await server.command("HSET", burst, ...Object.entries(call).flat());
-  let runs = 0;
-  const callback = () => void runs++;
-  const options = { id: "search", redis: client, wait: 50, callback };
-  await new Debounce(options).call();
-  // `call` was added after version 0.1, which ignores it.
-  const fields = ["due", "last", "at", "wait", "call", "ran", "by", "ranAt"];
-  assertEquals(await server.command("HKEYS", burst), fields);
-  const [last, ran] = await server.command(
-    ...["HMGET", burst, "last", "ran"],
-  ) as string[];
-  assertEquals([runs, ran], [1, last]);
-  assert(Number(last) > now);
-}, { allowTimers: SUBSCRIBED });
+    // Record a call as another process of version 0.1 would.
+    const now = (Date.now() - 10) * 1_000;
+    const call = { due: now + 100_000, last: now, at: now, wait: 50_000 };
+    const burst = "{search}:burst";
+    await server.command("HSET", burst, ...Object.entries(call).flat());
+    let runs = 0;
+    const callback = () => void runs++;
+    const options = { id: "search", redis: client, wait: 50, callback };
+    await new Debounce(options).call();
+    // `call` was added after version 0.1, which ignores it.
+    const fields = ["due", "last", "at", "wait", "call", "ran", "by", "ranAt"];
+    assertEquals(await server.command("HKEYS", burst), fields);
+    const [last, ran] = await server.command(
+      ...["HMGET", burst, "last", "ran"],
+    ) as string[];
+    assertEquals([runs, ran], [1, last]);
+    assert(Number(last) > now);
+  },
+  { allowTimers: SUBSCRIBED },
+);
 
 test(
-  "both versions wait over a quorum, and neither is passed over",
+  "on a quorum, the waiters of both versions are served",
   async () => {
     const clients = servers.map(({ url }) => new Redis(url));
     const on = redlock(clients);
@@ -327,10 +332,10 @@ test(
     for (const { command } of servers) {
       const watch = `{${key}}:watch`;
       await until(
-        "it watches",
+        "the waiter watches the lock",
         async () => await command("ZCARD", watch) === 1,
       );
-      // Behind it one of version 0.1.
+      // Add a watcher of version 0.1 behind it.
       const ticket = (Date.now() + 1_000) * 1_000;
       await command("ZADD", watch, ticket, `${formers[0].inbox} 0`);
     }
@@ -340,11 +345,11 @@ test(
     const lock = await waiting;
     assert(await lock.release());
     for (const [i, { messages }] of formers.entries()) {
-      await until("it is told", () => messages.length > 0);
+      await until("version 0.1 is notified", () => messages.length > 0);
       assertEquals(messages, ["free 0"]);
       const reserved = `${watching} ${formers[0].inbox} 0`;
       const owner = await servers[i].command("GET", key);
-      // It is reserved for a fifth of a second.
+      // The reservation lasts only 200 ms, so it may have expired.
       assert(owner === reserved || owner === null, String(owner));
     }
     for (const former of formers) former.end();

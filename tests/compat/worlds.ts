@@ -1,25 +1,25 @@
-/** Where the APIs of other libraries are tested: through two Redis clients, and in memory. */
+/** The backends on which the APIs of other libraries are tested: Redis clients and `memory()`. */
 import type { LockTarget } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 
 import { clients } from "../support/clients.ts";
 import type { RedisServer } from "../support/redis_server.ts";
 
-/** One place for locks, open. */
+/** An open backend, with two ways to reach it. */
 export interface World extends AsyncDisposable {
-  /** What the API is given. */
+  /** The target to pass to the API under test. */
   readonly on: LockTarget;
-  /** Another way there: another client of the same server, or the same memory. */
+  /** A second client of the same server, or the same `memory()`. */
   readonly other: LockTarget;
 }
 
-/** Opens one; on a server under the prefix of nobody else's keys. */
+/** A way to open a `World`. */
 export interface WorldKind {
   readonly name: string;
   open(server: RedisServer): Promise<World>;
 }
 
-/** What the originals were made for, and what most have. */
+/** The clients that the original libraries were written for. */
 const KINDS = ["ioredis", "redis", "upstash"];
 
 export const worlds: readonly WorldKind[] = [
@@ -50,7 +50,7 @@ export const worlds: readonly WorldKind[] = [
   },
 ];
 
-/** Resolves after so many milliseconds. */
+/** Resolves after `ms` milliseconds. */
 export function sleep(ms: number): Promise<void> {
   return new Promise((done) => setTimeout(done, ms));
 }

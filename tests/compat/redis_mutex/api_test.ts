@@ -182,7 +182,7 @@ both("example: custom lock prefix", async ({ mutex, on }) => {
   await unlock();
 });
 
-both("example: the simple one", async ({ mutex }) => {
+both("example: a complete program", async ({ mutex }) => {
   const logged: unknown[] = [];
   async function main() {
     const lock = mutex(OPTIONS);
@@ -207,36 +207,42 @@ both("example: the simple one", async ({ mutex }) => {
   ]);
 });
 
-both("the prefix is that of the original unless given", async (world) => {
-  const { unlock } = await world.mutex().lock("a");
-  const key = "@trellisorg/distributed-lock:lock-a";
-  const { remainingMs = 0 } = await inspectLock(world.on, key);
-  assert(remainingMs > 5_000 && remainingMs <= 10_000, `${remainingMs} ms`);
-  await unlock();
-});
+both(
+  "lockPrefix and lockTimeout have the defaults of the original library",
+  async (world) => {
+    const { unlock } = await world.mutex().lock("a");
+    const key = "@trellisorg/distributed-lock:lock-a";
+    const { remainingMs = 0 } = await inspectLock(world.on, key);
+    assert(remainingMs > 5_000 && remainingMs <= 10_000, `${remainingMs} ms`);
+    await unlock();
+  },
+);
 
-both("a lock that is taken is a LockError named LOCKED", async ({ mutex }) => {
-  const lock = mutex({ retryOptions: NO_RETRIES });
-  const { unlock } = await lock.lock("a");
-  for (
-    const attempt of [
-      () => lock.lock("a"),
-      () => lock.lock(["b", "a"]),
-      () => lock.withLock("a", () => "inside"),
-    ]
-  ) {
-    const error = await assertRejects(attempt, LockError);
-    assertEquals(error.name, "LOCKED");
-    assertInstanceOf(error, LockedError);
-    assertInstanceOf(error, LockNotAcquiredError);
-    assertStringIncludes(
-      error.message,
-      "currently acquired by another process",
-    );
-  }
-  await lock.checkLock("b");
-  await unlock();
-});
+both(
+  "a taken lock is reported as a LockError named LOCKED",
+  async ({ mutex }) => {
+    const lock = mutex({ retryOptions: NO_RETRIES });
+    const { unlock } = await lock.lock("a");
+    for (
+      const attempt of [
+        () => lock.lock("a"),
+        () => lock.lock(["b", "a"]),
+        () => lock.withLock("a", () => "inside"),
+      ]
+    ) {
+      const error = await assertRejects(attempt, LockError);
+      assertEquals(error.name, "LOCKED");
+      assertInstanceOf(error, LockedError);
+      assertInstanceOf(error, LockNotAcquiredError);
+      assertStringIncludes(
+        error.message,
+        "currently acquired by another process",
+      );
+    }
+    await lock.checkLock("b");
+    await unlock();
+  },
+);
 
 both(
   "withLock({ fencing }) passes a greater token each time",
@@ -306,19 +312,22 @@ both(
   },
 );
 
-both("options of a call replace those of the mutex", async ({ mutex, on }) => {
-  const lock = mutex({ lockPrefix: "p", retryOptions: PATIENT });
-  const { unlock } = await lock.lock("a", { lockTimeout: 2_000 });
-  const { remainingMs = 0 } = await inspectLock(on, "p:lock-a");
-  assert(remainingMs > 0 && remainingMs <= 2_000, `${remainingMs} ms`);
-  const retryOptions = NO_RETRIES;
-  await assertRejects(() => lock.lock("a", { retryOptions }), LockedError);
-  await assertRejects(
-    () => lock.withLock("a", () => {}, { retryOptions }),
-    LockedError,
-  );
-  await unlock();
-});
+both(
+  "the options of a call override those of the mutex",
+  async ({ mutex, on }) => {
+    const lock = mutex({ lockPrefix: "p", retryOptions: PATIENT });
+    const { unlock } = await lock.lock("a", { lockTimeout: 2_000 });
+    const { remainingMs = 0 } = await inspectLock(on, "p:lock-a");
+    assert(remainingMs > 0 && remainingMs <= 2_000, `${remainingMs} ms`);
+    const retryOptions = NO_RETRIES;
+    await assertRejects(() => lock.lock("a", { retryOptions }), LockedError);
+    await assertRejects(
+      () => lock.withLock("a", () => {}, { retryOptions }),
+      LockedError,
+    );
+    await unlock();
+  },
+);
 
 both("locks have the label of their mutex", async ({ mutex, on }) => {
   const lock = mutex({ lockPrefix: "p", label: "web-1" });
@@ -327,7 +336,7 @@ both("locks have the label of their mutex", async ({ mutex, on }) => {
   await unlock();
 });
 
-both("what fn throws is passed on as it is", async ({ mutex }) => {
+both("withLock() rethrows the error of fn unchanged", async ({ mutex }) => {
   const lock = mutex();
   const refusal = new LockNotAcquiredError("elsewhere", "taken elsewhere");
   const error = await assertRejects(() =>
@@ -337,11 +346,11 @@ both("what fn throws is passed on as it is", async ({ mutex }) => {
   await lock.checkLock("a");
 });
 
-test("the adapter makes a mutex, which is a DistributedLock", async () => {
+test("redisMutexLockAdapter() returns a RedisMutex, which is a DistributedLock", async () => {
   const lock: DistributedLock = redisMutexLockAdapter({ client: memory() });
   assertInstanceOf(lock, RedisMutex);
   assertInstanceOf(lock, DistributedLock);
-  // Functions and options as users of the original have typed them.
+  // The types that users of the original library have written must still compile.
   const fn = (...args: unknown[]) => Promise.resolve(args.length);
   assertEquals(await lock.withLock("a", fn), 1);
   const client: RedisOptions = { host: "localhost", keyPrefix: "p:" };
@@ -350,7 +359,7 @@ test("the adapter makes a mutex, which is a DistributedLock", async () => {
 });
 
 test("an invalid argument is refused before anything is sent", async () => {
-  const client = { port: await freePort() }; // where nobody listens
+  const client = { port: await freePort() }; // Nothing listens on this port.
   const make = (options: object) => () =>
     new RedisMutex({ client, ...options });
   assertThrows(
@@ -389,7 +398,7 @@ test("an invalid argument is refused before anything is sent", async () => {
   await lock.close();
 });
 
-test("a server that fails is a LockError, and not LOCKED", async () => {
+test("a server failure is reported as LockBackendError, not as LOCKED", async () => {
   const client = {
     port: await freePort(),
     maxRetriesPerRequest: 0,
@@ -409,7 +418,7 @@ test("a server that fails is a LockError, and not LOCKED", async () => {
   }
 });
 
-test("a refusal says if this process holds the lock", async () => {
+test("LockedError says whether this process holds the lock", async () => {
   const retryOptions = { retries: 0 };
   const mutex = new RedisMutex({ client: memory(), retryOptions });
   await mutex.lock("a");
@@ -419,7 +428,7 @@ test("a refusal says if this process holds the lock", async () => {
   await mutex.close();
 });
 
-test("RedisMutex.once() tells all its callers which lock the function found taken", async () => {
+test("if fn finds another lock taken, once() names that lock to all its callers", async () => {
   const mutex = new RedisMutex({ client: memory({ clock: new FakeClock() }) });
   const inner = () => mutex.lock("inner", { retryOptions: { retries: 0 } });
   await inner();

@@ -26,7 +26,7 @@ import { newName, PATIENT, queued, server, test, useServer } from "./set_up.ts";
 useServer();
 
 for (const { name, open } of clients) {
-  test(`${name}: a client that was handed in is used, and never closed`, async () => {
+  test(`${name}: the mutex uses a client that you pass, and never closes it`, async () => {
     await using it = await open(server.url);
     const resource = newName();
     {
@@ -67,7 +67,7 @@ test("`client` accepts URLs and options, and `Redis` a custom class", async () =
   assertEquals(opened, [server.url]);
 });
 
-test("TLS options in the spelling of node-redis reach ioredis", async () => {
+test("TLS options in the format of node-redis are passed to ioredis", async () => {
   const { host, port } = server;
   const ca = "a certificate";
   let tls: unknown;
@@ -94,13 +94,13 @@ test("TLS options in the spelling of node-redis reach ioredis", async () => {
 });
 
 test(
-  "its own connection leaves a server that has become a replica",
+  "the mutex reconnects if its server has become a replica",
   async () => {
     await using old = await startRedis();
     await using wire = await startProxy(old.port);
     const client = { port: wire.port, retryStrategy: undefined };
     const mutex = new RedisMutex({ client, lockPrefix: "moved" });
-    // Also for a call that does not wait, as that of a scheduled job.
+    // This must also work for a call that doesn't wait, such as that of a scheduled job.
     const options = { retryOptions: { retries: 0 } };
     try {
       await mutex.withLock("before", () => {}, options);
@@ -114,7 +114,7 @@ test(
 );
 
 test(
-  "its own connection stays in its database if SELECT meets a script",
+  "the mutex uses the right database even if SELECT fails with BUSY",
   async () => {
     let isBusy = true;
     class Refused extends Redis {
@@ -143,7 +143,7 @@ test(
 );
 
 test(
-  "its own connection leaves a former primary that has not caught up",
+  "the mutex reconnects if a former primary replies with MASTERDOWN",
   async () => {
     const args = ["--replica-serve-stale-data", "no"];
     await using old = await startRedis({ args });
@@ -160,7 +160,7 @@ test(
 );
 
 test(
-  "its own connection does not wait for a former primary to load its data",
+  "the mutex skips the ready check when it reconnects after MASTERDOWN",
   async () => {
     await using old = await startRedis();
     await using wire = await startProxy(old.port);
@@ -171,15 +171,15 @@ test(
     await old.command("REPLICAOF", old.host, await freePort());
     await assertRejects(() => mutex.checkLock("k"), Error, "MASTERDOWN");
     assertEquals(readyChecks(), 1);
-    // After a restart it is right to wait.
+    // After any other disconnect, such as a restart, the ready check is needed again.
     await old.command("REPLICAOF", "NO", "ONE");
     await old.command("CLIENT", "KILL", "TYPE", "normal");
-    await until("it checks again", () => readyChecks() === 2);
+    await until("the ready check is repeated", () => readyChecks() === 2);
   },
 );
 
 test(
-  "its own connection keeps the ready check in another database",
+  "the mutex keeps the ready check if it uses a database other than 0",
   async () => {
     await using old = await startRedis();
     await using wire = await startProxy(old.port);
@@ -193,7 +193,7 @@ test(
   },
 );
 
-test("its own connection stays open at a replica if it would not reconnect", async () => {
+test("the mutex stays connected to a replica if its client would not reconnect", async () => {
   await using own = await startRedis();
   const client = { port: own.port, retryStrategy: () => null };
   await using mutex = new RedisMutex({ client, retryOptions: { retries: 0 } });
@@ -203,13 +203,13 @@ test("its own connection stays open at a replica if it would not reconnect", asy
   assertEquals(await mutex.withLock("k", () => 7), 7);
 });
 
-test("close() ends the connection, and a use after it is refused", async () => {
+test("close() closes the connection, and later calls are refused", async () => {
   const own = async () =>
     String(await server.command("CLIENT", "LIST")).split("name=mutex-").length;
   const name = `mutex-${newName()}`;
   const client = { port: server.port, connectionName: name };
   const lock = new RedisMutex({ client, lockPrefix: "p" });
-  await lock.close(); // nothing was opened yet
+  await lock.close(); // No connection has been opened yet.
   await assertRejects(() => lock.lock("a"), Error, "mutex was closed");
 
   const other = new RedisMutex({ client, lockPrefix: "p" });
@@ -218,12 +218,12 @@ test("close() ends the connection, and a use after it is refused", async () => {
   await unlock();
   await other.close();
   await other.close();
-  await until("it is closed", async () => await own() === 1);
+  await until("the connection is closed", async () => await own() === 1);
   await assertRejects(() => other.checkLock("a"), Error, "mutex was closed");
 });
 
 test(
-  "without an offline queue, the first lock waits for the connection, and no later one",
+  "without an offline queue, only the first call waits for the connection",
   async () => {
     await using wire = await startProxy(server.port);
     const { host, port } = wire;
@@ -233,8 +233,8 @@ test(
       assertEquals(await mutex.withLock(newName(), () => "ran"), "ran");
       wire.refuse(true);
       wire.cut();
-      await until("it is cut", () => wire.refused > 0);
-      // A call that begins within 2 s of an answer goes on, as in a failover.
+      await until("the client is reconnecting", () => wire.refused > 0);
+      // A call that starts within 2 s of a reply would keep waiting, as it does in a failover.
       await new Promise((go) => setTimeout(go, 2_100));
       const error = await assertRejects(() => mutex.lock(newName()));
       assertStringIncludes(
@@ -247,7 +247,7 @@ test(
   },
 );
 
-test("close() leaves no timer of ioredis, and a last release arrives", async () => {
+test("close() lets a pending release reach the server, and leaves no timer of ioredis", async () => {
   for (const Class of [Redis, Redis5 as unknown as typeof Redis]) {
     for (const isCut of [false, true]) {
       await using wire = await startProxy(server.port);
@@ -265,7 +265,10 @@ test("close() leaves no timer of ioredis, and a last release arrives", async () 
       if (isCut) {
         await unlock();
         wire.cut();
-        await until("it is cut", () => connection.status === "reconnecting");
+        await until(
+          "the client is reconnecting",
+          () => connection.status === "reconnecting",
+        );
       }
       const unlocking = unlock().catch(() => {});
       await watched(() => mutex.close(), { folder: "AbstractConnector" });
@@ -276,7 +279,7 @@ test("close() leaves no timer of ioredis, and a last release arrives", async () 
   }
 });
 
-test("close() ends the waiting, and releases what waiters of several resources had", async () => {
+test("close() cancels waiters, and releases the resources that they have already acquired", async () => {
   const [a, b, held] = [newName(), newName(), newName()];
   const keyOf = (name: string) => `p:lock-${name}`;
   const exists = (name: string) => server.command("EXISTS", keyOf(name));
@@ -297,10 +300,10 @@ test("close() ends the waiting, and releases what waiters of several resources h
       "the mutex was closed",
     ),
   ]);
-  await until("one is taken", async () => await exists(a) === 1);
+  await until("the first resource is held", async () => await exists(a) === 1);
   await queued(keyOf(b), 2);
   const closing = mutex.close();
-  await mutex.close(); // which ends no sooner than the first
+  await mutex.close(); // This must not resolve before the first call does.
   assertEquals(await exists(a), 0);
   await closing;
   assertEquals(await server.command("EXISTS", `{${keyOf(b)}}:line`), 0);
@@ -309,7 +312,7 @@ test("close() ends the waiting, and releases what waiters of several resources h
 });
 
 test("mutexes that close concurrently release their waiters' keys", async () => {
-  const busy = `z-${newName()}`; // which everybody asks for last
+  const busy = `z-${newName()}`; // It sorts last, so every waiter requests it last.
   await server.command("SET", `p:lock-${busy}`, "somebody", "PX", 60_000);
   const client = { host: server.host, port: server.port };
   const options = { client, lockPrefix: "p", retryOptions: PATIENT };
@@ -320,14 +323,14 @@ test("mutexes that close concurrently release their waiters' keys", async () => 
     return { mutex, key: `p:lock-${name}`, refused };
   });
   const taken = () => server.command("EXISTS", ...all.map(({ key }) => key));
-  // Not until(): some are still to ask for the second one.
+  // Poll without a pause, so that some waiters have not yet requested their second resource.
   while (await taken() !== all.length);
   await Promise.all(all.map(({ mutex }) => mutex.close()));
   assertEquals(await taken(), 0);
   await Promise.all(all.map(({ refused }) => refused));
 });
 
-test("with its mutex closed a process ends by itself, and has printed nothing", async () => {
+test("after close(), a process exits by itself and prints nothing", async () => {
   const script = new URL("../../support/programs/closer.ts", import.meta.url);
   await using own = spawnScript(script, [server.url, await freePort()]);
   const { failed, taken } = await own.next("closed");
@@ -339,7 +342,7 @@ test("with its mutex closed a process ends by itself, and has printed nothing", 
   assertEquals(own.stderr, "");
 });
 
-test("a client of another kind is refused, and never taken for options", () => {
+test("an unsupported client is refused, not mistaken for options", () => {
   class Strange {
     get() {}
     set() {}
@@ -362,7 +365,7 @@ test("a client of another kind is refused, and never taken for options", () => {
   new RedisMutex({ client: new Config() });
 });
 
-test("a URL that can't be read is refused without its password", async () => {
+test("the error for a malformed URL doesn't contain its password", async () => {
   for (const password of ["hidden/x9", "hidden#x9", "hidden%x9"]) {
     const url = `redis://default:${password}@127.0.0.1:${server.port}`;
     for (const client of [url, { url }]) {
@@ -378,13 +381,13 @@ test("a URL that can't be read is refused without its password", async () => {
   }
 });
 
-test("a promise of a client is refused, and never taken for options", () => {
+test("a promise of a client is refused, not mistaken for options", () => {
   const client = Promise.resolve(memory());
   const make = () => new RedisMutex({ client: client as never });
   assertThrows(make, TypeError, "await");
 });
 
-test("a client or options within an object are refused, as that would mean localhost", () => {
+test("a client or options nested in an object are refused, instead of defaulting to localhost", () => {
   const wrapped = [
     { client: memory() },
     { redis: "redis://cache" },
@@ -396,7 +399,7 @@ test("a client or options within an object are refused, as that would mean local
   }
 });
 
-test("its own connection is opened again if a failoverDetector has ended it", async () => {
+test("the mutex reopens a connection that failoverDetector has closed", async () => {
   const made: Redis[] = [];
   class Noted extends Redis {
     constructor(options: Omit<RedisOptions, "replyMapping">) {
@@ -416,5 +419,5 @@ test("its own connection is opened again if a failoverDetector has ended it", as
   } finally {
     await mutex.close();
   }
-  await until("it stays closed", () => made[0].status === "end");
+  await until("the connection is closed", () => made[0].status === "end");
 });

@@ -48,16 +48,16 @@ both("extend() restarts the lease", async ({ mutex, on }) => {
 
 both("extend() acquires an expired lock again if it is free", async (world) => {
   const lock = world.mutex({ lockTimeout: 200, retryOptions: NO_RETRIES });
-  await lock.checkLock("a"); // The connection takes its time.
+  await lock.checkLock("a"); // Connect before the short lease starts.
   const held = await lock.lock("a");
   await until(
-    "it has expired",
+    "the lock has expired",
     () => lock.checkLock("a").then(() => true, () => false),
   );
   const again = await held.extend();
   assertGreater(again.expiration, held.expiration);
   await assertRejects(() => lock.lock("a"), LockedError);
-  await held.unlock(); // of either value
+  await held.unlock(); // The earlier result of lock() releases the new hold too.
   await lock.checkLock("a");
 });
 
@@ -83,7 +83,7 @@ both(
     await assertRejects(() => unlocked.extend(), LockError, "unlocked");
     const expired = await lock.lock("a");
     await until(
-      "it has expired",
+      "the lock has expired",
       () => lock.checkLock("a").then(() => true, () => false),
     );
     const again = expired.extend();
@@ -117,7 +117,7 @@ both("withLock() keeps its lock for longer than lockTimeout", async (world) => {
   await lock.checkLock(["a", "b"]);
 });
 
-test("withLock() renews as soon as the threshold is left", async () => {
+test("withLock() renews when only automaticExtensionThreshold remains", async () => {
   const clock = new FakeClock();
   const client = memory({ clock });
   const mutex = new RedisMutex({
@@ -135,7 +135,7 @@ test("withLock() renews as soon as the threshold is left", async () => {
   }
 });
 
-test("withLock() renews a few times per lockTimeout, and not after its end", async () => {
+test("withLock() renews a few times per lockTimeout, and stops when fn returns", async () => {
   await using proxy = await startProxy(server.port);
   const client = { port: proxy.port };
   await using lock = new RedisMutex({
@@ -149,7 +149,7 @@ test("withLock() renews a few times per lockTimeout, and not after its end", asy
   // hold. Nobody awaits that request, so a round trip lets it arrive before the count.
   await lock.checkLock("a");
   const sent = proxy.requests.length;
-  // The handshake, the scripts and a dozen renewals.
+  // This allows for the handshake, the scripts and a dozen renewals.
   assertLess(sent, 40);
   await sleep(1_200);
   assertEquals(proxy.requests.length, sent);
@@ -176,7 +176,7 @@ both(
   },
 );
 
-test("an outage during withLock() aborts the signal, and rejects after fn", async () => {
+test("an outage during withLock() aborts the signal, and rejects once fn has finished", async () => {
   await using own = await startRedis();
   const client = { port: own.port, maxRetriesPerRequest: 0 };
   await using lock = new RedisMutex({ client, lockTimeout: 300 });
@@ -191,7 +191,7 @@ test("an outage during withLock() aborts the signal, and rejects after fn", asyn
   assert(isDone);
 });
 
-test("what is left on the server expires, and after an unlock nothing is", async () => {
+test("every key has an expiry, and none is left after unlock()", async () => {
   await using own = await startRedis();
   await using lock = new RedisMutex({
     client: own.url,

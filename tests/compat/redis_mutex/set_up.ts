@@ -37,11 +37,11 @@ export function test(name: string, fn: () => unknown): void {
 
 export type Options = Partial<RedisMutexLockOptions>;
 
-/** Where an example runs. */
+/** The backend that a test runs on. */
 export interface World {
-  /** A mutex as the example makes one; closed when the test ends. */
+  /** Creates a mutex. If it opens a connection, that is closed when the test ends. */
   mutex(options?: Options): RedisMutex;
-  /** The same place, to look at from outside. */
+  /** The same backend, for inspecting its locks. */
   on: LockTarget;
 }
 
@@ -54,7 +54,7 @@ let serial = 0;
 /** Returns an unused name that sorts after the earlier ones. */
 export const newName = () => `resource-${String(++serial).padStart(4, "0")}`;
 
-/** One test over a connection of the mutex's own, and over `memory()`. */
+/** Registers a test twice: on a connection that the mutex opens, and on `memory()`. */
 export function both(sentence: string, fn: (world: World) => unknown): void {
   test(`ioredis: ${sentence}`, () => overIoredis(fn));
   test(`memory: ${sentence}`, async () => {
@@ -90,6 +90,6 @@ export async function overIoredis(
 /** Waits until `key` has `count` waiters. */
 export const queued = (key: string, count: number, at = server) =>
   until(
-    `${count} are queued`,
+    `the queue of ${key} has ${count} waiter(s)`,
     async () => await at.command("ZCARD", `{${key}}:line`) === count,
   );

@@ -43,7 +43,7 @@ const RETRY_CASES: [RetryOptions | undefined, number][] = [
   [{ forever: true, maxRetryTime: 5_000 }, 5_000],
 ];
 
-test("it waits for as long as promise-retry would have paused", async () => {
+test("lock() waits for as long as the pauses of promise-retry would take", async () => {
   for (const [retryOptions, totalMs] of RETRY_CASES) {
     const clock = new FakeClock();
     const client = memory({ clock });
@@ -53,9 +53,9 @@ test("it waits for as long as promise-retry would have paused", async () => {
     void lock.lock("a").catch((reason) => error = reason);
     await clock.advance(totalMs - 1);
     const what = JSON.stringify(retryOptions);
-    assertEquals(error, undefined, `${what}: gave up before`);
+    assertEquals(error, undefined, `${what}: gave up too early`);
     await clock.advance(2);
-    assertInstanceOf(error, LockedError, `${what}: still waits`);
+    assertInstanceOf(error, LockedError, `${what}: is still waiting`);
   }
 });
 
@@ -102,7 +102,7 @@ for (const fifo of [false, true]) {
       const order: number[] = [];
       const all: Promise<unknown>[] = [];
       for (const number of [1, 2, 3]) {
-        // Two want it alone, and one both.
+        // The second waiter wants both resources, and the others want only the first.
         const resources = number === 2 ? [name, `${name}-2`] : name;
         all.push(
           mutex(options).withLock(resources, () => order.push(number)),
@@ -116,7 +116,7 @@ for (const fifo of [false, true]) {
   });
 }
 
-test("strict order holds also between processes that have more to do", async () => {
+test("fifo: the order is strict even if each process has several waiters", async () => {
   await overIoredis(async ({ mutex }) => {
     const options = { lockPrefix: "p", fifo: true, retryOptions: PATIENT };
     const name = newName();
@@ -216,7 +216,7 @@ test("the mutex recovers when the server loses its scripts or data", async () =>
   });
 });
 
-test("a signal is listened to while the call waits, and no longer", async () => {
+test("a call listens to its signal only while it waits", async () => {
   await using lock = new RedisMutex({ client: server.url });
   const name = newName();
   const held = await lock.lock(name);
@@ -230,8 +230,8 @@ test("a signal is listened to while the call waits, and no longer", async () => 
     lock.withLock(name, () => {}, { signal }),
     lock.once(name, () => {}, { signal }),
   ].map((call) => assertRejects(() => call, Error, "no more"));
-  // Without one, Node 20 may collect the signal of a timeout.
-  await until("it has a listener", () => listeners() === 1);
+  // Without a listener, Node 20 may garbage-collect a signal of AbortSignal.timeout().
+  await until("the signal has a listener", () => listeners() === 1);
   controller.abort(new Error("no more"));
   await Promise.all(calls);
   await held.unlock();

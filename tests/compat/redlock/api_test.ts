@@ -33,7 +33,7 @@ import { after, before, test } from "../../support/test.ts";
 import { sleep, type World, worlds } from "../worlds.ts";
 
 const LISTENS_ON = "a waiter stays subscribed for a second";
-/** Does not wait. */
+/** Options for a single attempt. */
 const ONCE = { maxRetryAttempts: 0 };
 
 let servers: RedisServer[];
@@ -42,7 +42,7 @@ before(async () => {
 });
 after(() => Promise.all(servers.map((server) => server.stop())));
 
-/** How many servers of each kind there are, one client or several. */
+/** The numbers of servers to test with each client. The default is both 1 and 3. */
 const counts: Record<string, readonly number[]> = {
   ioredis: [1],
   redis: [3],
@@ -55,7 +55,7 @@ const kinds = worlds.flatMap(({ name, open }) =>
   }))
 );
 
-/** What a majority says: others may hear of it later. */
+/** Returns a target that reports the majority's state, because a single server may lag behind. */
 const majority = (clients: LockTarget[]) =>
   clients.length === 1 ? clients[0] : quorum(clients);
 
@@ -77,7 +77,7 @@ for (const { name, open } of kinds) {
       }
     }, { allowTimers: LISTENS_ON });
 
-  inWorld("the document's quick start runs", async (clients, others) => {
+  inWorld("example: quick start", async (clients, others) => {
     const log: unknown[] = [];
     const [userId, profileData] = [123, { name: "Ann" }];
     const updateUserProfile = async (...args: unknown[]) => {
@@ -94,7 +94,7 @@ for (const { name, open } of kinds) {
     assertEquals(log, [[123, { name: "Ann" }]]);
   });
 
-  inWorld("the document's manual lock management runs", async (clients) => {
+  inWorld("example: manual lock management", async (clients) => {
     const redlock = new Redlock(clients, {
       retryDelayMs: 1,
       retryJitterMs: 1,
@@ -124,7 +124,7 @@ for (const { name, open } of kinds) {
     assertEquals(await held?.release(), true);
   });
 
-  inWorld("the document's auto-extension runs", async (clients) => {
+  inWorld("example: auto-extension", async (clients) => {
     const redlock = new Redlock(clients);
     const dataBatches = [1, 2, 3];
     const migrated: number[] = [];
@@ -149,7 +149,7 @@ for (const { name, open } of kinds) {
     assertEquals(lock?.isReleased, true);
   });
 
-  inWorld("the document's custom configuration runs", async (clients) => {
+  inWorld("example: custom configuration", async (clients) => {
     const redlock = new Redlock(clients, {
       driftFactor: 0.01,
       retryDelayMs: 200,
@@ -222,7 +222,7 @@ for (const { name, open } of kinds) {
         LockNotAcquiredError,
         "Failed to acquire lock for resource: [c, b]",
       );
-      // What it did not get is free.
+      // The failed attempts have left "c" free.
       const free = await redlock.acquire("c", 1_000);
       assertEquals(await free?.release(), true);
       assertEquals(await lock?.release(), true);
@@ -246,7 +246,7 @@ for (const { name, open } of kinds) {
     },
   );
 
-  inWorld("extend() sets the ttl anew", async (clients) => {
+  inWorld("extend() replaces the remaining lease", async (clients) => {
     const lock = await new Redlock(clients).acquire("extend", 5_000);
     const leftMs = async () =>
       (await inspectLock(majority(clients), "extend")).remainingMs ?? 0;
@@ -291,7 +291,7 @@ for (const { name, open } of kinds) {
     assertEquals(thrown, boom);
   });
 
-  inWorld("it excludes acquireLock(), and is excluded", async (clients) => {
+  inWorld("a Redlock and acquireLock() exclude each other", async (clients) => {
     const redlock = new Redlock(clients, ONCE);
     const on = majority(clients);
     await using held = await acquireLock(on, "shared");
@@ -303,7 +303,7 @@ for (const { name, open } of kinds) {
     assertEquals(await lock?.release(), true);
   });
 
-  // By the clock of the machine, which is to have some time left.
+  // The next test needs real time. For memory(), lease_test.ts has one on the fake clock.
   if (name.startsWith("memory")) continue;
   inWorld("withLock() outlives its ttl", async (clients, others) => {
     const log: string[] = [];
@@ -322,7 +322,7 @@ for (const { name, open } of kinds) {
   });
 }
 
-test("of two servers both grant a lock", async () => {
+test("with two servers, a lock needs both", async () => {
   const [a, b] = [memory(), memory()];
   const redlock = new Redlock([a, b], ONCE);
   const lock = await redlock.acquire("both", 1_000);
@@ -334,7 +334,7 @@ test("of two servers both grant a lock", async () => {
   assertEquals((await inspectLock(a, "both")).held, false);
 });
 
-test("a server's failure within fn is passed on as it is", async () => {
+test("withLock() rethrows a LockBackendError of fn unchanged", async () => {
   const redlock = new Redlock([memory()]);
   const own = new LockBackendError("other", "fn's own");
   const error = await redlock.withLock("fn", 1_000, () => Promise.reject(own))
@@ -393,7 +393,7 @@ test("the error for a bad parameter has its name, value and type", async () => {
     const error = await assertRejects(fn, InvalidParameterError);
     assertEquals(error.parameter, parameter);
   };
-  // Without a prototype nothing becomes a text by itself.
+  // An object without a prototype throws when it is converted to a string.
   const bare = Object.create(null) as never;
   await badly("key", () => redlock.acquire("", 1_000));
   await badly("key", () => redlock.acquire("  ", 1_000));
@@ -428,7 +428,7 @@ test("RedisConnectionError keeps its cause", () => {
   assertEquals(plain.message, "Redis operation 'extend' failed: Unknown error");
 });
 
-test("nine thousand keys are one lock", async () => {
+test("one lock can have nine thousand keys", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(servers[0].url);
   const keys = Array.from({ length: 9_000 }, (_, i) => `many:${i}`);
@@ -439,7 +439,7 @@ test("nine thousand keys are one lock", async () => {
   assertEquals(await lock?.release(), true);
 });
 
-test("a URL or a client in the wrong place shows no password in a log", () => {
+test("logging the error for a misplaced URL or client reveals no password", () => {
   const client = { options: { password: "hidden" } };
   for (const given of ["redis://:hidden@127.0.0.1:1", client]) {
     const make = () => new Redlock(given as never);

@@ -24,10 +24,10 @@ import {
 import { FakeClock } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
-/** Does not wait. */
+/** Options for a single attempt. */
 const ONCE = { maxRetryAttempts: 0 };
 
-/** Counts the extensions of `backend`, and makes it fail at will. */
+/** Counts the extensions of `backend`, and makes it fail while `isDown` is set. */
 function watchful(backend: Backend) {
   const it = { backend, extensions: 0, isDown: false };
   const extend = backend.extend.bind(backend);
@@ -44,7 +44,7 @@ function watchful(backend: Backend) {
   return it;
 }
 
-test("withLock() outlives its ttl without a server, too", async () => {
+test("withLock() outlives its ttl on memory()", async () => {
   const clock = new FakeClock();
   const redlock = new Redlock([memory({ clock })], ONCE);
   let finish = () => {};
@@ -60,11 +60,11 @@ test("withLock() outlives its ttl without a server, too", async () => {
   assertEquals(clock.pending, 0);
 });
 
-test("auto-extension holds a lock, with a few commands", async () => {
+test("auto-extension keeps a lock with about three renewals per lease", async () => {
   const clock = new FakeClock();
   const it = watchful(memory({ clock }));
   const lock = await new Redlock([it.backend]).acquire("kept", 1_000);
-  // the default threshold is all of the ttl; again and again.
+  // The default threshold equals this ttl. Repeated calls must not add renewals.
   for (let i = 0; i < 5; i++) lock!.startAutoExtension();
   await clock.advance(10_000);
   assert(lock!.isValid);
@@ -78,7 +78,7 @@ test("auto-extension holds a lock, with a few commands", async () => {
   assertEquals(clock.pending, 0);
 });
 
-test("a lock is extended as soon as the threshold is left", async () => {
+test("a lock is extended when only the threshold remains of its lease", async () => {
   const clock = new FakeClock();
   const it = watchful(memory({ clock }));
   const automaticExtensionThreshold = 9_000;
@@ -107,7 +107,7 @@ test("a lock is extended as soon as the threshold is left", async () => {
     finish();
     await done;
   }
-  // No threshold has it extended without a pause.
+  // Even a threshold above the ttl leaves a pause between renewals.
   const other = await redlock.acquire("early", 1_000);
   it.extensions = 0;
   other!.startAutoExtension(5_000);
@@ -147,7 +147,7 @@ test("auto-extension can start late, and stops at the release", async () => {
   assertEquals(clock.pending, 0);
 });
 
-test("of several keys all are extended", async () => {
+test("auto-extension renews every key of a lock", async () => {
   const clock = new FakeClock();
   const redlock = new Redlock([memory({ clock })]);
   const lock = await redlock.acquire(["a", "b"], 1_000);
@@ -171,7 +171,7 @@ test("failed renewals abort the signal before the lease expires", async () => {
   await clock.advance(3_000);
   assertEquals(reason, undefined);
   it.isDown = true;
-  await clock.advance(1_000); // before another can have it
+  await clock.advance(1_000); // No one else can acquire the lock before then.
   assertInstanceOf(reason, LockLostError);
   assertEquals([lock!.isValid, lock!.isExpired], [false, true]);
   await lock!.release();
@@ -210,7 +210,7 @@ test("a lock that is not held can't be extended", async () => {
   };
   await both();
   assertEquals(await releasing, false);
-  // Not released, and not held either.
+  // After the failed release, the lock is neither released nor held.
   assertEquals(await lock!.extend(), false);
   const error = assertThrows(() => lock!.startAutoExtension(), LockError);
   assertEquals(error.code, "LOCK_NOT_HELD");
@@ -228,7 +228,7 @@ test("extend() rejects if the lock is released meanwhile", async () => {
   assertEquals(await releasing, true);
 });
 
-test("auto-extension of a lock that was lost is refused", async () => {
+test("startAutoExtension() throws for a lost lock", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const lock = await new Redlock([on], ONCE).acquire("lost", 1_000);
@@ -269,14 +269,14 @@ test("driftFactor shortens the validity, also after extend()", async () => {
   await again!.release();
 });
 
-test("a released lock has the expiration that it was released with", async () => {
+test("expirationTime keeps its last value after release()", async () => {
   const lock = await new Redlock([memory()], ONCE).acquire("k", 5_000);
   await lock!.extend(60_000);
   assertEquals(await lock!.release(), true);
   assert(lock!.expirationTime.getTime() > Date.now() + 50_000);
 });
 
-test("a release that has succeeded late is not taken for a loss", async () => {
+test("a release that succeeds after its timeout is not reported as a loss", async () => {
   const clock = new FakeClock();
   const on = Object.assign(memory({ clock }), { isLocal: false });
   const lock = new RedlockInstance(await acquireLock(on, "k", { ttl: 600 }));

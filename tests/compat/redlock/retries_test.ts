@@ -22,7 +22,7 @@ import { after, before, test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
 
-/** Does not wait. */
+/** Options for a single attempt. */
 const ONCE = { maxRetryAttempts: 0 };
 
 const SERVERS = 3;
@@ -35,13 +35,13 @@ before(async () => {
 });
 after(() => Promise.all(servers.map((server) => server.stop())));
 
-/** Those that can be connected again by whoever closed them. */
+/** The clients that can be reconnected after they were closed. */
 const kinds = clients.filter(({ name }) =>
   /^(io)?redis[4-9]?$|^bun$/.test(name)
 );
 
 for (const { name, open } of kinds) {
-  // All of one, and a majority of three.
+  // Close the only client, or a majority of three.
   for (const [count, closed] of [[1, 1], [SERVERS, 2]]) {
     const story = async (key: string, ttlMs: number, retries: number) => {
       const all = await Promise.all(
@@ -67,9 +67,9 @@ for (const { name, open } of kinds) {
       }
       await timersEnd();
     };
-    test(`${name}: ${closed} of ${count} clients are back before the last retry`, () =>
+    test(`${name}: acquire() succeeds if ${closed} of ${count} clients reconnect before the last retry`, () =>
       story(`back:${name}`, 10_000, 30));
-    test(`${name}: ${closed} of ${count} clients are away, and there are no retries`, async () => {
+    test(`${name}: acquire() without retries rejects if ${closed} of ${count} clients are closed`, async () => {
       const attempt = () => story(`away:${name}`, 10_000, 0);
       await assertRejects(attempt, RedisConnectionError);
       await timersEnd();
@@ -143,7 +143,7 @@ test("releaseAll() and a closed client cancel a waiter", async () => {
       RedisConnectionError,
       end === "releaseAll" ? "releaseAll() was called" : "closed",
     );
-    await until("it waits", async () => {
+    await until("the waiter is queued", async () => {
       return (await inspectLock(holder.client, "ended")).waiting === 1;
     });
     if (end === "releaseAll") await releaseAll(client);
@@ -160,38 +160,42 @@ test("releaseAll() cancels the first attempt for several keys", () =>
     )
   ));
 
-test("one server of three may be down or hang, and two may not", async () => {
-  const own = await Promise.all([startRedis(), startRedis(), startRedis()]);
-  const { open } = clients.find(({ name }) => name === "redis")!;
-  const opened = await Promise.all(own.map(({ url }) => open(url)));
-  const redlock = new Redlock(opened.map(({ client }) => client));
-  const isFine = async (key: string) => {
-    const lock = await redlock.acquire(key, 5_000);
-    assert(lock?.isValid);
-    assert(await lock.extend());
-    assertEquals(await lock.release(), true);
-  };
-  own[2].freeze();
-  await isFine("frozen");
-  own[2].thaw();
-  await own[2].kill();
-  await isFine("dead");
-  await own[1].kill();
-  const error = await assertRejects(
-    () => redlock.acquire("gone", 1_000),
-    RedisConnectionError,
-  );
-  assertInstanceOf(error, LockBackendError);
-  const text = `Redis operation 'acquire' failed: Cannot acquire "gone"`;
-  assert(error.message.startsWith(text), error.message);
-  assertEquals(error.key, "gone");
-  assertInstanceOf(error.cause, LockBackendError);
-  let isCalled = false;
-  await assertRejects(
-    () => redlock.withLock("gone", 1_000, () => void (isCalled = true)),
-    RedisConnectionError,
-  );
-  assertEquals(isCalled, false);
-  await Promise.all(opened.map((one) => one.close()));
-  await Promise.all(own.map((one) => one.stop()));
-}, { allowTimers: "what may have been acquired is cleaned up" });
+test(
+  "a Redlock works with one of three servers down or frozen, but not with two down",
+  async () => {
+    const own = await Promise.all([startRedis(), startRedis(), startRedis()]);
+    const { open } = clients.find(({ name }) => name === "redis")!;
+    const opened = await Promise.all(own.map(({ url }) => open(url)));
+    const redlock = new Redlock(opened.map(({ client }) => client));
+    const isFine = async (key: string) => {
+      const lock = await redlock.acquire(key, 5_000);
+      assert(lock?.isValid);
+      assert(await lock.extend());
+      assertEquals(await lock.release(), true);
+    };
+    own[2].freeze();
+    await isFine("frozen");
+    own[2].thaw();
+    await own[2].kill();
+    await isFine("dead");
+    await own[1].kill();
+    const error = await assertRejects(
+      () => redlock.acquire("gone", 1_000),
+      RedisConnectionError,
+    );
+    assertInstanceOf(error, LockBackendError);
+    const text = `Redis operation 'acquire' failed: Cannot acquire "gone"`;
+    assert(error.message.startsWith(text), error.message);
+    assertEquals(error.key, "gone");
+    assertInstanceOf(error.cause, LockBackendError);
+    let isCalled = false;
+    await assertRejects(
+      () => redlock.withLock("gone", 1_000, () => void (isCalled = true)),
+      RedisConnectionError,
+    );
+    assertEquals(isCalled, false);
+    await Promise.all(opened.map((one) => one.close()));
+    await Promise.all(own.map((one) => one.stop()));
+  },
+  { allowTimers: "the clean-up keeps retrying on the dead servers" },
+);

@@ -23,9 +23,9 @@ let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
-// A second each, and all in the same one.
+// Each of these tests takes a second, so they run concurrently.
 test.sideBySide(worlds.map(({ name, open }) => [
-  `${name}: the document's example runs`,
+  `${name}: the example of @upstash/lock runs`,
   async () => {
     await using world = await open(server);
     const { on } = world;
@@ -66,7 +66,7 @@ for (const { name, open } of worlds) {
       await fn(world);
     });
 
-  inWorld("the last call runs, once across instances", async (world) => {
+  inWorld("only the last call of several instances runs", async (world) => {
     const { on, other } = world;
     const ran: unknown[][] = [];
     const [here, there] = [on, other].map((redis) =>
@@ -88,7 +88,7 @@ for (const { name, open } of worlds) {
   });
 
   inWorld(
-    "a call whose request is delayed leaves the run to the next",
+    "a call whose poll is delayed leaves the run to a later call of its process",
     async (world) => {
       const debouncer = connect(world.on, everything).debouncer!;
       const key = "held up";
@@ -96,7 +96,7 @@ for (const { name, open } of worlds) {
         await debouncer.join(key, 1),
         await debouncer.join(key, 1),
       ];
-      // For longer than the last call may take before it counts as dead.
+      // After this long, the last call would otherwise count as dead.
       await sleep(300);
       assertEquals([
         await debouncer.ask({ key, number: first, waitMs: 1, nextMs: 30 }),
@@ -175,20 +175,23 @@ for (const { name, open } of worlds) {
     assert(inMs > 40_000 && inMs <= waitMs, `${inMs} ms`);
   });
 
-  inWorld("once a burst is over only its last call runs", async ({ on }) => {
-    const { debouncer } = connect(on, everything);
-    const [key, waitMs] = [`over on ${name}`, 100];
-    const join = () => debouncer!.join(key, waitMs);
-    const poll = (number: number) => debouncer!.ask({ key, number, waitMs });
-    const first = await join();
-    await sleep(150);
-    const last = await join();
-    // By then a run was due, but the last call may have its own.
-    await sleep(110);
-    assertEquals(typeof await poll(first), "number");
-    assertEquals(await poll(last), "run");
-    assertEquals(await poll(first), "done");
-  });
+  inWorld(
+    "after a burst has finished, only its last call runs",
+    async ({ on }) => {
+      const { debouncer } = connect(on, everything);
+      const [key, waitMs] = [`over on ${name}`, 100];
+      const join = () => debouncer!.join(key, waitMs);
+      const poll = (number: number) => debouncer!.ask({ key, number, waitMs });
+      const first = await join();
+      await sleep(150);
+      const last = await join();
+      // A run is due by then, but the burst has finished, so the run belongs to the last call.
+      await sleep(110);
+      assertEquals(typeof await poll(first), "number");
+      assertEquals(await poll(last), "run");
+      assertEquals(await poll(first), "done");
+    },
+  );
 
   inWorld("a caller that is very late is treated as dead", async ({ on }) => {
     const { debouncer } = connect(on, everything);
@@ -207,7 +210,7 @@ for (const { name, open } of worlds) {
   });
 }
 
-/** Calls every `everyMs`, for `forMs`; and when what ran, by which arguments. */
+/** Makes a call every `everyMs` for `forMs`, and returns the time and argument of each run. */
 async function steadily(
   clock: FakeClock,
   redis: LockTarget,
@@ -239,7 +242,7 @@ async function steadily(
   };
 }
 
-test("calls that keep coming run once in every wait", async () => {
+test("a steady stream of calls runs once in every wait", async () => {
   for (const everyMs of [7, 100, 300, 499, 700, 999]) {
     const clock = new FakeClock();
     const { runs, done } = await steadily(
@@ -252,7 +255,7 @@ test("calls that keep coming run once in every wait", async () => {
     const details = `every ${everyMs}: ${JSON.stringify(runs)}`;
     assert(runs[0].at <= 2_010, details);
     for (const gap of gaps) assert(gap >= 1_000 && gap <= 1_010, details);
-    // What was last is not lost, and each call has its own arguments.
+    // The last call always runs, and no call runs before its own wait has passed.
     const last = Math.ceil(8_000 / everyMs) * everyMs - everyMs;
     assertEquals(runs.at(-1)!.arg, last, details);
     for (const { at, arg } of runs) assert(at - arg >= 1_000, details);
@@ -261,7 +264,7 @@ test("calls that keep coming run once in every wait", async () => {
   }
 });
 
-test("a burst of less than a wait is one run, of its last call", async () => {
+test("a burst that is shorter than the wait runs only its last call", async () => {
   for (const [everyMs, forMs] of [[1, 900], [100, 300], [450, 900], [1, 1]]) {
     const clock = new FakeClock();
     const on = memory({ clock });
@@ -274,13 +277,13 @@ test("a burst of less than a wait is one run, of its last call", async () => {
   }
 });
 
-test("calls that are far apart each run", async () => {
+test("every call runs if the calls are far apart", async () => {
   const clock = new FakeClock();
   const { runs } = await steadily(clock, memory({ clock }), 1_500, 6_000);
   assertEquals(runs.map(({ at }) => at), [1_000, 2_500, 4_000, 5_500]);
 });
 
-test("after a stall it is the last call that runs", async () => {
+test("only the last call runs after the event loop was blocked", async () => {
   const clock = new FakeClock();
   const ran: number[] = [];
   const it = new Debounce({
@@ -297,7 +300,7 @@ test("after a stall it is the last call that runs", async () => {
   assertEquals(ran, [3]);
 });
 
-test("memory() forgets what is over", async () => {
+test("memory() removes finished bursts", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const callback = () => {};
@@ -311,14 +314,14 @@ test("memory() forgets what is over", async () => {
   await clock.advance(60_000);
   const other = await debouncer!.join("third", 10);
   assert(other > number);
-  // Whose burst nobody remembers runs all the same: U12.
+  // A call still runs if its burst has been removed.
   assertEquals(
     await debouncer!.ask({ key: "second", number, waitMs: 10 }),
     "run",
   );
 });
 
-test("on a server calls that keep coming run, and leave no key", async () => {
+test("on Redis, a steady stream of calls keeps running, and leaves only a key that expires", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
   await server.command("FLUSHALL");
@@ -338,7 +341,7 @@ test("on a server calls that keep coming run, and leave no key", async () => {
   }
   await Promise.all(calls);
   for (let i = 1; i < runs.length; i++) {
-    // As the server told it, so a little of this is the way of its word.
+    // The server spaces the runs, so allow for replies that take different times to arrive.
     assert(runs[i] - runs[i - 1] > wait - 100, `${runs[i] - runs[i - 1]} ms`);
   }
   const keys = await server.command("KEYS", "*") as string[];
@@ -347,7 +350,7 @@ test("on a server calls that keep coming run, and leave no key", async () => {
   assert(leftMs > 0 && leftMs <= 4 * wait + 10_000, `${leftMs} ms`);
 });
 
-test("a server's clock that is set back holds up no call for more than a wait", async () => {
+test("setting the server's clock back delays no call by more than one wait", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
   const debouncer = connect(opened.client, everything).debouncer!;
@@ -368,7 +371,7 @@ test("a server's clock that is set back holds up no call for more than a wait", 
       const inMs = Number(await poll(number));
       assert(inMs > 0 && inMs < 2 * waitMs, `${inMs} ms`);
     }
-    // A wait passes.
+    // Simulate that one wait passes.
     await move(-waitMs * 1_000);
     assertEquals([await poll(last), await poll(first)], ["run", "done"]);
   }
@@ -397,7 +400,7 @@ function caller(id: string, waitMs: number): Script {
   return spawnScript(file, [server.url, id, waitMs]);
 }
 
-test("one of several processes runs, by the last arguments", async () => {
+test("only the last call of several processes runs", async () => {
   await using a = caller("processes", 600);
   await using b = caller("processes", 600);
   const both = [a, b];
@@ -406,7 +409,7 @@ test("one of several processes runs, by the last arguments", async () => {
   for (let i = 0; i < 4; i++) {
     const before = await last();
     both[i % 2].send({ call: i });
-    await until("it has joined", async () => await last() !== before);
+    await until("the call has joined", async () => await last() !== before);
   }
   for (let i = 0; i < 2; i++) {
     for (const one of both) await one.next("done");
@@ -423,10 +426,10 @@ test("a waiting call runs in place of a dead process", async () => {
   await Promise.all([a.next("ready"), b.next("ready")]);
   const last = () => server.command("HGET", "{dead}:burst", "last");
   a.send({ call: 1 });
-  await until("a has joined", last);
+  await until("the first call has joined", last);
   const first = await last();
   b.send({ call: 2 });
-  await until("b has joined", async () => await last() !== first);
+  await until("the second call has joined", async () => await last() !== first);
   b.kill();
   await b.exited;
   await a.next("done");
@@ -434,7 +437,7 @@ test("a waiting call runs in place of a dead process", async () => {
   assertEquals((await a.next("ran")).args, [1]);
 });
 
-test("a server's failure rejects the call", async () => {
+test("call() rejects if the server fails", async () => {
   const own = await startRedis();
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   const { client, close } = await open(own.url, { offline: "fail" });
@@ -445,9 +448,12 @@ test("a server's failure rejects the call", async () => {
     callback: () => {},
   });
   const call = it.call();
-  // Looked at once the server is gone.
+  // The rejection is checked only after the server has been killed.
   call.catch(() => {});
-  await until("joined", () => own.command("EXISTS", "{down}:burst"));
+  await until(
+    "the call has joined",
+    () => own.command("EXISTS", "{down}:burst"),
+  );
   await own.kill();
   await assertRejects(() => call, LockBackendError);
   await assertRejects(() => it.call(), LockBackendError);
@@ -455,14 +461,14 @@ test("a server's failure rejects the call", async () => {
   await own.stop();
 });
 
-test("a call stands in for a later one of its process that joined, and failed", async () => {
+test("a call runs in place of a later call of its process that failed after joining", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const { join } = on.debouncer!;
   let joined = 0;
   on.debouncer!.join = async (...args) => {
     const number = await join.apply(on.debouncer, args);
-    if (++joined === 2) throw new LockBackendError("k", "no answer");
+    if (++joined === 2) throw new LockBackendError("k", "no reply");
     return number;
   };
   const ran: string[] = [];
@@ -499,7 +505,7 @@ test("a bad configuration is refused", () => {
   bad({ callback: 7 }, TypeError, "callback");
 });
 
-test("the wait is a second unless it is given", async () => {
+test("the wait is one second by default", async () => {
   const clock = new FakeClock();
   let ran = 0;
   const redis = memory({ clock });

@@ -32,16 +32,16 @@ after(() => server.stop());
 
 const LISTENS_ON = "a waiter stays subscribed for a second";
 
-/** Does not wait. */
+/** Retry options for a single attempt. */
 const ONCE = { attempts: 1 };
 
-/** What the server has left for `key`, in milliseconds. */
+/** Returns the remaining lease of `key` on the server, in milliseconds. */
 async function leftMs(on: LockTarget, key: string): Promise<number> {
   const { leftMs } = await connect(on, everything).inspect!(key);
   return leftMs ?? 0;
 }
 
-/** PEXPIRETIME, also before Redis 7: what is left, within one millisecond of the clock. */
+/** Runs PEXPIRETIME. Before Redis 7, it adds PTTL to the time, both read in one millisecond. */
 const EXPIRE_TIME = `local at = redis.pcall("PEXPIRETIME", KEYS[1])
 if type(at) == "number" then return at end
 local function now()
@@ -53,12 +53,12 @@ while true do
   if now() == before then return before + left end
 end`;
 
-/** When the hold of `key` ends, by the clock of its server. */
+/** Returns when the lease of `key` ends, on the server's clock. */
 async function endOf(on: LockTarget, key: string): Promise<number> {
   if (connect(on).name !== "memory") {
     return Number(await server.command("EVAL", EXPIRE_TIME, 1, key));
   }
-  // What is left of it, and the time: of one and the same moment, or nearly so.
+  // Repeat until the remaining lease and the time were read at almost the same moment.
   while (true) {
     const before = performance.now();
     const left = await leftMs(on, key);
@@ -66,13 +66,13 @@ async function endOf(on: LockTarget, key: string): Promise<number> {
   }
 }
 
-/** Whether it is that, but for what has passed meanwhile on a busy machine. */
+/** Asserts that a lease is `expected`, less the time that may have passed on a busy machine. */
 function near(actual: number, expected: number, byMs = 650): void {
   const isNear = actual <= expected && actual > expected - byMs;
   assert(isNear, `${actual} ms, and not ${expected}`);
 }
 
-/** Whether it is that, but for rounding. */
+/** Asserts that two times are equal, apart from rounding. */
 function same(actual: number, expected: number): void {
   assert(Math.abs(actual - expected) < 2, `${actual}, and not ${expected}`);
 }
@@ -84,7 +84,7 @@ for (const { name, open } of worlds) {
       await fn(world);
     }, { allowTimers: LISTENS_ON });
 
-  inWorld("the document's example runs", async ({ on, other }) => {
+  inWorld("the example of @upstash/lock runs", async ({ on, other }) => {
     const log: string[] = [];
     const Redis = { fromEnv: () => on };
     const criticalSection = async () => {
@@ -118,96 +118,118 @@ for (const { name, open } of worlds) {
     assert(await stranger.release());
   });
 
-  inWorld("a lock lasts 10 s by default, or its lease", async ({ on }) => {
-    const plain = new Lock({ id: "lease", redis: on });
-    assertEquals(plain.id, "lease");
-    assert(await plain.acquire());
-    near(await leftMs(on, "lease"), 10_000);
-    assert(await plain.release());
-    const own = new Lock({ id: "lease", redis: on, lease: 300, retry: ONCE });
-    assert(await own.acquire());
-    const retry = { attempts: 50 };
-    assertEquals(await plain.acquire({ retry }), true); // it has expired
-    assertEquals(await own.getStatus(), "FREE");
-    assertEquals(await own.release(), false);
-    assertEquals(await own.extend(100), false);
-    assertEquals(await plain.getStatus(), "ACQUIRED");
-    assert(await plain.release());
-  });
+  inWorld(
+    "a lock expires after its lease, which is 10 s by default",
+    async ({ on }) => {
+      const plain = new Lock({ id: "lease", redis: on });
+      assertEquals(plain.id, "lease");
+      assert(await plain.acquire());
+      near(await leftMs(on, "lease"), 10_000);
+      assert(await plain.release());
+      const own = new Lock({ id: "lease", redis: on, lease: 300, retry: ONCE });
+      assert(await own.acquire());
+      const retry = { attempts: 50 };
+      assertEquals(await plain.acquire({ retry }), true); // The short lease expires.
+      assertEquals(await own.getStatus(), "FREE");
+      assertEquals(await own.release(), false);
+      assertEquals(await own.extend(100), false);
+      assertEquals(await plain.getStatus(), "ACQUIRED");
+      assert(await plain.release());
+    },
+  );
 
-  inWorld("acquire() overrides lease and retry, once", async ({ on }) => {
-    const lock = new Lock({ id: "once", redis: on, lease: 2_000 });
-    assert(await lock.acquire({ lease: 700 }));
-    near(await leftMs(on, "once"), 700, 700);
-    const rival = new Lock({ id: "once", redis: on, retry: { attempts: 50 } });
-    assertEquals(await rival.acquire({ retry: ONCE }), false);
-    assert(await lock.release());
-    assert(await lock.acquire());
-    near(await leftMs(on, "once"), 2_000);
-    assert(await lock.release());
-  });
+  inWorld(
+    "the options of acquire() apply to that call only",
+    async ({ on }) => {
+      const lock = new Lock({ id: "once", redis: on, lease: 2_000 });
+      assert(await lock.acquire({ lease: 700 }));
+      near(await leftMs(on, "once"), 700, 700);
+      const rival = new Lock({
+        id: "once",
+        redis: on,
+        retry: { attempts: 50 },
+      });
+      assertEquals(await rival.acquire({ retry: ONCE }), false);
+      assert(await lock.release());
+      assert(await lock.acquire());
+      near(await leftMs(on, "once"), 2_000);
+      assert(await lock.release());
+    },
+  );
 
-  inWorld("release() is true only if it freed it", async ({ on, other }) => {
-    const lock = new Lock({ id: "free", redis: on, retry: ONCE });
-    assertEquals(await lock.release(), false); // never acquired
-    assert(await lock.acquire());
-    assertEquals(await lock.release(), true);
-    assertEquals(await lock.release(), false);
-    const rival = new Lock({ id: "free", redis: other });
-    assert(await lock.acquire());
-    await forceRelease(on, "free");
-    assert(await rival.acquire());
-    assertEquals(await lock.release(), false);
-    assertEquals(await rival.getStatus(), "ACQUIRED");
-    assert(await rival.release());
-  });
+  inWorld(
+    "release() returns true only if it freed the lock",
+    async ({ on, other }) => {
+      const lock = new Lock({ id: "free", redis: on, retry: ONCE });
+      assertEquals(await lock.release(), false); // never acquired
+      assert(await lock.acquire());
+      assertEquals(await lock.release(), true);
+      assertEquals(await lock.release(), false);
+      const rival = new Lock({ id: "free", redis: other });
+      assert(await lock.acquire());
+      await forceRelease(on, "free");
+      assert(await rival.acquire());
+      assertEquals(await lock.release(), false);
+      assertEquals(await rival.getStatus(), "ACQUIRED");
+      assert(await rival.release());
+    },
+  );
 
-  inWorld("the status is that of this instance", async ({ on, other }) => {
-    const lock = new Lock({ id: "status", redis: on });
-    const rival = new Lock({ id: "status", redis: other });
-    assertEquals(await lock.getStatus(), "FREE");
-    assert(await lock.acquire());
-    assertEquals(await lock.getStatus(), "ACQUIRED");
-    assertEquals(await rival.getStatus(), "FREE");
-    assert(await lock.release());
-    assertEquals(await lock.getStatus(), "FREE");
-  });
+  inWorld(
+    "getStatus() is ACQUIRED only for the holder",
+    async ({ on, other }) => {
+      const lock = new Lock({ id: "status", redis: on });
+      const rival = new Lock({ id: "status", redis: other });
+      assertEquals(await lock.getStatus(), "FREE");
+      assert(await lock.acquire());
+      assertEquals(await lock.getStatus(), "ACQUIRED");
+      assertEquals(await rival.getStatus(), "FREE");
+      assert(await lock.release());
+      assertEquals(await lock.getStatus(), "FREE");
+    },
+  );
 
-  inWorld("a second acquire() fails, and forgets nothing", async ({ on }) => {
-    const lock = new Lock({ id: "again", redis: on, retry: ONCE });
-    assert(await lock.acquire());
-    assertEquals(await lock.acquire(), false);
-    assertEquals(await lock.acquire({ uuid: "other" }), false);
-    assertEquals(await lock.getStatus(), "ACQUIRED");
-    assert(await lock.extend(100));
-    assert(await lock.release());
-  });
+  inWorld(
+    "a second acquire() fails, and the lock stays held",
+    async ({ on }) => {
+      const lock = new Lock({ id: "again", redis: on, retry: ONCE });
+      assert(await lock.acquire());
+      assertEquals(await lock.acquire(), false);
+      assertEquals(await lock.acquire({ uuid: "other" }), false);
+      assertEquals(await lock.getStatus(), "ACQUIRED");
+      assert(await lock.extend(100));
+      assert(await lock.release());
+    },
+  );
 
-  inWorld("extend() adds exactly, to this lease only", async ({ on }) => {
-    const lock = new Lock({ id: "extend", redis: on, lease: 2_000 });
-    assertEquals(await lock.extend(100), false); // never acquired
-    assert(await lock.acquire());
-    const before = await endOf(on, "extend");
-    assert(await lock.extend(1_500));
-    same(await endOf(on, "extend"), before + 1_500);
-    assert(await lock.extend(0.4));
-    assert(await lock.extend(0));
-    assert(await lock.extend(-3_050)); // 450 ms are left, or less
-    same(await endOf(on, "extend"), before - 1_550);
-    assert(await lock.extend(1_000));
-    same(await endOf(on, "extend"), before - 550);
-    assert(await lock.extend(10_000));
-    same(await endOf(on, "extend"), before + 9_450);
-    assert(await lock.release());
-    assert(await lock.acquire());
-    near(await leftMs(on, "extend"), 2_000);
-    assert(await lock.extend(-2_000));
-    assertEquals(await lock.getStatus(), "FREE");
-    assertEquals(await lock.extend(10), false);
-    assertEquals(await lock.release(), false);
-  });
+  inWorld(
+    "extend() adds the exact amount, to the current lease only",
+    async ({ on }) => {
+      const lock = new Lock({ id: "extend", redis: on, lease: 2_000 });
+      assertEquals(await lock.extend(100), false); // never acquired
+      assert(await lock.acquire());
+      const before = await endOf(on, "extend");
+      assert(await lock.extend(1_500));
+      same(await endOf(on, "extend"), before + 1_500);
+      assert(await lock.extend(0.4));
+      assert(await lock.extend(0));
+      assert(await lock.extend(-3_050)); // At most 450 ms remain.
+      same(await endOf(on, "extend"), before - 1_550);
+      assert(await lock.extend(1_000));
+      same(await endOf(on, "extend"), before - 550);
+      assert(await lock.extend(10_000));
+      same(await endOf(on, "extend"), before + 9_450);
+      assert(await lock.release());
+      assert(await lock.acquire());
+      near(await leftMs(on, "extend"), 2_000);
+      assert(await lock.extend(-2_000));
+      assertEquals(await lock.getStatus(), "FREE");
+      assertEquals(await lock.extend(10), false);
+      assertEquals(await lock.release(), false);
+    },
+  );
 
-  inWorld("what is extended outlasts its first lease", async ({ on }) => {
+  inWorld("an extended lock outlasts its original lease", async ({ on }) => {
     const lock = new Lock({ id: "outlast", redis: on, lease: 300 });
     assert(await lock.acquire());
     assert(await lock.extend(5_000));
@@ -227,7 +249,7 @@ for (const { name, open } of worlds) {
       );
       assertEquals(await lock.getStatus(), "ACQUIRED");
       near(await leftMs(on, "uuid"), 10_000);
-      // Another of the same name is another.
+      // Using the same uuid doesn't make another instance the holder.
       const twin = new Lock({ id: "uuid", redis: other, retry: ONCE });
       assertEquals(await twin.acquire({ uuid }), false);
       assertEquals(await lock.acquire({ uuid }), false);
@@ -275,7 +297,7 @@ for (const { name, open } of worlds) {
           assert(await lock.release());
         }),
       );
-      // What is asked later is answered later, so it waits by then.
+      // Replies arrive in order, so the waiter is queued after these round trips.
       for (let times = 0; times < 3; times++) await inspectLock(other, "line");
     }
     assert(await first.release());
@@ -283,18 +305,21 @@ for (const { name, open } of worlds) {
     assertEquals(order, [0, 1, 2]);
   });
 
-  inWorld("0 attempts are false, 1 does not wait", async ({ on }) => {
-    const none = new Lock({ id: "none", redis: on, retry: { attempts: 0 } });
-    assertEquals(await none.acquire(), false);
-    assertEquals((await inspectLock(on, "none")).held, false);
-    const lock = new Lock({ id: "none", redis: on });
-    assert(await lock.acquire());
-    const retry = { attempts: 1, delay: 60_000 };
-    assertEquals(await lock.acquire({ retry }), false);
-    assert(await lock.release());
-  });
+  inWorld(
+    "acquire() fails with 0 attempts, and doesn't wait with 1",
+    async ({ on }) => {
+      const none = new Lock({ id: "none", redis: on, retry: { attempts: 0 } });
+      assertEquals(await none.acquire(), false);
+      assertEquals((await inspectLock(on, "none")).held, false);
+      const lock = new Lock({ id: "none", redis: on });
+      assert(await lock.acquire());
+      const retry = { attempts: 1, delay: 60_000 };
+      assertEquals(await lock.acquire({ retry }), false);
+      assert(await lock.release());
+    },
+  );
 
-  inWorld("a Lock excludes acquireLock() on that key", async ({ on }) => {
+  inWorld("a Lock and acquireLock() exclude each other", async ({ on }) => {
     const lock = new Lock({ id: "shared", redis: on, retry: ONCE });
     await using held = await acquireLock(on, "shared");
     assertEquals(await lock.acquire(), false);
@@ -306,7 +331,7 @@ for (const { name, open } of worlds) {
   });
 }
 
-test("a Lock lives on a quorum, also with a uuid", async () => {
+test("a Lock works on a quorum, with or without a uuid", async () => {
   const redis = redlock([memory(), memory(), memory()]);
   const lock = new Lock({ id: "quorum", redis, lease: 2_000 });
   assert(await lock.acquire({ uuid: "a" }));
@@ -329,17 +354,20 @@ test("releasing a lock with a uuid ends the subscription", async () => {
   const named = new Lock({ id: "ears", redis: opened.client, retry });
   const acquired = named.acquire({ uuid: "named" });
   const inboxes = () => server.command("PUBSUB", "CHANNELS", "lock:inbox:*");
-  await until("it waits", async () => (await inboxes() as string[]).length > 0);
+  await until(
+    "the waiter has subscribed",
+    async () => (await inboxes() as string[]).length > 0,
+  );
   await lock.release();
   assert(await acquired);
   assert(await named.release());
-  // Sooner than the lease of the turn would be over.
+  // The limit is shorter than the lease of the grant, whose expiry would also end the subscription.
   const isQuiet = async () => (await inboxes() as string[]).length === 0;
-  await until("it listens no more", isQuiet, 6_000);
+  await until("the subscription has ended", isQuiet, 6_000);
 });
 
-test("a reply that was lost leaves no lock that nobody owns", async () => {
-  // as a client does that sends a command again.
+test("a command that is resent after a lost reply leaves no lock without a holder", async () => {
+  // This client sends every command twice, as a client does after a lost reply.
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
   const client = opened.client as {
@@ -392,8 +420,8 @@ test(
     };
     const inFull = client.eval;
     let isCut = false;
-    // As node-redis rejects where its connection breaks behind a command: the
-    // server has done it, and nobody hears. It has not seen the script yet.
+    // Reject as node-redis does if its connection breaks after the server has executed a command.
+    // The scripts are flushed below, so the command is sent with EVAL.
     client.eval = async (lua, how) => {
       const reply = await inFull.call(client, lua, how);
       if (isCut || !how.arguments.includes(uuid)) return reply;
@@ -408,12 +436,12 @@ test(
     const lock = new Lock({ id: key, redis: here.client, retry });
     const named = lock.acquire({ uuid });
     named.catch(() => {});
-    await until("one of us stands in line", () => standing(1));
+    await until("the first client is queued", () => standing(1));
     const waiting = acquireLock(here.client, key, { waitMs: 20_000 });
     let second: DistributedLock | undefined;
     void waiting.then((it) => second = it);
     const other = acquireLock(there.client, key, { waitMs: 20_000 });
-    await until("another process does", () => standing(2));
+    await until("the second client is queued", () => standing(2));
     await first.release();
     await assertRejects(() => named, LockBackendError);
     const theirs = await other;
@@ -438,9 +466,9 @@ test("every method rejects if the server is down", async () => {
   await assertRejects(() => lock.release(), LockBackendError);
   await own.restart();
   const isBack = () => lock.getStatus().then(() => true, () => false);
-  await until("it is back", isBack);
-  // Between two tries there is none either, for the moment of the first.
-  await until("cleaned up after", async () => {
+  await until("the client has reconnected", isBack);
+  // The clean-up has no timer for a moment between two retries, so check twice.
+  await until("the clean-up has finished", async () => {
     await sleep(30);
     return timersLeft() === 0 && await sleep(30).then(timersLeft) === 0;
   });
@@ -449,7 +477,7 @@ test("every method rejects if the server is down", async () => {
   await timersEnd();
 });
 
-test("a lock is lost with its server's data, and its status says so", async () => {
+test("getStatus() is FREE after the server has lost its data", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   const own = await startRedis();
   const { client, close } = await open(own.url);
@@ -480,7 +508,7 @@ test("a bad configuration is refused before anything is sent", async () => {
   bad({ retry: { attempts: 1.5 } }, RangeError);
   bad({ retry: { attempts: NaN } }, RangeError);
   bad({ retry: { delay: -1 } }, RangeError);
-  // half of it will do.
+  // Partial retry options are valid.
   const lock = new Lock({ id: "bad", redis, retry: { delay: 5 } });
   await assertRejects(() => lock.acquire({ lease: 0 }), RangeError);
   await assertRejects(() => lock.acquire({ uuid: 7 as never }), TypeError);
@@ -496,7 +524,7 @@ test("an unconfirmed uuid leaves no lock behind", async () => {
     const { rename } = on;
     on.rename = async (...args) => {
       const verdict = await rename!.apply(on, args);
-      if (how === "lost") throw new LockBackendError("k", "no answer");
+      if (how === "lost") throw new LockBackendError("k", "no reply");
       clock.stepWall(3_600_000);
       return verdict;
     };
@@ -518,7 +546,7 @@ test("an empty uuid is ignored", async () => {
   assertEquals(await lock.release(), true);
 });
 
-test("Lock.extend() says false if the lock is released meanwhile", async () => {
+test("extend() returns false if the lock is released meanwhile", async () => {
   const redis = memory({ clock: new FakeClock() });
   const lock = new Lock({ id: "k", redis });
   await lock.acquire();
@@ -532,7 +560,7 @@ test("Lock.extend() says false if the lock is released meanwhile", async () => {
   assertEquals([await lock.extend(1_000), await releasing], [false, true]);
 });
 
-test("Lock.extend() beyond the end of a lease leaves the next hold of that object alone", async () => {
+test("a negative extend() that ends a lease never releases the instance's next hold", async () => {
   for (let steps = 0; steps < 8; steps++) {
     const redis = memory({ clock: new FakeClock() });
     const lock = new Lock({ id: "k", redis, retry: { attempts: 100 } });

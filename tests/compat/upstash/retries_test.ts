@@ -9,10 +9,10 @@ import { test, timersEnd } from "../../support/test.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
 import { sleep } from "../worlds.ts";
 
-/** Does not wait. */
+/** Retry options for a single attempt. */
 const ONCE = { attempts: 1 };
 
-test("a failed acquire() ends with its last try, after 200 ms by default", async () => {
+test("acquire() gives up at its last attempt, after 200 ms by default", async () => {
   const clock = new FakeClock();
   const redis = memory({ clock });
   const holder = new Lock({ id: "patience", redis });
@@ -22,7 +22,7 @@ test("a failed acquire() ends with its last try, after 200 ms by default", async
   const acquired = lock.acquire().then((isMine) => result = isMine);
   await clock.advance(195);
   assertEquals(result, undefined);
-  await clock.advance(10); // and not 306
+  await clock.advance(10); // No pause follows the last attempt.
   assertEquals(result, false);
   await acquired;
   assert(await holder.release());
@@ -37,13 +37,13 @@ test("retry options of acquire() default to those of the Lock", async () => {
   let outcome: boolean | undefined;
   void lock.acquire({ retry: { delay: 500 } }).then((it) => outcome = it);
   await settle();
-  assertEquals(outcome, false, "it does not wait");
+  assertEquals(outcome, false, "acquire() should not have waited");
   const patient = new Lock({ id: "k", redis: on, retry: { delay: 10_000 } });
   outcome = undefined;
   void patient.acquire({ retry: { attempts: 2 } }).then((it) => outcome = it);
   await settle();
   await clock.advance(9_999);
-  assertEquals(outcome, undefined, "it waits");
+  assertEquals(outcome, undefined, "acquire() should still be waiting");
   await clock.advance(2);
   assertEquals(outcome, false);
 });
@@ -73,7 +73,7 @@ test("a slow server does not use up the attempts", async () => {
   assert(await rival.release());
 });
 
-test("slow servers of a quorum are waited for, too", async () => {
+test("a slow quorum does not use up the attempts", async () => {
   const members = [memory(), memory(), memory()];
   for (const member of members) {
     const tryAcquire = member.tryAcquire.bind(member);
@@ -85,11 +85,11 @@ test("slow servers of a quorum are waited for, too", async () => {
   assert(await lock.acquire());
   assertEquals(await lock.acquire(), false);
   assert(await lock.release());
-  // The slowest of them may still have something to say.
+  // The slowest server may not have replied yet.
   await timersEnd();
 });
 
-/** A `Lock` with 20 s of retries, whose first attempt gets no answer. */
+/** Starts an `acquire()` with 20 s of retries, whose first attempt gets no reply. */
 function withLostAttempt() {
   const clock = new FakeClock();
   const redis = Object.assign(memory({ clock }), { isLocal: false });
@@ -121,7 +121,7 @@ test("releaseAll() cancels a call whose first attempt is lost", async () => {
   assertEquals((await releasing).cancelled, 1);
 });
 
-test("on a quorum, a free lock does not wait for the first server", async () => {
+test("on a quorum, a free lock is acquired although the first server is unresponsive", async () => {
   const clock = new FakeClock();
   const servers = [1, 2, 3].map(() => memory({ clock }));
   servers[0].tryAcquire = () => new Promise(() => {});
