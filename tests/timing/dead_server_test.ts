@@ -33,7 +33,7 @@ async function comeBack(away: RedisServer, on: LockTarget): Promise<void> {
   const key = newKey();
   await worksAgain(on, key, (error) => {
     assertInstanceOf(error, LockBackendError, String(error));
-    // Only the end of our own patience has no cause.
+    // Only the library's own timeout has no `cause`.
     if (/the server did not reply within \d+ ms/.test(error.message)) {
       const { code, key: about, reply, cause } = error;
       assertEquals([code, about], ["LOCK_BACKEND", key]);
@@ -43,10 +43,10 @@ async function comeBack(away: RedisServer, on: LockTarget): Promise<void> {
     assertBackendError(error, key, undefined);
   });
   await until(
-    "all is cleaned up",
+    "no key is left",
     async () => await away.command("DBSIZE") === 0,
   );
-  // Else what was to be released would be tried again in the next test.
+  // Otherwise, the clean-up would still be retrying during the next test.
   await timersEnd();
 }
 
@@ -56,7 +56,7 @@ for (const { name, open, givesUp } of clients) {
     async () => {
       await using away = await startRedis();
       await using it = await open(away.url);
-      // So that only what was asked meanwhile is left to do when it is back.
+      // Warm up the client, so that only the aborted attempt is pending when the server returns.
       await (await acquireLock(it.client, "errors:before")).release();
       const quitter = new AbortController();
       const reason = new Error("enough");
@@ -85,10 +85,10 @@ for (const { name, open, givesUp } of clients) {
       assertEquals(result, "done");
       silent.thaw();
       await until(
-        "it is gone",
+        "no key is left",
         async () => await silent.command("DBSIZE") === 0,
       );
-      // The answer to who released it is on its way.
+      // The reply to the release may still be in flight.
       await timersEnd();
     },
   );
@@ -96,7 +96,7 @@ for (const { name, open, givesUp } of clients) {
   if (givesUp) continue;
 
   test(`${name}: a lock on a dead server is released once the server is back`, async () => {
-    // What it wrote down it still has when it is back.
+    // This server keeps its data across a restart.
     await using dead = await startRedis({
       args: ["--appendonly", "yes", "--appendfsync", "always"],
     });
@@ -111,7 +111,7 @@ for (const { name, open, givesUp } of clients) {
         `Cannot extend "errors:k": the server did not`,
       ),
     );
-    assert(lock.isAcquired(), "it is held for as long as it was anyway");
+    assert(lock.isAcquired(), "a failed extension must not end the lease");
     assertFalse(lock.signal.aborted);
 
     for (let i = 0; i < 2; i++) {
@@ -122,14 +122,20 @@ for (const { name, open, givesUp } of clients) {
           `Cannot release "errors:k": the server did not`,
         ),
       );
-      assertFalse(lock.isAcquired(), "it counts as released all the same");
+      assertFalse(
+        lock.isAcquired(),
+        "a failed release must still give up the lock",
+      );
     }
 
     await dead.restart();
-    await until("it is released", () => lock.release().catch(() => false));
+    await until(
+      "the lock is released",
+      () => lock.release().catch(() => false),
+    );
     assertEquals(await dead.command("KEYS", "*"), []);
     assertEquals(await lock.release(), false);
-    // What was to be cleaned up may be tried once more.
+    // The clean-up may still retry once more.
     await timersEnd();
   });
 

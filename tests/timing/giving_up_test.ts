@@ -29,7 +29,7 @@ for (const { name, open } of clients) {
     const quitter = new AbortController();
     const patient = { ttl: 60, waitMs: 40_000, signal: quitter.signal };
     const waiting = acquireLock(waiter.client, "k", patient);
-    await until("it waits", async () => await count() === 1);
+    await until("the waiter is queued", async () => await count() === 1);
     quitter.abort(new Error("SIGTERM"));
     await assertRejects(() => waiting, Error, "SIGTERM");
     assertEquals(await count(), 0);
@@ -67,7 +67,7 @@ test("a request that is sent after its caller gave up leaves no lock", async () 
   const quitter = new AbortController();
   const { signal } = quitter;
   const first = acquireLock(client, "first", { waitMs: 40_000 });
-  // It is sent when the server has answered the first.
+  // This request is sent only after the server has replied to the first one.
   const second = acquireLock(client, "second", { waitMs: 40_000, signal });
   const rejected = assertRejects(() => second);
   await new Promise((isSent) => setTimeout(isSent));
@@ -93,7 +93,7 @@ test("a waiter on a quorum has released its turn when its call rejects", async (
       const patient = { ttl: 60, waitMs: 40_000, signal: quitter.signal };
       const waiting = acquireLock(quorum, "k", patient);
       const rejected = assertRejects(() => waiting);
-      await until("it has the turn", async () => await count() === 1);
+      await until("the waiter has the turn", async () => await count() === 1);
       if (isClosing) await releaseAll(quorum);
       else {
         quitter.abort(new Error("SIGTERM"));
@@ -115,7 +115,7 @@ for (const { name, open } of runtimeClients) {
     await using wire = await startProxy(server.port);
     wire.delayReplies(20);
     await using there = await open(server.url);
-    // In one of them, the time is over when the server has asked for the script.
+    // For one of these values, waitMs runs out just as the server reports that it lacks the script.
     for (let waitMs = 20; waitMs <= 120; waitMs += 10) {
       const key = `late:${waitMs}`;
       const held = await acquireLock(there.client, key);

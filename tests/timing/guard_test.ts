@@ -1,6 +1,6 @@
 /**
- * The cases of `guard()` that need real time or PGlite. It times a `pg_sleep` to check a function
- * that returns nothing.
+ * The cases of `guard()` that need real time or PGlite. To check a function that returns nothing,
+ * `guard()` measures how long a `pg_sleep` takes.
  */
 import { assertEquals, assertRejects } from "@std/assert";
 import pg from "pg";
@@ -46,44 +46,49 @@ const textsOf = async (key: string, { query }: OpenPostgres = admin) =>
   (await query(`SELECT text FROM entry WHERE key = '${key}' ORDER BY text`))
     .map(({ text }) => text);
 
-test("PGlite: a transaction is guarded, and a late one refused", async () => {
-  await using here = await pglite.open("");
-  await here.query("CREATE TABLE entry (key text, text text)");
-  const on = postgres(here.client);
-  const insert = (lock: DistributedLock, text: string) =>
-    here.transaction(async (tx, query) => {
-      await query(`INSERT INTO entry VALUES ('k', '${text}')`);
-      await guard(tx, lock);
+test(
+  "PGlite: guard() accepts a transaction only while the lock is held",
+  async () => {
+    await using here = await pglite.open("");
+    await here.query("CREATE TABLE entry (key text, text text)");
+    const on = postgres(here.client);
+    const insert = (lock: DistributedLock, text: string) =>
+      here.transaction(async (tx, query) => {
+        await query(`INSERT INTO entry VALUES ('k', '${text}')`);
+        await guard(tx, lock);
+      });
+    const lock = await acquireLock(on, "k", { ttl: 60 });
+    await insert(lock, "held");
+    // PGlite's clock counts whole milliseconds, so a transaction often seems to start at the same
+    // time as its statement.
+    for (let i = 0; i < 30; i++) {
+      await here.transaction((tx) => guard(tx, lock));
+      await assertRejects(
+        () => guard(here.query, lock),
+        TypeError,
+        "needs an open transaction",
+      );
+    }
+    // The transaction of another request does not count.
+    let outside: Promise<unknown> | undefined;
+    await here.transaction(async (_, query) => {
+      outside = assertRejects(
+        () => guard(here.query, lock),
+        TypeError,
+        "needs an open transaction",
+      );
+      await query("SELECT");
     });
-  const lock = await acquireLock(on, "k", { ttl: 60 });
-  await insert(lock, "held");
-  // Its clock counts milliseconds: a transaction is often no older than its first statement.
-  for (let i = 0; i < 30; i++) {
-    await here.transaction((tx) => guard(tx, lock));
-    await assertRejects(
-      () => guard(here.query, lock),
-      TypeError,
-      "needs an open transaction",
-    );
-  }
-  // The transaction of another request does not count.
-  let outside: Promise<unknown> | undefined;
-  await here.transaction(async (_, query) => {
-    outside = assertRejects(
-      () => guard(here.query, lock),
-      TypeError,
-      "needs an open transaction",
-    );
-    await query("SELECT");
-  });
-  await outside;
-  await lock.release();
-  await assertRejects(() => insert(lock, "released"), LockError, "released");
-  assertEquals(await textsOf("k", here), ["held"]);
-}, { timeoutMs: 120_000 });
+    await outside;
+    await lock.release();
+    await assertRejects(() => insert(lock, "released"), LockError, "released");
+    assertEquals(await textsOf("k", here), ["held"]);
+  },
+  { timeoutMs: 120_000 },
+);
 
 for (const kind of [pgKind, postgresJs, pglite]) {
-  test(`${kind.name}: a function that resolves with nothing must reach the server`, async () => {
+  test(`${kind.name}: guard() checks that a function without a result reaches the server`, async () => {
     await using here = await kind.open(server.url);
     await using lock = await acquireLock(postgres(here.client), "nothing");
     await here.transaction(async (_, query) => {
@@ -103,7 +108,7 @@ for (const kind of [pgKind, postgresJs, pglite]) {
           sent.push(sql);
           await query(sql);
         };
-        // The functions of the other clients have the same text.
+        // Give each client's function its own name, because they all have the same source text.
         return Object.defineProperty(send, "name", { value: kind.name });
       };
       await guard(sender(), lock);
@@ -113,7 +118,7 @@ for (const kind of [pgKind, postgresJs, pglite]) {
   });
 }
 
-test("guard() needs no free connection for a function that resolves with nothing", async () => {
+test("guard() needs no free connection for a function without a result", async () => {
   const pool = new pg.Pool({ connectionString: server.url, max: 1 });
   const lock = await acquireLock(postgres(pool), "full");
   const only = await pool.connect();
@@ -137,7 +142,7 @@ test(
     const options = { keep: 600, waitMs: 30_000 };
     await once(on, "guard:once", async (lock) => {
       await here.transaction((tx) => guard(tx, lock));
-      await until("it is told", () => lock.signal.aborted);
+      await until("the signal is aborted", () => lock.signal.aborted);
       return "half of it";
     }, { ...options, maxHoldMs: 2_000 }).catch(() => {});
     assertEquals(await once(on, "guard:once", () => "all", options), "all");

@@ -40,7 +40,7 @@ async function startMute() {
   };
 }
 
-test("pg: a connection that hangs at its login is destroyed", async () => {
+test("pg: cancelling a subscription destroys a connection that hangs during login", async () => {
   using mute = await startMute();
   const clients: pg.Client[] = [];
   class Client extends pg.Client {
@@ -51,17 +51,30 @@ test("pg: a connection that hangs at its login is destroyed", async () => {
   }
   const pool = new pg.Pool({ ...mute.address, user: "lock", Client });
   const end = pgPool(pool).listen!(CHANNEL, LISTENER);
-  await until("it logs in", () => mute.sockets[0]?.bytesRead > 0);
+  await until(
+    "the client starts to log in",
+    () => mute.sockets[0]?.bytesRead > 0,
+  );
   end();
-  await until("it is destroyed", () => clients[0].connection.stream.destroyed);
+  await until(
+    "the socket is destroyed",
+    () => clients[0].connection.stream.destroyed,
+  );
 });
 
-test("ioredis: a connection to a sentinel that hangs is ended", async () => {
-  using mute = await startMute();
-  const sentinels = [mute.address];
-  const client = new Redis({ sentinels, name: "locks", lazyConnect: true });
-  const end = ioredis(client).listen!(CHANNEL, LISTENER);
-  await until("it asks", () => mute.sockets[0]?.bytesRead > 0);
-  end();
-  await until("it has hung up", () => mute.sockets[0].readableEnded);
-}, { allowTimers: "ioredis waits for the sentinel to hang up, too" });
+test(
+  "ioredis: cancelling a subscription closes the connection to an unresponsive sentinel",
+  async () => {
+    using mute = await startMute();
+    const sentinels = [mute.address];
+    const client = new Redis({ sentinels, name: "locks", lazyConnect: true });
+    const end = ioredis(client).listen!(CHANNEL, LISTENER);
+    await until(
+      "the client has sent a request",
+      () => mute.sockets[0]?.bytesRead > 0,
+    );
+    end();
+    await until("the client has hung up", () => mute.sockets[0].readableEnded);
+  },
+  { allowTimers: "ioredis waits for the sentinel to hang up, too" },
+);

@@ -10,7 +10,7 @@ import { until } from "../support/until.ts";
 after(timersEnd);
 
 test(
-  "a leader comes back after its server was away for longer than a lease",
+  "lead() leads again after an outage that is longer than the lease",
   async () => {
     const [{ open }] = runtimeClients;
     await using own = await startRedis();
@@ -22,11 +22,11 @@ test(
       await aborted(signal);
       signal.throwIfAborted();
     }, { ttl: 1, signal: end.signal });
-    await until("it leads", () => terms === 1);
+    await until("the first term has started", () => terms === 1);
     await own.kill();
     await new Promise((done) => setTimeout(done, 3_000));
     await own.restart();
-    await until("it leads again", () => terms === 2);
+    await until("the second term has started", () => terms === 2);
     end.abort();
     await led;
   },

@@ -38,7 +38,7 @@ const WAITER = new URL("../support/programs/waiter.ts", import.meta.url);
 const PATIENT: LockOptions = { ttl: 30, waitMs: 25_000 };
 const STAYS_SUBSCRIBED = "a subscription outlives its last waiter by a second";
 
-/** For tests that are about no client. */
+/** The client for tests that don't depend on the kind of client. */
 const [ioredis] = allClients;
 const kinds = runtimeClients.filter(({ name }) =>
   ["ioredis", "redis", "bun"].includes(name)
@@ -46,7 +46,7 @@ const kinds = runtimeClients.filter(({ name }) =>
 
 after(timersEnd);
 
-/** One test for each kind of client, side by side, on a server of its own. */
+/** Registers a test that runs `fn` concurrently for each client, each on its own server. */
 function testEachClient(
   sentence: string,
   fn: (on: LockTarget, own: RedisServer, kind: ClientKind) => Promise<void>,
@@ -58,7 +58,7 @@ function testEachClient(
       try {
         await fn(it.client, own, kind);
         await until(
-          "only fences and the index of queues are left",
+          "only fencing counters and the index of queues are left",
           async () =>
             (await own.command("KEYS", "*") as string[])
               .every((key) => /:fence$|^lock:inbox:queues$/.test(key)),
@@ -77,36 +77,36 @@ function wait(on: LockTarget, key: string, options: LockOptions = {}) {
     ...options,
     throwOnFail: true,
   });
-  // Looked at later, or not at all where the test fails before.
+  // The test may fail before it awaits this promise.
   waiting.catch(() => {});
   return waiting;
 }
 
 const untilQueueHas = (key: string, count: number, at: RedisServer) =>
   until(
-    `${count} in the queue`,
+    `the queue of ${key} has ${count} waiter(s)`,
     async () =>
       areInLine(await at.command("ZRANGE", `{${key}}:line`, 0, -1), count),
   );
 
-/** How many connections there are. */
+/** Counts the server's connections. */
 const connected = async (at: RedisServer) =>
   String(await at.command("CLIENT", "LIST")).match(/^id=/gm)?.length;
 
-/** How many connections listen there. */
+/** Counts the server's subscribed connections. */
 async function listening(at: RedisServer): Promise<number> {
   const list = await at.command("CLIENT", "LIST", "TYPE", "pubsub");
   return String(list).split("\n").filter((line) => line !== "").length;
 }
 
-/** How many commands clients have sent: not those that scripts call. */
+/** Counts the commands that clients have sent, without those that scripts call. */
 async function commands(at: RedisServer): Promise<number> {
   const stats = String(await at.command("INFO", "commandstats"));
   let count = 0;
   for (const [, name, calls] of stats.matchAll(/cmdstat_(\S+):calls=(\d+)/g)) {
-    // What a script calls is counted too; all that we send is one of these.
+    // The statistics include the commands of scripts, so count only those that the library sends.
     if (/^(eval|evalsha|set|subscribe|unsubscribe|ping)$/.test(name)) {
-      // SET with NX is ours, that without a script's: none here is without.
+      // Leave out SET, because scripts call it too.
       if (name !== "set") count += Number(calls);
     }
   }
@@ -127,7 +127,7 @@ test("a busy queue does not set a timer for each grant", async () => {
       assert(await lock.release());
     }
   };
-  // Two clients have two inboxes: each calls the other, hundreds of times.
+  // Each client has its own inbox, so they notify each other hundreds of times.
   await Promise.all([one, other, one, other].map(take));
   assertEquals(handOvers, 1_200);
   assert(most < 100, `${most} timers at a time`);
@@ -137,7 +137,7 @@ testEachClient(
   "a waiter can close its client right after an abort",
   async (on, own, kind) => {
     const holder = await acquireLock(on, "left");
-    // As in a process that has never left a line before; the server knows it.
+    // Simulate a process that has never left a queue, on a server that already has the script.
     await own.command("SCRIPT", "LOAD", RELEASE_TO_NEXT.lua);
     RELEASE_TO_NEXT.sha = undefined;
     await using other = await kind.open(own.url);
@@ -149,9 +149,9 @@ testEachClient(
     const waiting = wait(other.client, "left", { signal: stop.signal });
     await untilQueueHas("left", 1, own);
     stop.abort(new Error("enough"));
-    // Bun's has no such thing: there it is what is answered in its place.
+    // Bun's client has no quit(), so wait for the reply to a PING instead.
     await (client.quit?.() ?? client.send("PING", []));
-    // Not later: a line that nobody stands in is forgotten all the same.
+    // Check immediately, because an abandoned queue would eventually expire anyway.
     assertEquals(await own.command("ZCARD", "{left}:line"), 0);
     await assertRejects(() => waiting, Error, "enough");
     await holder.release();
@@ -165,8 +165,8 @@ testEachClient(
     await using other = await kind.open(own.url);
     await using newcomer = await kind.open(own.url);
     const first = await acquireLock(on, key, { ttl: 30 });
-    // Everybody is in line before the first of them is served, and stands there
-    // again before the last is.
+    // All waiters join the queue before the first is served. Each joins again before it releases
+    // the lock, so the queue is never empty.
     let isOver = false;
     let rounds = 0;
     const all = [on, other.client, on, other.client].map((side, i) =>
@@ -201,7 +201,7 @@ testEachClient(
     await trying;
     await Promise.all(all);
     assertEquals(slipped, 0);
-    assert(rounds > 100, `only ${rounds} changes of hands`);
+    assert(rounds > 100, `only ${rounds} grants`);
   },
 );
 
@@ -210,7 +210,7 @@ testEachClient(
   async (on, own) => {
     const key = "freed";
     const first = await acquireLock(on, key, { waitMs: 1_000 });
-    // Each script is unknown, and sent again: the lock is freed in between.
+    // The waiters now have to resend their scripts, and the release happens in between.
     await own.command("SCRIPT", "FLUSH");
     const order: string[] = [];
     const all = ["a", "b", "c", "d"].map(async (label) => {
@@ -234,7 +234,7 @@ testEachClient(
     const hold = `for i = 0, ${MANY - 1} do
     redis.call("SET", "many:" .. i, ARGV[1], "PX", 600000)
   end`;
-    // As one of us would: who knows of the line is not asked so often.
+    // Use an owner in this library's format, because waiters poll more often behind other holders.
     await own.command("EVAL", hold, 0, `${"0".repeat(32)}@`);
     const all = [];
     while (all.length < MANY) {
@@ -242,16 +242,19 @@ testEachClient(
         { length: AT_ONCE },
         (_, i) => `many:${all.length + i}`,
       );
-      // A busy machine takes its time.
+      // Wait without a limit, because a busy machine needs a long time for so many waiters.
       all.push(...keys.map((key) => wait(on, key, { waitMs: Infinity })));
       const lines = keys.map((key) => `{${key}}:line`);
       await until(
-        `${all.length} are in the queue`,
+        `${all.length} waiters are queued`,
         async () => await own.command("EXISTS", ...lines) === AT_ONCE,
       );
     }
-    await until("one listens", async () => await listening(own) === 1);
-    // The server's own word on FLUSHALL comes by another.
+    await until(
+      "there is one subscriber",
+      async () => await listening(own) === 1,
+    );
+    // The pattern leaves out the channel on which the server itself announces a FLUSHALL.
     const channels = await own.command(
       "PUBSUB",
       "CHANNELS",
@@ -263,14 +266,20 @@ testEachClient(
     } do redis.call("DEL", "many:" .. i) end`;
     await own.command("EVAL", freed, 0);
     const locks = await Promise.all(all);
-    // One that was silent is replaced, and may be on its way.
-    await until("one listens still", async () => await listening(own) === 1);
+    // An unresponsive subscription is replaced, and the new one may still be connecting.
+    await until(
+      "there is one subscriber again",
+      async () => await listening(own) === 1,
+    );
     while (locks.length > 0) {
       const some = locks.splice(0, AT_ONCE);
       const results = await Promise.all(some.map((lock) => lock.release()));
-      assertEquals(results.filter((freed) => !freed).length, 0, "were lost");
+      assertEquals(results.filter((freed) => !freed).length, 0, "lost locks");
     }
-    await until("it listens no more", async () => await listening(own) === 0);
+    await until(
+      "the subscription has ended",
+      async () => await listening(own) === 0,
+    );
   },
 );
 
@@ -282,16 +291,28 @@ testEachClient(
     const holder = await acquireLock(holding.client, "idle");
     const next = wait(waiting.client, "idle");
     await untilQueueHas("idle", 1, own);
-    await until("one listens", async () => await listening(own) === 1);
+    await until(
+      "there is one subscriber",
+      async () => await listening(own) === 1,
+    );
     await holder.release();
     await (await next).release();
-    await until("it listens no more", async () => await listening(own) === 0);
+    await until(
+      "the subscription has ended",
+      async () => await listening(own) === 0,
+    );
     const again = await acquireLock(holding.client, "idle");
     const last = wait(waiting.client, "idle").catch((error) => error);
     await untilQueueHas("idle", 1, own);
-    await until("one listens", async () => await listening(own) === 1);
+    await until(
+      "there is one subscriber",
+      async () => await listening(own) === 1,
+    );
     await waiting.close();
-    await until("it went with it", async () => await listening(own) === 0);
+    await until(
+      "the subscription has ended with its client",
+      async () => await listening(own) === 0,
+    );
     assertInstanceOf(await last, LockBackendError);
     await again.release();
   },
@@ -315,7 +336,7 @@ testEachClient(
     script.send({ do: "close" });
     await script.next("closed");
     assertEquals(await script.exited, { code: 0, signal: null });
-    assertEquals(script.stderr, "", "nothing is printed");
+    assertEquals(script.stderr, "", "the process printed something");
     await holder.release();
   },
 );
@@ -331,7 +352,7 @@ for (const how of ["without waiting", "from the queue"]) {
         await untilQueueHas("held", 1, own);
         await holder.release();
         holder = await next;
-        // It makes a full lease of the short one, and asks for no more.
+        // Extend the grant to its full lease now, so that the holder sends nothing later.
         await holder.extend();
       }
       const all = Array.from(
@@ -340,16 +361,16 @@ for (const how of ["without waiting", "from the queue"]) {
           wait(on, "held", { localTurns: i % 2 ? 16 : 0 })
             .then((lock) => lock.release()),
       );
-      // Half of them share a place.
+      // The 50 waiters with localTurns share one position.
       await untilQueueHas("held", 51, own);
-      // What comes in the first heartbeat is the end of standing in line.
+      // Skip the first heartbeat, because waiters may still be joining the queue until then.
       await new Promise((go) => setTimeout(go, 1_300));
       const before = await commands(own);
       const startedAt = performance.now();
       await new Promise((go) => setTimeout(go, 4_000));
       const sent = await commands(own) - before;
       const seconds = (performance.now() - startedAt) / 1_000;
-      assert(sent >= 1, "nobody asks any more");
+      assert(sent >= 1, "the waiters have stopped polling");
       assert(sent <= seconds + 1, `${sent} commands in ${seconds} s`);
       await holder.release();
       await Promise.all(all);
@@ -361,7 +382,7 @@ testEachClient(
   "the cost of an acquisition does not depend on the length of the queue",
   async (on, own, kind) => {
     await using other = await kind.open(own.url);
-    // The first who wait have more to say: who they are, and what a script is.
+    // The first round isn't checked, because its waiters also have to subscribe and load scripts.
     for (const count of [5, 1, 200]) {
       const key = `cost:${count}`;
       const holder = await acquireLock(other.client, key, { ttl: 60 });
@@ -373,7 +394,7 @@ testEachClient(
       await untilQueueHas(key, count, own);
       await holder.release();
       await Promise.all(all);
-      // The holder's own two, a subscription, and what is asked from time to time.
+      // Subtract the holder's two commands, and allow four for a subscription and heartbeats.
       const spent = await commands(own) - before - 2;
       if (count !== 5) {
         assert(spent <= 2 * count + 4, `${spent} commands for ${count}`);
@@ -406,7 +427,7 @@ testEachClient(
         const { locks } = await script.next("passed");
         passed.push(...locks as typeof passed);
       }
-      // They say in which order they were held, whichever process it was.
+      // The fencing tokens show the order of the grants across all processes.
       passed.sort((a, b) => a.fencingToken - b.fencingToken);
       assertEquals(passed.map(({ owner }) => owner), inOrder);
     } finally {
@@ -436,10 +457,10 @@ testEachClient(
     const error = await assertRejects(() => running, LockLostError);
     assert(isLost);
     assertEquals(error.reason, "unreachable");
-    // It is still frozen: nobody was waited for. Frozen, it forgot nothing.
+    // The server is still frozen, so withLock() can't have waited for it.
     own.thaw();
     await until(
-      "nothing is left",
+      "no key is left",
       async () => await own.command("DBSIZE") === 0,
     );
   },
@@ -457,7 +478,7 @@ testEachClient(
     const { held, remainingMs } = await inspectLock(on, "persistent");
     assertEquals([held, remainingMs], [true, undefined]);
     await resumed.extend();
-    assert(resumed.remainingMs <= 5_000, "it has one again");
+    assert(resumed.remainingMs <= 5_000, "extend() did not restore the expiry");
     assertEquals(await resumed.release(), true);
   },
 );
@@ -467,7 +488,7 @@ testEachClient(
   async (on, own, kind) => {
     // Bun's client throws away what it has not sent when it is closed.
     if (kind.name === "bun") return;
-    // On a server that has never seen how one leaves.
+    // The server has not yet loaded the script that withdraws a waiter.
     const lock = await acquireLock(on, "k");
     for (const count of [1, 2]) {
       const before = await connected(own);
@@ -480,13 +501,13 @@ testEachClient(
       await untilQueueHas("k", count, own);
       end.abort();
       const ended = await Promise.allSettled(waiting);
-      // As one ends a client that is still to send what it was told to.
+      // Close the client gracefully, so that it still sends its pending commands.
       const { client } = it as { client: { close?(): Promise<void> } };
       if (client.close === undefined) await it.close();
       else await client.close();
       assert(ended.every(({ status }) => status === "rejected"));
       await until(
-        "all of its connections are gone",
+        "all of the client's connections are closed",
         async () => await connected(own) === before,
       );
       assertEquals(await own.command("ZCARD", "{k}:line"), 0);
@@ -497,7 +518,7 @@ testEachClient(
 );
 
 test(
-  "a waiter is served even if the client throws during the release before it",
+  "a waiter is served even if the client throws during the previous holder's release",
   async () => {
     await using server = await startRedis();
     const client = new Redis(server.url);
@@ -518,13 +539,13 @@ test(
     const holder = await acquireLock(breaker, "breaker", options);
     const waiting = acquireLock(breaker, "breaker", options);
     await until(
-      "it is queued",
+      "the waiter is queued",
       async () => await server.command("EXISTS", "{breaker}:line") === 1,
     );
     await holder.release();
     const second = await waiting;
     const last = acquireLock(breaker, "breaker", options);
-    // Past its turn, so that the release is to stand in line for the last.
+    // Outlast the hand-off window, so that the release has to enqueue the last waiter.
     stall(11);
     isBroken = true;
     const leaving = second.release();

@@ -33,7 +33,7 @@ for (const kind of runtimeClients) {
     const timers = timersLeft();
     await using opened = await kind.open(server.url);
     const on = opened.client;
-    // Spread over a period, so that no two waves fall due at once.
+    // Spread the locks over one renewal period, so that each wave is due at a different time.
     const waves = 20;
     const locks: DistributedLock[] = [];
     for (let wave = 0; wave < waves; wave++) {
@@ -41,7 +41,7 @@ for (const kind of runtimeClients) {
         { length: LOCKS / waves },
         (_, i) => `batch:${wave}:${i}`,
       );
-      // Also those that others could hold as well.
+      // Half of the locks are shared.
       const options = { ttl: TTL, autoExtend: true, shared: wave % 2 > 0 };
       locks.push(
         ...await Promise.all(keys.map((key) => acquireLock(on, key, options))),
@@ -52,23 +52,26 @@ for (const kind of runtimeClients) {
 
     await server.command("CONFIG", "RESETSTAT");
     const startedAt = performance.now();
-    // More than a lease, so that all of them were renewed.
+    // Wait for more than a lease, so that every lock needs a renewal.
     await pause(4 * PERIOD_MS);
     const run = await scriptsRun();
     const periods = (performance.now() - startedAt) / PERIOD_MS;
     assert(run / periods <= MOST_PER_PERIOD, `${run} in ${periods} periods`);
 
     assertEquals(signals.filter(({ aborted }) => aborted).length, 0, "lost");
-    // Each has a note besides, since when it is held.
+    // Each lock has a second key, which records when it was acquired.
     assertEquals(await server.command("DBSIZE"), 2 * LOCKS);
-    // Release between two renewals, because one that is in flight may leave a note to expire.
+    // Release between two renewals, because one that is in flight may leave that second key behind.
     const renewals = await scriptsRun();
-    await until("some are renewed", async () => await scriptsRun() > renewals);
+    await until(
+      "some locks are renewed",
+      async () => await scriptsRun() > renewals,
+    );
     await locks[0].extend();
     const freed = await Promise.all(locks.map((lock) => lock.release()));
     assertEquals(freed.filter(Boolean).length, LOCKS);
     const isEmpty = async () => await server.command("DBSIZE") === 0;
-    await until("nothing is left", isEmpty);
+    await until("no key is left", isEmpty);
     assertEquals(timersLeft(), timers);
   });
 }

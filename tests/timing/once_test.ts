@@ -10,7 +10,7 @@ import { until } from "../support/until.ts";
 
 const caller = new URL("../support/programs/once_caller.ts", import.meta.url);
 
-/** So many processes that are ready to call, and a client to look at them. */
+/** Starts a server, and `count` processes that are ready to call `once()`. */
 async function open(key: string, count: number, callers: number, ttl: number) {
   const server = await startRedis();
   const redis = new Redis(server.url);
@@ -21,10 +21,10 @@ async function open(key: string, count: number, callers: number, ttl: number) {
   await Promise.all(scripts.map((script) => script.next("ready")));
   return {
     scripts,
-    /** Resolves once so many processes wait for the result. */
+    /** Resolves once `count` processes are waiting for the result. */
     waiting: (count: number) =>
       until(
-        `${count} wait`,
+        `the lock has ${count} waiter(s)`,
         async () => (await inspectLock(redis, key)).waiting === count,
       ),
     async [Symbol.asyncDispose]() {
@@ -66,7 +66,7 @@ test("another process runs fn if the first one is killed", async () => {
   assertEquals(different, [JSON.stringify({ by: second.pid, runs: 1 })]);
 });
 
-test("a paused waiter does not keep the others from the result", async () => {
+test("the other waiters get the result while one waiter is paused", async () => {
   await using it = await open("stopped", 3, 10, 60);
   const [first, second, third] = it.scripts;
   first.send("call");

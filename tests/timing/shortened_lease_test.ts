@@ -1,5 +1,5 @@
 /**
- * A lease ends sooner than a waiter was told. The waiter does not wait for the
+ * If a lease ends sooner than a waiter was told, the waiter gets the lock without waiting for the
  * original expiry.
  */
 import { assert, assertEquals } from "@std/assert";
@@ -19,7 +19,7 @@ concurrently(({ queueTest }) => {
   for (
     const by of [
       ...["a grant", "its holder", "an Upstash Lock"],
-      ...["a grant after an expiry", "force"],
+      ...["a grant after an expiry", "a forced release"],
     ]
   ) {
     queueTest(
@@ -43,7 +43,7 @@ concurrently(({ queueTest }) => {
         if (by === "its holder") await holder!.extend(1);
         if (by === "an Upstash Lock") assert(await old.extend(-29_000));
         if (by === "a grant") await holder!.release();
-        if (by === "force") await forceRelease(here, key);
+        if (by === "a forced release") await forceRelease(here, key);
         await brief;
         // The waiter isn't notified of the expiry, so it has to poll.
         const lock = await served(next);

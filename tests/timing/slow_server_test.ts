@@ -32,41 +32,44 @@ const STAYS_SUBSCRIBED = {
   allowTimers: "a subscription outlives its last waiter by a second",
 };
 
-/** How late a reply is, and how long a caller wants to wait. */
+/** The delay of each reply, and a `waitMs` that is shorter. */
 const SLOW_MS = 250;
 const WAIT_MS = 50;
 
-/** The same for the first call through a client, which asks other things before. */
+/** The same for a client's first call, which needs several round trips. */
 const FIRST_SLOW_MS = 900;
 const FIRST_WAIT_MS = 1_800;
 
-/** What a server of a quorum may take for a reply, and less: but not for two. */
+/** A quorum's timeout, and a delay that fits into it once but not twice. */
 const SERVER_TIMEOUT_MS = 1_400;
 const QUORUM_SLOW_MS = 750;
 
 /**
- * Those that send a command at once. The others first open a connection, or wait for
- * the reply to the last one.
+ * The clients that send a command immediately. The others first open a connection, or wait for the
+ * previous reply.
  */
 const direct = clients.filter(({ name }) => !/pool|deno-redis/.test(name));
 
 const first = direct.map(({ name, open }) =>
-  [`${name}: the first call is told that the lock is taken`, async () => {
-    await using server = await startRedis();
-    await using wire = await startProxy(server.port);
-    await using it = await open(wire.url);
-    await server.command("SET", "taken", "somebody", "PX", 60_000);
-    wire.delayReplies(FIRST_SLOW_MS);
-    const options = { ttl: 20, waitMs: FIRST_WAIT_MS };
-    await assertRejects(
-      () => acquireLock(it.client, "taken", options),
-      LockNotAcquiredError,
-    );
-  }] as const
+  [
+    `${name}: a client's first call reports a taken lock although the server is slow`,
+    async () => {
+      await using server = await startRedis();
+      await using wire = await startProxy(server.port);
+      await using it = await open(wire.url);
+      await server.command("SET", "taken", "somebody", "PX", 60_000);
+      wire.delayReplies(FIRST_SLOW_MS);
+      const options = { ttl: 20, waitMs: FIRST_WAIT_MS };
+      await assertRejects(
+        () => acquireLock(it.client, "taken", options),
+        LockNotAcquiredError,
+      );
+    },
+  ] as const
 );
 
 const quorums = direct.map(({ name, open }) =>
-  [`${name}: a slow quorum says that the lock is taken`, async () => {
+  [`${name}: a slow quorum reports a taken lock, not a timeout`, async () => {
     await using all = new Closing();
     const on = [];
     for (let i = 0; i < 3; i++) {
@@ -79,7 +82,7 @@ const quorums = direct.map(({ name, open }) =>
     const quorum = redlock(on, { serverTimeoutMs: SERVER_TIMEOUT_MS });
     for (const waitMs of [0, WAIT_MS]) {
       const options = { ttl: 20, waitMs };
-      // The first time, and once nothing is left to be asked before.
+      // Only the very first call has to check the servers before its attempt.
       await assertRejects(
         () => acquireLock(quorum, "taken", options),
         LockNotAcquiredError,
@@ -93,31 +96,34 @@ const quorums = direct.map(({ name, open }) =>
 
 const calls = {
   "shortens a lease": (_: LockTarget, lock: DistributedLock) => lock.extend(60),
-  "releases by force": (on: LockTarget) => forceRelease(on, "k"),
+  "forces a release": (on: LockTarget) => forceRelease(on, "k"),
   "lists its locks": async (on: LockTarget) =>
     !(await listLocks(on, "k*", { foreign: false }).next()).done,
 };
 const steps = Object.entries(calls).map(([what, call]) =>
-  [`a slow quorum ${what}, though that takes several round trips`, async () => {
-    await using all = new Closing();
-    const wires: Awaited<ReturnType<typeof startProxy>>[] = [];
-    const on = [];
-    for (let i = 0; i < 3; i++) {
-      const server = all.use(await startRedis());
-      wires.push(all.use(await startProxy(server.port)));
-      on.push(all.use(await direct[0].open(wires[i].url)).client);
-    }
-    const quorum = redlock(on, { serverTimeoutMs: SERVER_TIMEOUT_MS });
-    // So that the servers know the scripts.
-    const first = await acquireLock(quorum, "k", { ttl: 600 });
-    await call(quorum, first);
-    await first.release();
-    const lock = await acquireLock(quorum, "k", { ttl: 600 });
-    for (const wire of wires) wire.delayReplies(QUORUM_SLOW_MS);
-    assertNotEquals(await call(quorum, lock), false);
-    for (const wire of wires) wire.delayReplies(0);
-    await lock.release();
-  }] as const
+  [
+    `a slow quorum ${what}, although that takes several round trips`,
+    async () => {
+      await using all = new Closing();
+      const wires: Awaited<ReturnType<typeof startProxy>>[] = [];
+      const on = [];
+      for (let i = 0; i < 3; i++) {
+        const server = all.use(await startRedis());
+        wires.push(all.use(await startProxy(server.port)));
+        on.push(all.use(await direct[0].open(wires[i].url)).client);
+      }
+      const quorum = redlock(on, { serverTimeoutMs: SERVER_TIMEOUT_MS });
+      // Make the call once without a delay, so that the servers load the scripts.
+      const first = await acquireLock(quorum, "k", { ttl: 600 });
+      await call(quorum, first);
+      await first.release();
+      const lock = await acquireLock(quorum, "k", { ttl: 600 });
+      for (const wire of wires) wire.delayReplies(QUORUM_SLOW_MS);
+      assertNotEquals(await call(quorum, lock), false);
+      for (const wire of wires) wire.delayReplies(0);
+      await lock.release();
+    },
+  ] as const
 );
 
 const later = clients.map(({ name, open }) =>
@@ -160,14 +166,14 @@ const later = clients.map(({ name, open }) =>
   }] as const
 );
 
-// An HTTP client does not show that it was closed, so what is cleaned up through it goes on.
+// An HTTP client doesn't report that it was closed, so its clean-ups continue after the test.
 test.sideBySide([...first, ...quorums, ...steps, ...later], () => timersEnd(), {
   atOnce: 6,
   allowTimers: "a subscription outlives its last waiter by a second",
 });
 
 for (const { name, open } of direct) {
-  test(`${name}: a process that was blocked is told that the lock is taken`, async () => {
+  test(`${name}: a taken lock is reported as taken although the process was blocked`, async () => {
     await using server = await startRedis();
     await using it = await open(server.url);
     await server.command("SET", "taken", "somebody", "PX", 60_000);
@@ -197,7 +203,7 @@ test(
         [["busy:free", "busy:taken"], false],
       ] as const
     ) {
-      // Warm, so that what is asked for goes out before the stall.
+      // The client is already connected, so the request is sent before the stall.
       const acquiring = acquireLock(client, keys, shortWait);
       await undefined;
       stall(400);

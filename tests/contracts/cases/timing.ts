@@ -33,7 +33,7 @@ export function lockCases({ test }: LockSuite): void {
         if (next !== null) break;
         await pass(10);
       }
-      assert(attempts > 0, "there was no time to stop");
+      assert(attempts > 0, "the holder had no time to stop");
     },
   );
 }
