@@ -1,4 +1,4 @@
-/** Who an inspection says holds the locks of an application. */
+/** The label that identifies an application as the holder of its locks. */
 import { assertEquals } from "@std/assert";
 import { hostname } from "node:os";
 import process from "node:process";
@@ -9,7 +9,7 @@ import { memory, redisMutexLockAdapter } from "../mod.ts";
 
 after(timersEnd);
 
-const allowTimers = "an attempt is looked after for 5 ms";
+const allowTimers = "they are checked after the last test";
 
 async function labelOf(options: { label?: string }) {
   const client = memory();
@@ -28,6 +28,6 @@ test("redisMutexLockAdapter() labels locks with host and process", async () => {
   assertEquals(await labelOf({}), `${hostname()} pid ${process.pid}`);
 }, { allowTimers });
 
-test("redisMutexLockAdapter() keeps a label of one's own", async () => {
+test("redisMutexLockAdapter() keeps a custom label", async () => {
   assertEquals(await labelOf({ label: "reports" }), "reports");
 }, { allowTimers });

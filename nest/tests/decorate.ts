@@ -1,4 +1,4 @@
-/** Decorators without their syntax: sources run as they are. */
+/** Applies decorators without the `@` syntax, because the tests run without a build. */
 
 /** A decorator of a method. */
 export type MethodDecorator<Method> = (
@@ -7,7 +7,7 @@ export type MethodDecorator<Method> = (
   method: TypedPropertyDescriptor<Method>,
 ) => unknown;
 
-/** Decorates a method as the compiler does: the last of `decorators` first. */
+/** Decorates a method as the compiler does, starting with the last of `decorators`. */
 export function decorate<
   Class extends object,
   Name extends string & keyof Class,

@@ -1,4 +1,4 @@
-/** What a request is answered whose lock is taken. */
+/** The response to a request whose lock is taken. */
 import { assert, assertEquals, assertThrows } from "@std/assert";
 import { Controller, Get, Module, Res, UseFilters } from "@nestjs/common";
 import { APP_FILTER } from "@nestjs/core";
@@ -23,10 +23,12 @@ import { startApp } from "./http_app.ts";
 after(timersEnd);
 
 function test(name: string, fn: () => unknown): void {
-  watchedTest(name, fn, { allowTimers: "an attempt is looked after for 5 ms" });
+  watchedTest(name, fn, {
+    allowTimers: "they are checked after the last test",
+  });
 }
 
-test("LockNotAcquiredFilter answers 423 or 409, and when to try again", async () => {
+test("LockNotAcquiredFilter responds with 423 or 409, and sets Retry-After", async () => {
   const here = memory();
   await acquireLock(here, "taken", { ttl: 30 });
   class Reports {
@@ -91,7 +93,7 @@ test("LockNotAcquiredFilter answers 423 or 409, and when to try again", async ()
   }
 });
 
-/** How NestJS tells a filter about a call. */
+/** Imitates the `ArgumentsHost` that NestJS passes to a filter. */
 function hostOf(type: string, context: unknown, client?: unknown) {
   return {
     getType: () => type,
@@ -113,7 +115,7 @@ const PAYLOAD = {
   retryAfterMs: 400,
 };
 
-test("LockNotAcquiredFilter answers by Node's response, as in a middleware of Fastify", () => {
+test("LockNotAcquiredFilter can write to Node's raw response, as in a Fastify middleware", () => {
   const sent: unknown[] = [];
   const response = {
     writeHead: (status: number, headers: Record<string, string>) =>
@@ -133,16 +135,19 @@ test("LockNotAcquiredFilter throws an error with a code for GraphQL", () => {
   );
   const { extensions } = error as Error & { extensions?: unknown };
   assertEquals(extensions, { code: "CONFLICT", retryAfterMs: 400 });
-  assert(!String(error.stack).includes("user:7"), "the resource is told");
+  assert(
+    !String(error.stack).includes("user:7"),
+    "the stack reveals the resource",
+  );
 });
 
-test("LockNotAcquiredFilter answers a microservice as RpcException does", async () => {
+test("LockNotAcquiredFilter replies to a microservice call like an RpcException", async () => {
   const filter = new LockNotAcquiredFilter();
   const errorFor = (context: unknown) =>
     lastValueFrom(filter.catch(TAKEN, hostOf("rpc", context)) as Observable<0>)
       .catch((payload) => payload);
   assertEquals(await errorFor({ getArgs: () => [] }), PAYLOAD);
-  // The metadata of gRPC, whose codes are numbers.
+  // With gRPC, the context is a metadata object, and error codes are numbers.
   const metadata = { getMap: () => ({}) };
   assertEquals(await errorFor(metadata), { code: 10, message: MESSAGE });
 });
@@ -162,7 +167,7 @@ test("LockNotAcquiredFilter sends an exception to WebSockets and Socket.IO", () 
   }]);
 });
 
-test("LockNotAcquiredFilter refuses another status", () => {
+test("LockNotAcquiredFilter refuses a status other than 423 or 409", () => {
   const options = { status: 500 as 409 };
   assertThrows(
     () => new LockNotAcquiredFilter(options),

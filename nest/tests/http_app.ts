@@ -1,7 +1,6 @@
 /**
- * A NestJS application that answers requests, on Node's own server: it routes
- * by the path alone, and its response has what those of Express and Fastify
- * have in common.
+ * Runs a NestJS application on Node's built-in HTTP server. It routes only by path, and its
+ * responses have the methods that Express and Fastify have in common.
  */
 import {
   createServer,
@@ -37,7 +36,7 @@ class Response extends ServerResponse {
   }
 }
 
-/** The routes, by their paths. */
+/** Maps each path to its handler. */
 class Routes extends Map<string, Handler> {
   override get(path: string): Handler | undefined;
   override get(path: string, handler: Handler): undefined;
@@ -96,7 +95,7 @@ class NodeAdapter extends AbstractHttpAdapter<Server, Request, Response> {
   override end(response: Response): void {
     response.end();
   }
-  // What no test asks for.
+  // No test needs the remaining methods.
   override useStaticAssets(): void {}
   override setViewEngine(): void {}
   override getRequestHostname(): void {}

@@ -1,8 +1,8 @@
 /**
- * The module in real applications: the examples of its document, with `memory()`
- * and with connections of its own, and what comes of mistakes.
+ * `DistributedLockModule` in real applications: the examples of the original library, on `memory()`
+ * and on Redis, and the errors for a wrong configuration.
  *
- * Decorators are called as functions: sources run as they are.
+ * Decorators are called as functions, because the tests run without a build.
  */
 import {
   assert,
@@ -54,12 +54,14 @@ after(async () => {
   await timersEnd();
 });
 
-/** What is left of timers is looked at after the last test. */
+/** A test whose leftover timers are checked only at the end of this file. */
 function test(name: string, fn: () => unknown): void {
-  watchedTest(name, fn, { allowTimers: "an attempt is looked after for 5 ms" });
+  watchedTest(name, fn, {
+    allowTimers: "they are checked after the last test",
+  });
 }
 
-/** The config of the document's examples, but for where the server is. */
+/** Returns the config of the original examples, with another client. */
 const configOf = (
   client: RedisMutexLockOptions["client"],
   lockPrefix = "redis",
@@ -71,7 +73,7 @@ const configOf = (
   fifo: true,
 });
 
-/** Runs `fn` once on `memory()`, and once on connections that are opened. */
+/** Registers a test twice: on `memory()`, and on connections that the module opens. */
 function both(
   sentence: string,
   fn: (
@@ -88,7 +90,7 @@ function both(
     try {
       await fn(() => ({ host: server.host, port: server.port, Redis }), on);
       await until(
-        "nothing is open but ours",
+        "only the test's connection is open",
         async () => await connections() === 1,
       );
     } finally {
@@ -97,7 +99,7 @@ function both(
   });
 }
 
-/** How many clients are connected; the one that asks does not count. */
+/** Counts the server's connections, except for the one that sends this command. */
 async function connections(): Promise<number> {
   const list = String(await server.command("CLIENT", "LIST"));
   return list.split("\n").filter((line) =>
@@ -122,7 +124,7 @@ class MyService {
 Injectable()(MyService);
 InjectLock("redis")(MyService, undefined, 0);
 
-/** An application of these modules; `fn` looks at it before it is closed. */
+/** Starts an application with these modules, runs `fn`, and closes the application. */
 async function inApp(
   imports: DynamicModule[],
   fn: (get: (token: unknown) => DistributedLock & MyService) => unknown,
@@ -203,7 +205,7 @@ both("example: register asynchronously", async (client, on) => {
   }, [MyService]);
 });
 
-both("example: register asynchronously, two of them", async (client, on) => {
+both("example: register two locks asynchronously", async (client, on) => {
   const imports = [
     DistributedLockModule.registerAsync([
       {
@@ -235,7 +237,7 @@ both("example: register asynchronously, two of them", async (client, on) => {
   }, [MyService]);
 });
 
-test("a factory gets what it injects, from the modules that it imports", async () => {
+test("useFactory can inject providers from the modules in imports", async () => {
   class Settings {
     readonly lockPrefix = "from-settings";
   }
@@ -259,7 +261,7 @@ test("a factory gets what it injects, from the modules that it imports", async (
   });
 });
 
-test("the nameless lock is root, and injected by class too, in every module", async () => {
+test("a lock without a name is called root, and any module can inject it by token or class", async () => {
   const here = memory();
   class Feature {
     readonly lock: DistributedLock;
@@ -285,11 +287,11 @@ test("the nameless lock is root, and injected by class too, in every module", as
   assertStrictEquals(app.get(getLockToken()), root);
   assertStrictEquals(app.get(getLockToken("root")), root);
   assertStrictEquals((app.get(Feature) as Feature).lock, root);
-  assertEquals(made, 2, "once for each lock");
+  assertEquals(made, 2, "the adapter should run once for each lock");
   await app.close();
 });
 
-test("a lock inherits from one that is registered asynchronously, and from an heir", async () => {
+test("a lock can inherit from an asynchronous lock, and from one that also inherits", async () => {
   const seen: unknown[] = [];
   const adapter = (config: { a: number; b: number }) => {
     seen.push(config);
@@ -315,7 +317,7 @@ test("a lock inherits from one that is registered asynchronously, and from an he
   });
 });
 
-test("as the application closes, connections of its locks are closed, and no others", async () => {
+test("closing the application closes only the connections that its locks opened", async () => {
   const own = new Redis(server.url);
   await own.ping();
   const open = await connections();
@@ -343,12 +345,15 @@ test("as the application closes, connections of its locks are closed, and no oth
     }
     assertEquals(await connections(), open + 2);
   });
-  await until("both are closed", async () => await connections() === open);
+  await until(
+    "both connections are closed",
+    async () => await connections() === open,
+  );
   assertEquals(await own.ping(), "PONG");
   own.disconnect();
 });
 
-test("a lock of one's own kind need not be one that closes", async () => {
+test("a custom lock class doesn't need a close() method", async () => {
   class Fake extends DistributedLock {
     lock(): Promise<LockReturnValue> {
       return Promise.reject(new Error("no"));
@@ -369,7 +374,7 @@ test("a lock of one's own kind need not be one that closes", async () => {
   });
 });
 
-/** The message with which the application does not start. */
+/** Returns the message of the error that stops the application from starting. */
 async function startupError(
   imports: DynamicModule[],
   providers: (new (lock: DistributedLock) => MyService)[] = [],
@@ -383,7 +388,7 @@ const GOOD = {
   adapter: redisMutexLockAdapter,
 };
 
-test("injecting a lock that nobody registered is an error that names all", async () => {
+test("injecting an unregistered lock fails with a list of the registered ones", async () => {
   const imports = [DistributedLockModule.register({ ...GOOD, name: "other" })];
   class Unlucky extends MyService {}
   Injectable()(Unlucky);
@@ -392,11 +397,11 @@ test("injecting a lock that nobody registered is an error that names all", async
   const start = 'Cannot create Unlucky: no lock named "nosuch" is registered; ';
   assertStringIncludes(message, `${start}the registered locks are `);
   assertStringIncludes(message.slice(start.length), "other");
-  // Applications that don't inject it start.
+  // An application that doesn't inject the missing lock still starts.
   await inApp(imports, () => {});
 });
 
-test("@Optional() injects undefined for a lock that nobody registered", async () => {
+test("@Optional() injects undefined for an unregistered lock", async () => {
   const imports = [DistributedLockModule.register({ ...GOOD, name: "other" })];
   class Hopeful {
     readonly lock: unknown;
@@ -410,7 +415,7 @@ test("@Optional() injects undefined for a lock that nobody registered", async ()
   Optional()(Hopeful, undefined, 0);
   InjectLock("maybe")(Hopeful.prototype, "property");
   Optional()(Hopeful.prototype, "property");
-  // Required there, but not part of this application.
+  // This class requires the lock, but it isn't part of the application.
   class Strict extends MyService {}
   InjectLock("maybe")(Strict, undefined, 0);
   const module = { imports, providers: [Hopeful] };
@@ -419,7 +424,7 @@ test("@Optional() injects undefined for a lock that nobody registered", async ()
   assertEquals([lock, property], [undefined, undefined]);
 });
 
-test("a module of one's own may provide a lock to all others by its token", async () => {
+test("your own global module can provide a lock under getLockToken()", async () => {
   class OwnLocks {}
   const provide = getLockToken("own");
   const own = {
@@ -440,7 +445,7 @@ test("a module of one's own may provide a lock to all others by its token", asyn
   assertEquals(app.get(Feature, { strict: false }).lock, "a lock");
 });
 
-test("an heir of nobody is an error at start that names both", async () => {
+test("inheriting from an unregistered lock fails at startup, and names both locks", async () => {
   const { inherit, register } = DistributedLockModule;
   assertStringIncludes(
     await startupError([
@@ -452,7 +457,7 @@ test("an heir of nobody is an error at start that names both", async () => {
   );
 });
 
-test("what a factory throws is the error at start, with heirs and without", async () => {
+test("startup fails with a factory's own error, even if other locks inherit from it", async () => {
   const failing = DistributedLockModule.registerAsync({
     name: "redis",
     useFactory: () => Promise.reject(new Error("no such secret")),
@@ -466,7 +471,7 @@ test("what a factory throws is the error at start, with heirs and without", asyn
   assertEquals(await startupError([heir, failing]), "no such secret");
 });
 
-test("a registration that makes no sense is refused, and named", async () => {
+test("an invalid registration is refused with an error that names the problem", async () => {
   const { register, registerAsync, inherit } = DistributedLockModule;
   const bad = (value: unknown) => value as typeof GOOD;
   assertThrows(

@@ -1,4 +1,4 @@
-/** The locks of an application in PostgreSQL. */
+/** An application can keep its locks in PostgreSQL. */
 import { assertEquals, assertRejects, assertThrows } from "@std/assert";
 import { Injectable, Module } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
@@ -66,7 +66,7 @@ test("WithLock() and OncePerTick() work on postgres(pool)", async () => {
   }
 });
 
-test("a pool alone is refused, with what to pass instead", async () => {
+test("a bare PostgreSQL client is refused, with advice to wrap it in postgres()", async () => {
   const pool = { query() {}, connect() {}, totalCount: 0 };
   const sql = Object.assign(() => {}, { unsafe() {}, begin() {} });
   const advice = "wrap a PostgreSQL client in postgres(client)";

@@ -50,12 +50,12 @@ after(async () => {
   await timersEnd();
 });
 
-/** Far away, so that only the tests call the jobs. All calls are for the same tick. */
+/** This date is far ahead, so only the tests call the jobs. All calls are for the same tick. */
 const LATER = new Date(Date.now() + 86_400_000);
 
 const later = (name: string) => Cron(LATER, { name, waitForCompletion: true });
 
-/** Two instances with the provider `type`; `fn` gets a function that lets a job be due. */
+/** Runs `fn` with two applications, whose jobs `due()` triggers. Returns the logged errors. */
 async function onTwo<T extends object>(
   type: new () => T,
   fn: (
@@ -104,10 +104,12 @@ async function onTwo<T extends object>(
 }
 
 function test(name: string, fn: () => unknown): void {
-  watchedTest(name, fn, { allowTimers: "an attempt is looked after for 5 ms" });
+  watchedTest(name, fn, {
+    allowTimers: "they are checked after the last test",
+  });
 }
 
-test("OncePerTick() runs a job on one instance, also if another is late", async () => {
+test("OncePerTick() runs a job on one instance, even if another is late", async () => {
   let runs = 0;
   class Once {
     async job(lock?: HeldLock): Promise<void> {
@@ -122,7 +124,7 @@ test("OncePerTick() runs a job on one instance, also if another is late", async 
     await due("job");
     await due("job", 1);
     assertEquals(runs, 1);
-    // Other code that calls the method wants it to run.
+    // A direct call of the method always runs.
     await Promise.all([one.job(), other.job()]);
     assertEquals(runs, 3);
   });
@@ -132,7 +134,7 @@ test("OncePerTick() runs a job on one instance, also if another is late", async 
 test("OncePerTick() finds the tick of a late call in the job's zone, and only once", async () => {
   const tick = new Date(Date.now() - 180_000);
   tick.setUTCSeconds(0, 0);
-  // The day is not read, and keeps the scheduler from calling the job itself.
+  // OncePerTick() ignores the day, which only keeps the scheduler from calling the job itself.
   const day = (tick.getUTCDate() + 9) % 28 + 1;
   const pattern = `${(tick.getUTCMinutes() + 30) % 60} 0 ${day} * *`;
   let runs = 0;
@@ -152,14 +154,14 @@ test("OncePerTick() finds the tick of a late call in the job's zone, and only on
     assertEquals(runs, 1);
     const keys = await server.command("KEYS", `*Late*${tick.toISOString()}*`);
     assertNotEquals(keys, []);
-    // The scheduler has moved this call: it is not a late one.
+    // A second call on one instance counts as moved by the scheduler, so it gets a new tick.
     await due("job", 0);
     assertEquals(runs, 2);
   });
   assertEquals(errors, []);
 });
 
-test("OncePerTick() runs a job that fails once, and logs one error", async () => {
+test("OncePerTick() runs a failing job only once, and logs one error", async () => {
   class Failing {
     runs = 0;
     job(): Promise<void> {
@@ -175,7 +177,7 @@ test("OncePerTick() runs a job that fails once, and logs one error", async () =>
   assertEquals(errors, ["Error: a fault"]);
 });
 
-test("OncePerTick() runs a job each second, once for two real schedulers", async () => {
+test("OncePerTick() runs a job once a second under two real schedulers", async () => {
   const runs: number[] = [];
   class EachSecond {
     job(): void {
@@ -188,10 +190,10 @@ test("OncePerTick() runs a job each second, once for two real schedulers", async
     OncePerTick("redis", Cron("* * * * * *", { name: "job" })),
   );
   const errors = await onTwo(EachSecond, async () => {
-    await until("it ran twice", () => runs.length >= 2);
+    await until("the job has run twice", () => runs.length >= 2);
   });
   assertEquals(errors, []);
-  assert(runs[1] - runs[0] > 500, `both ran it: ${runs}`);
+  assert(runs[1] - runs[0] > 500, `both instances ran the job: ${runs}`);
 });
 
 test("an application that closes finishes its job, and others do not repeat it", async () => {
@@ -205,7 +207,7 @@ test("an application that closes finishes its job, and others do not repeat it",
       await finished;
       isDone = true;
     }
-    // Here applications close the clients that they pass.
+    // Applications close their own clients in this hook.
     onApplicationShutdown(): void {
       assert(isDone, "a client would be closed before the end of the job");
     }
@@ -213,7 +215,7 @@ test("an application that closes finishes its job, and others do not repeat it",
   decorate(Closing, "job", OncePerTick("redis", later("job")));
   const errors = await onTwo(Closing, async (_, due, [first]) => {
     const running = due("job", 0);
-    await until("it runs", () => runs === 1);
+    await until("the job is running", () => runs === 1);
     const waiting = due("job", 1);
     let isClosed = false;
     const closing = first.close().then(() => isClosed = true);
@@ -247,10 +249,10 @@ test("an application that closes leaves the next job to the others", async () =>
   decorate(Leaving, "next", OncePerTick("redis", later("next")));
   const errors = await onTwo(Leaving, async ([one, other], due, [app]) => {
     const running = due("first", 0);
-    await until("it runs", () => one.runs.length === 1);
+    await until("the job is running", () => one.runs.length === 1);
     const next = app.get(SchedulerRegistry).getCronJob("next");
     const closing = app.close();
-    await until("it closes", () => one.isClosing);
+    await until("the application is closing", () => one.isClosing);
     await new Promise((done) => setTimeout(done));
     await next.fireOnTick();
     finish();
@@ -275,7 +277,7 @@ test("an application that closes leaves a job that waits for its lock to the oth
   const errors = await onTwo(Queued, async ([one, other], due, [app]) => {
     const waiting = due("job", 0);
     await until(
-      "it waits",
+      "the job is waiting",
       async () => await server.command("EXISTS", `{${key}}:line`) === 1,
     );
     await Promise.all([waiting, app.close()]);
@@ -286,11 +288,11 @@ test("an application that closes leaves a job that waits for its lock to the oth
   assertEquals(errors, []);
 });
 
-/** The key of the lock on the tick of the job of `type`. */
+/** Returns the key of the lock for the tick of a class's job. */
 const tickOf = ({ name }: { name: string }) =>
   `${name}:lock-job:${LATER.toISOString()}`;
 
-test("a job that waits for its lock does not begin once its tick is lost", async () => {
+test("a job that waits for its lock does not start once its tick is lost", async () => {
   class Overtaken {
     runs = 0;
     job(): Promise<void> {
@@ -308,10 +310,10 @@ test("a job that waits for its lock does not begin once its tick is lost", async
   await server.command("SET", key, "other", "PX", "60000");
   const errors = await onTwo(Overtaken, async ([one], due) => {
     const ticking = due("job", 0);
-    await until("it waits", isWaiting);
+    await until("the job is waiting", isWaiting);
     const tick = tickOf(Overtaken);
     assertEquals(await server.command("SET", tick, "other", "XX"), "OK");
-    await until("it has left the queue", async () => !await isWaiting());
+    await until("the job has left the queue", async () => !await isWaiting());
     assertEquals(one.runs, 0);
     // The other instance has not run it either, so this one tries again.
     await server.command("DEL", key, tick);
@@ -321,12 +323,12 @@ test("a job that waits for its lock does not begin once its tick is lost", async
   assertEquals(errors, []);
 });
 
-test("a job under WithLock() is told that its tick is lost", async () => {
+test("the signal of a job under WithLock() aborts when its tick is lost", async () => {
   let wasNotified = false;
   class Notified {
     async job(lock?: HeldLock): Promise<void> {
       assertEquals(await server.command("DEL", tickOf(Notified)), 1);
-      await until("it is told", () => lock!.signal.aborted);
+      await until("the signal is aborted", () => lock!.signal.aborted);
       wasNotified = true;
     }
   }
@@ -357,7 +359,7 @@ test("a job under WithLock() sees its loss before any timer has run", async () =
   assertEquals(seen, [true, "LockLostError"]);
 });
 
-test("a job does not begin under a tick that a blocked event loop has cost", async () => {
+test("a job does not start under a tick that expired while the event loop was blocked", async () => {
   const seen: boolean[] = [];
   let isBlocked = false;
   class Late {
@@ -369,7 +371,7 @@ test("a job does not begin under a tick that a blocked event loop has cost", asy
   }
   HeldLock()(Late.prototype, "job", 0);
   const name = () => {
-    // Once the request for its own lock is sent.
+    // Block the event loop just after the job has requested its own lock.
     if (!isBlocked) queueMicrotask(() => process.nextTick(stall, 1_100));
     isBlocked = true;
     return "report";
@@ -384,7 +386,7 @@ test("a job does not begin under a tick that a blocked event loop has cost", asy
   assertEquals(seen, [false]);
 });
 
-test("a tick whose job could not begin is left to the other instances", async () => {
+test("a tick whose job could not start is left to the other instances", async () => {
   class Refused {
     runs = 0;
     job(): Promise<void> {
@@ -404,7 +406,7 @@ test("a tick whose job could not begin is left to the other instances", async ()
   assertEquals(errors.map((text) => text.split(":")[0]), ["LockBackendError"]);
 });
 
-test("WithLock() skips a due method whose lock is taken, and refuses other callers", async () => {
+test("WithLock() skips a scheduled call if the lock is taken, but rejects a direct call", async () => {
   let finish = () => {};
   const finished = new Promise<void>((done) => finish = done);
   let runs = 0;
@@ -423,10 +425,10 @@ test("WithLock() skips a due method whose lock is taken, and refuses other calle
   decorate(Locked, "poll", Interval(20), WithLock("redis", "poll"));
   const errors = await onTwo(Locked, async ([one, other], due) => {
     const running = due("job", 0);
-    await until("it runs", () => runs === 1);
+    await until("the job is running", () => runs === 1);
     await due("job", 1);
     await assertRejects(() => other.job(), LockNotAcquiredError, "job is cur");
-    await until("both poll", () => one.polls + other.polls > 0);
+    await until("one instance is polling", () => one.polls + other.polls > 0);
     finish();
     await running;
     assertEquals(runs, 1);
@@ -434,7 +436,7 @@ test("WithLock() skips a due method whose lock is taken, and refuses other calle
   assertEquals(errors, []);
 });
 
-test("WithLock() tells another job that the lock is taken, but not a decorator", async () => {
+test("WithLock() skips a scheduled call through a decorator, but rejects a call from another job", async () => {
   class Calling {
     async flush(): Promise<void> {}
     async traced(): Promise<void> {}
@@ -463,7 +465,7 @@ test("WithLock() tells another job that the lock is taken, but not a decorator",
   assertEquals(errors, []);
 });
 
-test("WithLock() skips a method that comes due as its connection is closed", async () => {
+test("WithLock() skips a scheduled call after the application has closed", async () => {
   class Closing {
     runs = 0;
     job(): Promise<void> {
@@ -481,7 +483,7 @@ test("WithLock() skips a method that comes due as its connection is closed", asy
   assertEquals(errors, []);
 });
 
-test("OncePerTick() and WithLock() together skip a run while the last one goes on", async () => {
+test("OncePerTick() and WithLock() together skip a run while the previous one is still running", async () => {
   let finish = () => {};
   const finished = new Promise<void>((done) => finish = done);
   let runs = 0;
@@ -499,7 +501,7 @@ test("OncePerTick() and WithLock() together skip a run while the last one goes o
   );
   const errors = await onTwo(Apart, async ([one], due) => {
     const running = one.job();
-    await until("it runs", () => runs === 1);
+    await until("the job is running", () => runs === 1);
     await due("job");
     assertEquals(runs, 1);
     finish();
@@ -508,7 +510,7 @@ test("OncePerTick() and WithLock() together skip a run while the last one goes o
   assertEquals(errors, []);
 });
 
-test("OncePerTick() needs the schedule of Cron(), with a name", () => {
+test("OncePerTick() needs a Cron() schedule that has a name", () => {
   class Reports {
     async nightly(): Promise<void> {}
     count(): number {

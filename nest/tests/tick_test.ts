@@ -1,4 +1,4 @@
-/** For which time a cron job is called, however late it is. */
+/** `lastTick()` finds the scheduled time of a cron job's call, even if the call is late. */
 import { assertEquals } from "@std/assert";
 
 import { test } from "../../tests/support/test.ts";
@@ -25,29 +25,29 @@ for (
     ["@minutely", "03:02:30", "03:02:00"],
   ]
 ) {
-  test(`a call of "${pattern}" at ${now} is that of ${tick}`, () => {
+  test(`a call of "${pattern}" at ${now} belongs to the tick at ${tick}`, () => {
     assertEquals(lastTick(pattern, at(now), { timeZone: "UTC" }), at(tick));
   });
 }
 
-test("a job for a single date has that date as its time", () => {
+test("the tick of a job for a single date is that date", () => {
   assertEquals(lastTick(new Date(at("03:00:00")), 0), at("03:00:00"));
 });
 
-test("a late call finds its time in a zone that is half an hour off", () => {
+test("a late call finds its tick in a time zone with a half-hour offset", () => {
   const zones = [{ timeZone: "Asia/Kolkata" }, { utcOffset: -210 }];
   for (const zone of zones) {
     assertEquals(lastTick("0 * * * *", at("03:32:10"), zone), at("03:30:00"));
   }
 });
 
-test("in a zone that is not understood, a call is at most a minute late", () => {
+test("in an unrecognized time zone, a call counts as at most a minute late", () => {
   for (const zone of [{ timeZone: "UTC+5:30" }, { utcOffset: "+05:30" }]) {
     assertEquals(lastTick("0 * * * *", at("03:30:10"), zone), at("03:30:00"));
   }
 });
 
-test("a call that the scheduler has moved is not taken for the last one", () => {
+test("a call that the scheduler has moved is not mistaken for the previous tick", () => {
   const zone = { timeZone: "UTC" };
   assertEquals(
     lastTick("59 1,2 * * *", at("02:00:00.004"), zone, at("01:59:00")),

@@ -40,7 +40,9 @@ import { startApp } from "./http_app.ts";
 after(timersEnd);
 
 function test(name: string, fn: () => unknown): void {
-  watchedTest(name, fn, { allowTimers: "an attempt is looked after for 5 ms" });
+  watchedTest(name, fn, {
+    allowTimers: "they are checked after the last test",
+  });
 }
 
 const here = memory();
@@ -53,14 +55,14 @@ const locks = DistributedLockModule.register({
 const isLocked = async (resource: string) =>
   (await inspectLock(here, `app:lock-${resource}`)).held;
 
-/** An object of `type`, as an application gets it. */
+/** Has NestJS create an instance of `type`. */
 async function create<T>(type: new () => T): Promise<T> {
   Injectable()(type);
   const module = { imports: [locks], providers: [type] };
   return (await Test.createTestingModule(module).compile()).get(type);
 }
 
-test("WithLock() locks what the arguments tell, while the method runs", async () => {
+test("WithLock() locks the resource that the arguments name while the method runs", async () => {
   class Accounts {
     readonly fee = 1;
     async withdraw(userId: string, amount: number): Promise<number> {
@@ -79,7 +81,7 @@ test("WithLock() locks what the arguments tell, while the method runs", async ()
   assertEquals(await isLocked("withdraw:user1"), false);
 });
 
-/** A service whose method runs until it is told to end. */
+/** Creates a service whose method runs until the test finishes it. */
 function serviceWith(
   ...decorators: ReturnType<typeof WithLock<(id: string) => Promise<string>>>[]
 ) {
@@ -94,7 +96,7 @@ function serviceWith(
   return create(Service);
 }
 
-test("WithLock() refuses at once where the lock is taken", async () => {
+test("WithLock() rejects immediately if the lock is taken", async () => {
   const service = await serviceWith(WithLock("redis", (id) => ["work", id]));
   const first = service.work("a");
   while (!service.running.has("a")) await new Promise((go) => setTimeout(go));
@@ -103,7 +105,7 @@ test("WithLock() refuses at once where the lock is taken", async () => {
   assertEquals(await first, "done a");
 });
 
-test("WithLock({ ifTaken }) gives the result in place of the method's", async () => {
+test("WithLock({ ifTaken }) returns the result of ifTaken if the lock is taken", async () => {
   const service = await serviceWith(
     WithLock("redis", "work", { ifTaken: (id) => `not ${id}` }),
   );
@@ -122,7 +124,10 @@ test("WithLock({ waitMs }) waits for a taken lock", async () => {
   while (!service.running.has("a")) await new Promise((go) => setTimeout(go));
   const second = service.work("b");
   const { remainingMs = 0 } = await inspectLock(here, "app:lock-waited");
-  assert(remainingMs > 10_000, `a lease of lockTimeout: ${remainingMs} ms`);
+  assert(
+    remainingMs > 10_000,
+    `the lease should be lockTimeout: ${remainingMs} ms`,
+  );
   service.running.get("a")!();
   assertEquals(await first, "done a");
   while (!service.running.has("b")) await new Promise((go) => setTimeout(go));
@@ -144,7 +149,7 @@ test("WithLock({ ttlMs }) sets the lease, but not together with lockTimeout", as
   assertThrows(() => WithLock("redis", "timed", both), TypeError, "not both");
 });
 
-test("WithLock() locks several resources, each by its parts", async () => {
+test("WithLock() locks several resources, each given as a list of parts", async () => {
   class Accounts {
     transfer(from: string, to: string): Promise<boolean[]> {
       return Promise.all(
@@ -161,7 +166,7 @@ test("WithLock() locks several resources, each by its parts", async () => {
   assertEquals(await accounts.transfer("a", "b"), [true, true, false]);
 });
 
-test("the refusal of another lock, within the method, is no case for ifTaken", async () => {
+test("ifTaken is not called if the method finds another lock taken", async () => {
   const refusal = new LockNotAcquiredError("other", "taken");
   class Service {
     work(): Promise<string> {
@@ -173,7 +178,7 @@ test("the refusal of another lock, within the method, is no case for ifTaken", a
   assertEquals(await service.work().catch((error) => error), refusal);
 });
 
-test("a missing part of the resource's name is an error, and no shared lock", async () => {
+test("a missing part of a resource's name throws, so that callers don't share a lock by accident", async () => {
   class Service {
     work(..._: unknown[]): Promise<string> {
       return Promise.resolve("done");
@@ -192,7 +197,7 @@ test("a missing part of the resource's name is an error, and no shared lock", as
   await assertRejects(() => service.work(), TypeError, "no parts");
 });
 
-test("WithLock() refuses what it cannot decorate, and options that it does not know", async () => {
+test("WithLock() refuses static methods, invalid options and objects that NestJS didn't create", async () => {
   class Service {
     static work = () => Promise.resolve();
     name = "service";
@@ -254,7 +259,7 @@ test("a parameter with HeldLock() gets the signal and the fencing token", async 
   assertThrows(() => HeldLock()(Accounts, undefined, 0), TypeError, "methods");
 });
 
-test("WithLock({ fencing }) refuses an adapter that draws no token", async () => {
+test("WithLock({ fencing }) refuses an adapter that issues no fencing tokens", async () => {
   const lock = useFakeLock("own");
   const withLock = lock.withLock.bind(lock);
   lock.withLock = (name, fn) => withLock(name, (signal) => fn(signal));
@@ -271,7 +276,7 @@ test("WithLock({ fencing }) refuses an adapter that draws no token", async () =>
   );
 });
 
-test("useFakeLock() has methods run in objects that a test creates", async () => {
+test("useFakeLock() lets WithLock() work on objects that a test creates", async () => {
   class Accounts {
     readonly #lock: DistributedLock;
     constructor(lock: DistributedLock) {
@@ -289,7 +294,7 @@ test("useFakeLock() has methods run in objects that a test creates", async () =>
   await lock.lock("withdraw:ann");
   await assertRejects(() => accounts.withdraw("ann"), LockNotAcquiredError);
   assertEquals(await accounts.withdraw("bob"), "done bob");
-  // The next test begins with nothing locked.
+  // Each call of useFakeLock() starts with nothing locked.
   assertEquals(
     await new Accounts(useFakeLock("fake")).withdraw("ann"),
     "done ann",
@@ -321,13 +326,13 @@ test("WithLock() checks the types of the resource, the result and the method", (
   decorate(Service, "work", WithLock("redis", (id) => id.toUpperCase()));
   // @ts-expect-error: the method has one parameter
   decorate(Service, "work", WithLock("redis", (_, more) => ["a", more]));
-  // @ts-expect-error: the method gives a number
+  // @ts-expect-error: the method returns a number
   decorate(Service, "work", WithLock("redis", "a", { ifTaken: () => "b" }));
-  // @ts-expect-error: the method gives no promise
+  // @ts-expect-error: the method doesn't return a promise
   decorate(Service, "now", WithLock("redis", "a"));
 });
 
-/** Every kind of decorator that a handler may have besides. */
+/** Returns one of each other kind of decorator that a handler can have. */
 const others = () => [
   Get("/withdraw"),
   HttpCode(202),
