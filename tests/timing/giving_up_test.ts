@@ -17,11 +17,16 @@ import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
+import { steadyTime } from "./steady_time.ts";
+
+/** The library waits only 100 ms for a clean-up, so its clock has to move in small steps. */
+const STEP_MS = 4;
 
 for (const { name, open } of clients) {
   if (!/^(io)?redis$/.test(name)) continue;
   test(`${name}: a waiter has left the queue when its call rejects`, async () => {
     await using server = await startRedis();
+    await using _ = steadyTime([server], STEP_MS);
     await using holder = await open(server.url);
     await using waiter = await open(server.url);
     const count = () => server.command("ZCARD", "{k}:line");
@@ -44,6 +49,7 @@ for (const { name, open } of clients) {
 
   test(`${name}: a cancelled attempt has left no lock when it rejects`, async () => {
     await using server = await startRedis();
+    await using _ = steadyTime([server], STEP_MS);
     for (const keys of ["k", ["k", "l"]]) {
       const own = await open(server.url);
       await (await acquireLock(own.client, "warm")).release();
@@ -60,6 +66,7 @@ for (const { name, open } of clients) {
 
 test("a request that is sent after its caller gave up leaves no lock", async () => {
   await using server = await startRedis();
+  await using _ = steadyTime([server], STEP_MS);
   await using wire = await startProxy(server.port);
   const client = new Redis(wire.url);
   await once(client, "ready");
@@ -87,6 +94,7 @@ test("a waiter on a quorum has released its turn when its call rejects", async (
     return (await Promise.all(all)).map(Number).reduce((a, b) => a + b);
   };
   try {
+    await using _ = steadyTime(servers, STEP_MS);
     for (const server of servers) await server.command("SET", "k", "other");
     for (const isClosing of [false, true]) {
       const quitter = new AbortController();
@@ -112,6 +120,7 @@ for (const { name, open } of runtimeClients) {
   if (!["ioredis", "redis", "bun"].includes(name)) continue;
   test(`${name}: a request is withdrawn even if its script had to be loaded first`, async () => {
     await using server = await startRedis();
+    await using _ = steadyTime([server], STEP_MS);
     await using wire = await startProxy(server.port);
     wire.delayReplies(20);
     await using there = await open(server.url);

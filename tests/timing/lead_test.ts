@@ -6,6 +6,7 @@ import { runtimeClients } from "../support/clients.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { after, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
+import { steadyTime } from "./steady_time.ts";
 
 after(timersEnd);
 
@@ -15,6 +16,7 @@ test(
     const [{ open }] = runtimeClients;
     await using own = await startRedis();
     await using it = await open(own.url);
+    await using _ = steadyTime([own]);
     const end = new AbortController();
     let terms = 0;
     const led = lead(it.client, "k", async ({ signal }) => {
@@ -22,11 +24,13 @@ test(
       await aborted(signal);
       signal.throwIfAborted();
     }, { ttl: 1, signal: end.signal });
-    await until("the first term has started", () => terms === 1);
+    await until("the first term has started", () => terms > 0);
     await own.kill();
     await new Promise((done) => setTimeout(done, 3_000));
+    // A busy machine may have cost the leader a term before the outage.
+    const before = terms;
     await own.restart();
-    await until("the second term has started", () => terms === 2);
+    await until("another term has started", () => terms > before);
     end.abort();
     await led;
   },

@@ -27,6 +27,7 @@ import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { stall } from "../support/stall.ts";
 import { test, timersEnd } from "../support/test.ts";
+import { steadyTime } from "./steady_time.ts";
 
 const STAYS_SUBSCRIBED = {
   allowTimers: "a subscription outlives its last waiter by a second",
@@ -55,6 +56,7 @@ const first = direct.map(({ name, open }) =>
     `${name}: a client's first call reports a taken lock although the server is slow`,
     async () => {
       await using server = await startRedis();
+      await using _ = steadyTime([server]);
       await using wire = await startProxy(server.port);
       await using it = await open(wire.url);
       await server.command("SET", "taken", "somebody", "PX", 60_000);
@@ -74,6 +76,7 @@ const quorums = direct.map(({ name, open }) =>
     const on = [];
     for (let i = 0; i < 3; i++) {
       const server = all.use(await startRedis());
+      all.use(steadyTime([server]));
       const wire = all.use(await startProxy(server.port));
       on.push(all.use(await open(wire.url)).client);
       await server.command("SET", "taken", "somebody", "PX", 60_000);
@@ -109,6 +112,7 @@ const steps = Object.entries(calls).map(([what, call]) =>
       const on = [];
       for (let i = 0; i < 3; i++) {
         const server = all.use(await startRedis());
+        all.use(steadyTime([server]));
         wires.push(all.use(await startProxy(server.port)));
         on.push(all.use(await direct[0].open(wires[i].url)).client);
       }
@@ -129,6 +133,7 @@ const steps = Object.entries(calls).map(([what, call]) =>
 const later = clients.map(({ name, open }) =>
   [`${name}: a slow reply is not reported as a timeout`, async () => {
     await using server = await startRedis();
+    await using _ = steadyTime([server]);
     await using wire = await startProxy(server.port);
     await using it = await open(wire.url);
     const on = it.client;
@@ -181,10 +186,12 @@ for (const { name, open } of direct) {
       () => acquireLock(it.client, "taken"),
       LockNotAcquiredError,
     );
+    await using time = steadyTime([server]);
     const acquiring = acquireLock(it.client, "taken", { ttl: 0.5 });
     acquiring.catch(() => {});
     await new Promise(setImmediate);
     stall(700);
+    time.catchUp();
     await assertRejects(() => acquiring, LockNotAcquiredError);
   });
 }
