@@ -13,15 +13,18 @@ import {
   type LockTarget,
   withLock,
 } from "@dreamer/utils/lock";
+import { connect } from "../../src/connect.ts";
 import { clients } from "../support/clients.ts";
 import {
   assertBackendError,
   assertNoSecrets,
   caught,
 } from "../support/errors.ts";
+import { FakeClock } from "../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
+import { withClock } from "../support/with_clock.ts";
 import { worksAgain } from "../support/works_again.ts";
 
 let serial = 0;
@@ -77,12 +80,18 @@ for (const { name, open, givesUp } of clients) {
     async () => {
       await using silent = await startRedis();
       await using it = await open(silent.url);
+      const clock = new FakeClock();
+      let isFrozen = false;
       const fn = () => {
         silent.freeze();
+        isFrozen = true;
         return "done";
       };
-      const result = await withLock(it.client, "errors:k", fn, { ttl: 0.5 });
-      assertEquals(result, "done");
+      const on = withClock(connect(it.client), clock);
+      const running = withLock(on, "errors:k", fn, { ttl: 0.5 });
+      await until("fn has frozen the server", () => isFrozen);
+      await clock.advance(500);
+      assertEquals(await running, "done");
       silent.thaw();
       await until(
         "no key is left",

@@ -22,17 +22,20 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { RELEASE_TO_NEXT } from "../../src/backends/redis/scripts/queue.ts";
+import { connect } from "../../src/connect.ts";
 import {
   allClients,
   type ClientKind,
   runtimeClients,
 } from "../support/clients.ts";
+import { FakeClock } from "../support/fake_clock.ts";
 import { areInLine } from "../support/line.ts";
 import { spawnScript } from "../support/process.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { stall } from "../support/stall.ts";
 import { after, isFull, test, timersEnd, timersLeft } from "../support/test.ts";
 import { until } from "../support/until.ts";
+import { withClock } from "../support/with_clock.ts";
 
 const WAITER = new URL("../support/programs/waiter.ts", import.meta.url);
 const PATIENT: LockOptions = { ttl: 30, waitMs: 25_000 };
@@ -444,12 +447,15 @@ testEachClient(
   async (_, own, kind) => {
     await using it = await kind.open(own.url);
     let isLost = false;
-    const running = withLock(it.client, "frozen", async (lock) => {
+    const clock = new FakeClock();
+    const steady = withClock(connect(it.client), clock);
+    const running = withLock(steady, "frozen", async (lock) => {
       const { signal } = lock;
       const lost = new Promise<void>((done) =>
         signal.addEventListener("abort", () => done(), { once: true })
       );
       own.freeze();
+      await clock.advance(600);
       await lost;
       isLost = true;
       return "done";
@@ -469,7 +475,7 @@ testEachClient(
 testEachClient(
   "a lock whose expiry was removed stays held",
   async (on, own) => {
-    const lock = await acquireLock(on, "persistent", { ttl: 5 });
+    const lock = await acquireLock(on, "persistent", { ttl: 30 });
     assertEquals(await own.command("PERSIST", "persistent"), 1);
     const resumed = await DistributedLock.resume(on, JSON.stringify(lock));
     resumed.assertHeld();
@@ -478,7 +484,10 @@ testEachClient(
     const { held, remainingMs } = await inspectLock(on, "persistent");
     assertEquals([held, remainingMs], [true, undefined]);
     await resumed.extend();
-    assert(resumed.remainingMs <= 5_000, "extend() did not restore the expiry");
+    assert(
+      resumed.remainingMs <= 30_000,
+      "extend() did not restore the expiry",
+    );
     assertEquals(await resumed.release(), true);
   },
 );
@@ -535,7 +544,7 @@ test(
         };
       },
     });
-    const options = { ttl: 3, waitMs: 25_000 };
+    const options = { ttl: 10, waitMs: 25_000 };
     const holder = await acquireLock(breaker, "breaker", options);
     const waiting = acquireLock(breaker, "breaker", options);
     await until(

@@ -21,6 +21,8 @@ async function open(key: string, count: number, callers: number, ttl: number) {
   await Promise.all(scripts.map((script) => script.next("ready")));
   return {
     scripts,
+    /** Ends the lease of the running call. */
+    expire: () => server.command("PEXPIRE", key, 0),
     /** Resolves once `count` processes are waiting for the result. */
     waiting: (count: number) =>
       until(
@@ -53,13 +55,15 @@ test("500 callers in five processes share one run", async () => {
 });
 
 test("another process runs fn if the first one is killed", async () => {
-  await using it = await open("dies", 2, 10, 2);
+  await using it = await open("dies", 2, 10, 60);
   const [first, second] = it.scripts;
   first.send("call");
   await first.next("running");
   second.send("call");
   await it.waiting(1);
   first.kill();
+  await first.exited;
+  await it.expire();
   await second.next("running");
   second.send("finish");
   const { different } = await second.next("served");

@@ -27,24 +27,28 @@ concurrently(({ queueTest }) => {
       async (scene) => {
         const { server, key } = scene;
         const [here, there] = await Promise.all([scene.open(), scene.open()]);
-        const ttl = by === "a grant after an expiry" ? 1 : 30;
-        const old = new Lock({ id: key, redis: here, lease: 30_000 });
+        const old = new Lock({ id: key, redis: here, lease: 120_000 });
         const isByHolder = by === "its holder" || by === "an Upstash Lock";
         const holder = by === "an Upstash Lock"
           ? undefined
-          : await acquireLock(here, key, { ttl });
+          : await acquireLock(here, key, { ttl: 120 });
         if (holder === undefined) assert(await old.acquire());
         const brief = isByHolder
           ? undefined
-          : startWaiting(here, key, { ttl: 1, label: "brief" });
+          : startWaiting(here, key, { ttl: 60, label: "brief" });
         if (brief !== undefined) await untilQueued(server, key, 1);
         const next = startWaiting(there, key);
         await untilQueued(server, key, brief === undefined ? 1 : 2);
-        if (by === "its holder") await holder!.extend(1);
-        if (by === "an Upstash Lock") assert(await old.extend(-29_000));
+        const expire = () => server.command("PEXPIRE", key, 0);
+        if (by === "its holder") await holder!.extend(60);
+        if (by === "an Upstash Lock") assert(await old.extend(-60_000));
         if (by === "a grant") await holder!.release();
+        if (by === "a grant after an expiry") await expire();
         if (by === "a forced release") await forceRelease(here, key);
         await brief;
+        const leftMs = Number(await server.command("PTTL", key));
+        assert(leftMs > 0 && leftMs <= 60_000, `${leftMs} ms`);
+        await expire();
         // The waiter isn't notified of the expiry, so it has to poll.
         const lock = await served(next);
         assert(await lock.release());
