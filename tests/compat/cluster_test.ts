@@ -6,9 +6,12 @@ import { LockedError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Redlock } from "@dreamer/utils/lock/redlock";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
 import { clusterClients } from "../support/cluster_clients.ts";
+import { FakeClock } from "../support/fake_clock.ts";
 import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
+import { steadyTime } from "../timing/steady_time.ts";
+import { onClock } from "./worlds.ts";
 
 let cluster: RedisCluster;
 before(async () => void (cluster = await startCluster()));
@@ -24,17 +27,18 @@ test.sideBySide(
       async () => {
         await using here = await open(cluster.urls);
         await using there = await open(cluster.urls);
+        await using _ = steadyTime(cluster.masters);
         const [lock, other] = [here, there].map(({ client }) =>
-          new Lock({ id: `upstash ${name}`, redis: client, lease: 10_000 })
+          new Lock({ id: `upstash ${name}`, redis: client, lease: 60_000 })
         );
         assertEquals(await lock.acquire(), true);
         assertEquals(await other.acquire({ retry: { attempts: 1 } }), false);
-        assertEquals(await lock.extend(50_000), true);
+        assertEquals(await lock.extend(100_000), true);
         const { remainingMs } = await inspectLock(
           here.client,
           `upstash ${name}`,
         );
-        assert(remainingMs! > 10_000, `${remainingMs}`);
+        assert(remainingMs! > 60_000, `${remainingMs}`);
         assertEquals(await lock.release(), true);
         assertEquals(await other.getStatus(), "FREE");
       },
@@ -44,55 +48,56 @@ test.sideBySide(
       async () => {
         await using here = await open(cluster.urls);
         await using there = await open(cluster.urls);
+        await using _ = steadyTime(cluster.masters);
         const id = `debounce ${name}`;
-        // A client connects to a master when it first uses a key there. Connect now, so that no
-        // call is delayed by that.
-        for (const { client } of [here, there]) await inspectLock(client, id);
+        const wait = 60_000;
         const ran: number[] = [];
-        const [one, two] = [here, there].map(({ client }) =>
-          new Debounce({
-            id,
-            redis: client,
-            wait: 3_000,
-            callback: (nth: number) => void ran.push(nth),
-          })
-        );
-        const calls: Promise<void>[] = [];
-        // The calls use two connections, so wait until each has joined before making the next.
-        const burst = `{${id}}:burst`;
-        const lastToJoin = () =>
-          cluster.commandFor(burst, "HGET", burst, "last");
+        const callback = (nth: number) => void ran.push(nth);
+        const instances = [here, there].map(({ client }) => {
+          const clock = new FakeClock();
+          const redis = onClock(client, clock);
+          const debounce = new Debounce({ id, redis, wait, callback });
+          return { clock, debounce, calls: [] as Promise<void>[] };
+        });
         for (const nth of [0, 1, 2, 3]) {
-          const before = await lastToJoin();
-          calls.push((nth % 2 ? one : two).call(nth));
-          await until(
-            "the call has joined",
-            async () => await lastToJoin() !== before,
-          );
+          const { clock, debounce, calls } = instances[nth % 2];
+          calls.push(debounce.call(nth));
+          // Until the call has joined, the timeout for its reply is the next timer.
+          await until("the call has joined", () => clock.nextInMs === wait);
         }
-        await Promise.all(calls);
+        // The instance with the last call polls first, so that no call has to poll twice.
+        for (const { clock, calls } of instances.reverse()) {
+          await clock.advance(wait);
+          await Promise.all(calls);
+        }
         assertEquals(ran, [3]);
       },
     ],
     [`${name}: a Redlock locks keys in several slots`, async () => {
       await using here = await open(cluster.urls);
       await using there = await open(cluster.urls);
+      await using _ = steadyTime(cluster.masters);
       const keys = keysOf(`redlock ${name}`);
       const lock = new Redlock([here.client]);
       const other = new Redlock([there.client], { maxRetryAttempts: 0 });
-      const held = await lock.acquire(keys, 8_000);
+      const held = await lock.acquire(keys, 60_000);
       assert(held?.isValid);
-      assertEquals(await other.acquire(keys[1], 8_000), null);
-      assert(await held.extend(9_000));
+      assertEquals(await other.acquire(keys[1], 60_000), null);
+      assert(await held.extend(90_000));
       assert(await held.release());
-      assertEquals(await other.withLock(keys, 8_000, () => "done"), "done");
+      assertEquals(await other.withLock(keys, 60_000, () => "done"), "done");
     }],
     [`${name}: a RedisMutex locks resources in several slots`, async () => {
       await using here = await open(cluster.urls);
       await using there = await open(cluster.urls);
+      await using _ = steadyTime(cluster.masters);
       const names = keysOf(`mutex ${name}`);
       const [mutex, other] = [here, there].map(({ client }) =>
-        new RedisMutex({ client, retryOptions: { retries: 0 } })
+        new RedisMutex({
+          client,
+          lockTimeout: 60_000,
+          retryOptions: { retries: 0 },
+        })
       );
       const one = await mutex.lock(names[0]);
       await assertRejects(() => other.lock(names), LockedError);

@@ -1,9 +1,18 @@
 /** The backends on which the APIs of other libraries are tested: Redis clients and `memory()`. */
-import type { LockTarget } from "@dreamer/utils/lock";
+import { assert } from "@std/assert";
+
+import {
+  type Backend,
+  inspectLock,
+  type LockTarget,
+} from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 
+import { connect, everything } from "../../src/connect.ts";
 import { clients } from "../support/clients.ts";
+import type { FakeClock } from "../support/fake_clock.ts";
 import type { RedisServer } from "../support/redis_server.ts";
+import { withClock } from "../support/with_clock.ts";
 
 /** An open backend, with two ways to reach it. */
 export interface World extends AsyncDisposable {
@@ -53,4 +62,25 @@ export const worlds: readonly WorldKind[] = [
 /** Resolves after `ms` milliseconds. */
 export function sleep(ms: number): Promise<void> {
   return new Promise((done) => setTimeout(done, ms));
+}
+
+/** Returns a view of `on` whose leases and timeouts follow `clock`. The server keeps real time. */
+export function onClock(on: LockTarget, clock: FakeClock): Backend {
+  return withClock(connect(on, everything), clock);
+}
+
+/** Asserts that `key` got a lease of `leaseMs` after `since`, a time of `performance.now()`. */
+export async function assertLease(
+  on: LockTarget,
+  key: string,
+  leaseMs: number,
+  since: number,
+): Promise<void> {
+  const { remainingMs = 0 } = await inspectLock(on, key);
+  // Allow 2 ms for rounding.
+  const leastMs = leaseMs - (performance.now() - since) - 2;
+  assert(
+    remainingMs >= leastMs && remainingMs <= leaseMs,
+    `${remainingMs} ms remain, but expected ${leastMs} to ${leaseMs}`,
+  );
 }

@@ -28,7 +28,7 @@ import {
 } from "@dreamer/utils/lock/redis-mutex";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { freePort } from "../../support/ports.ts";
-import { sleep } from "../worlds.ts";
+import { assertLease, sleep } from "../worlds.ts";
 import {
   both,
   NO_RETRIES,
@@ -51,15 +51,11 @@ both("example: acquiring a lock", async ({ mutex, on }) => {
   const resource = "my-resource";
 
   // Acquire the lock
+  const since = performance.now();
   const { unlock } = await lock.lock(resource);
 
   // Perform critical operations
-  const { held, remainingMs = 0 } = await inspectLock(
-    on,
-    "redis:lock-my-resource",
-  );
-  assert(held);
-  assert(remainingMs > 5_000 && remainingMs <= 10_000, `${remainingMs} ms`);
+  await assertLease(on, "redis:lock-my-resource", 10_000, since);
 
   // Release the lock when done
   assertEquals(await unlock(), undefined);
@@ -116,10 +112,10 @@ both("example: extending a lock", async ({ mutex, on }) => {
   await sleep(60);
 
   // Extend the lock's expiration
+  const since = performance.now();
   const extended = await extend();
   assertGreater(extended.expiration, expiration);
-  const { remainingMs = 0 } = await inspectLock(on, "redis:lock-my-resource");
-  assertGreater(remainingMs, 9_500);
+  await assertLease(on, "redis:lock-my-resource", 10_000, since);
   await unlock();
   assertFalse((await inspectLock(on, "redis:lock-my-resource")).held);
 });
@@ -166,12 +162,12 @@ both("example: custom retry options", async ({ mutex }) => {
 
 both("example: custom lock timeout", async ({ mutex, on }) => {
   const lock = mutex({ lockPrefix: "redis", lockTimeout: 5000 }); // 5 seconds
+  const since = performance.now();
   const requestedAt = Date.now();
   const { unlock, expiration } = await lock.lock("my-resource");
   assertLess(expiration, Date.now() + 5_000);
   assertGreater(expiration, requestedAt + 4_500);
-  const { remainingMs = 0 } = await inspectLock(on, "redis:lock-my-resource");
-  assert(remainingMs > 2_500 && remainingMs <= 5_000, `${remainingMs} ms`);
+  await assertLease(on, "redis:lock-my-resource", 5_000, since);
   await unlock();
 });
 
@@ -210,10 +206,10 @@ both("example: a complete program", async ({ mutex }) => {
 both(
   "lockPrefix and lockTimeout have the defaults of the original library",
   async (world) => {
+    const since = performance.now();
     const { unlock } = await world.mutex().lock("a");
     const key = "@trellisorg/distributed-lock:lock-a";
-    const { remainingMs = 0 } = await inspectLock(world.on, key);
-    assert(remainingMs > 5_000 && remainingMs <= 10_000, `${remainingMs} ms`);
+    await assertLease(world.on, key, 10_000, since);
     await unlock();
   },
 );
@@ -316,9 +312,9 @@ both(
   "the options of a call override those of the mutex",
   async ({ mutex, on }) => {
     const lock = mutex({ lockPrefix: "p", retryOptions: PATIENT });
-    const { unlock } = await lock.lock("a", { lockTimeout: 2_000 });
-    const { remainingMs = 0 } = await inspectLock(on, "p:lock-a");
-    assert(remainingMs > 0 && remainingMs <= 2_000, `${remainingMs} ms`);
+    const since = performance.now();
+    const { unlock } = await lock.lock("a", { lockTimeout: 60_000 });
+    await assertLease(on, "p:lock-a", 60_000, since);
     const retryOptions = NO_RETRIES;
     await assertRejects(() => lock.lock("a", { retryOptions }), LockedError);
     await assertRejects(

@@ -7,8 +7,9 @@ import {
   assertLess,
   assertRejects,
 } from "@std/assert";
+import { Redis } from "ioredis";
 
-import { inspectLock } from "@dreamer/utils/lock";
+import { forceRelease, inspectLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import {
   LockedError,
@@ -16,44 +17,56 @@ import {
   LockLostError,
   RedisMutex,
 } from "@dreamer/utils/lock/redis-mutex";
+import { aborted } from "../../support/aborted.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { startProxy } from "../../support/proxy.ts";
 import { startRedis } from "../../support/redis_server.ts";
-import { until } from "../../support/until.ts";
-import { sleep } from "../worlds.ts";
+import { assertLease, onClock, sleep } from "../worlds.ts";
 import {
   both,
   newName,
   NO_RETRIES,
+  type Options,
   PATIENT,
   queued,
   server,
   test,
   useServer,
+  type World,
 } from "./set_up.ts";
 
 useServer();
 
+/** Creates a mutex whose leases end when the test calls `expire()`, and not before. */
+function withExpiry({ mutex, on }: World, options: Options = {}) {
+  const clock = new FakeClock();
+  const client = onClock(on, clock);
+  const lockTimeout = 60_000;
+  return {
+    lock: mutex({ client, lockPrefix: "p", lockTimeout, ...options }),
+    async expire(...names: string[]): Promise<void> {
+      await clock.advance(lockTimeout);
+      for (const name of names) await forceRelease(on, `p:lock-${name}`);
+    },
+  };
+}
+
 both("extend() restarts the lease", async ({ mutex, on }) => {
-  const lock = mutex({ lockPrefix: "p", lockTimeout: 1_000 });
-  await lock.checkLock("a");
+  const lock = mutex({ lockPrefix: "p", lockTimeout: 60_000 });
   const held = await lock.lock("a");
   await sleep(500);
+  const since = performance.now();
   const extended = await held.extend();
   assertGreater(extended.expiration, held.expiration + 300);
-  const { remainingMs = 0 } = await inspectLock(on, "p:lock-a");
-  assertGreater(remainingMs, 500);
+  await assertLease(on, "p:lock-a", 60_000, since);
   await extended.unlock();
 });
 
 both("extend() acquires an expired lock again if it is free", async (world) => {
-  const lock = world.mutex({ lockTimeout: 200, retryOptions: NO_RETRIES });
-  await lock.checkLock("a"); // Connect before the short lease starts.
+  const { lock, expire } = withExpiry(world, { retryOptions: NO_RETRIES });
   const held = await lock.lock("a");
-  await until(
-    "the lock has expired",
-    () => lock.checkLock("a").then(() => true, () => false),
-  );
+  await expire("a");
+  await sleep(5); // `expiration` is in real time.
   const again = await held.extend();
   assertGreater(again.expiration, held.expiration);
   await assertRejects(() => lock.lock("a"), LockedError);
@@ -62,10 +75,10 @@ both("extend() acquires an expired lock again if it is free", async (world) => {
 });
 
 both("extend() throws if someone else has the lock", async (world) => {
-  const lock = world.mutex({ lockTimeout: 200, retryOptions: PATIENT });
-  await lock.checkLock("a");
+  const { lock, expire } = withExpiry(world, { retryOptions: PATIENT });
   const held = await lock.lock(["a", "b"]);
-  const rival = await lock.lock("a", { lockTimeout: 10_000 });
+  await expire("a", "b");
+  const rival = await lock.lock("a");
   const error = await assertRejects(() => held.extend(), LockError);
   assertEquals(error.name, "LOCKED");
   await lock.checkLock("b");
@@ -77,15 +90,12 @@ both("extend() throws if someone else has the lock", async (world) => {
 both(
   "extend() after unlock() throws, and acquires nothing",
   async (world) => {
-    const lock = world.mutex({ lockTimeout: 500 });
+    const { lock, expire } = withExpiry(world);
     const unlocked = await lock.lock("a");
     await unlocked.unlock();
     await assertRejects(() => unlocked.extend(), LockError, "unlocked");
     const expired = await lock.lock("a");
-    await until(
-      "the lock has expired",
-      () => lock.checkLock("a").then(() => true, () => false),
-    );
+    await expire("a");
     const again = expired.extend();
     await expired.unlock();
     await again;
@@ -99,18 +109,19 @@ both(
 );
 
 both("withLock() keeps its lock for longer than lockTimeout", async (world) => {
+  const clock = new FakeClock();
   const lock = world.mutex({
-    lockTimeout: 1_000,
-    automaticExtensionThreshold: 600,
+    client: onClock(world.on, clock),
+    lockTimeout: 30_000,
+    automaticExtensionThreshold: 18_000,
   });
-  await lock.checkLock(["a", "b"]);
   await lock.withLock(["a", "b"], async (signal) => {
-    for (const end = performance.now() + 1_500; performance.now() < end;) {
+    while (clock.now() < 45_000) {
       await assertRejects(
         () => lock.lock("a", { retryOptions: NO_RETRIES }),
         LockedError,
       );
-      await sleep(10);
+      await clock.advance(1_000);
     }
     assertFalse(signal.aborted);
   });
@@ -137,36 +148,48 @@ test("withLock() renews when only automaticExtensionThreshold remains", async ()
 
 test("withLock() renews a few times per lockTimeout, and stops when fn returns", async () => {
   await using proxy = await startProxy(server.port);
-  const client = { port: proxy.port };
-  await using lock = new RedisMutex({
-    client,
-    lockTimeout: 1_200,
-    automaticExtensionThreshold: 1_000,
+  const client = new Redis(proxy.url);
+  const clock = new FakeClock();
+  const lock = new RedisMutex({
+    client: onClock(client, clock),
+    lockTimeout: 12_000,
+    automaticExtensionThreshold: 10_000,
   });
-  await lock.checkLock("a");
-  await lock.withLock(newName(), () => sleep(2_500));
-  // If a renewal crosses the release, its reply triggers a request that records the start of the
-  // hold. Nobody awaits that request, so a round trip lets it arrive before the count.
-  await lock.checkLock("a");
-  const sent = proxy.requests.length;
-  // This allows for the handshake, the scripts and a dozen renewals.
-  assertLess(sent, 40);
-  await sleep(1_200);
-  assertEquals(proxy.requests.length, sent);
+  /** Advances the clock in small steps, and lets the server reply after each. */
+  const pass = async (ms: number) => {
+    for (let passedMs = 0; passedMs < ms; passedMs += 250) {
+      await clock.advance(250);
+      await client.ping();
+    }
+  };
+  const count = () =>
+    proxy.requests.filter(([command]) => command !== "ping").length;
+  try {
+    await lock.withLock(newName(), () => pass(25_000));
+    // If a renewal crosses the release, its reply triggers a request that records the start of the
+    // hold. Nobody awaits that request, so a round trip lets it arrive before the count.
+    await lock.checkLock("a");
+    const sent = count();
+    // This allows for the handshake, the scripts and a dozen renewals.
+    assertLess(sent, 40);
+    await pass(12_000);
+    assertEquals(count(), sent);
+  } finally {
+    client.disconnect();
+  }
 });
 
 both(
   "a late or repeated unlock() never releases another holder's lock",
   async (world) => {
     for (const fifo of [false, true]) {
-      const lock = world.mutex({
-        lockTimeout: 200,
+      const { lock, expire } = withExpiry(world, {
         retryOptions: PATIENT,
         fifo,
       });
-      await lock.checkLock("a");
       const late = await lock.lock("a");
-      const rival = await lock.lock("a", { lockTimeout: 10_000 });
+      await expire("a");
+      const rival = await lock.lock("a");
       await late.unlock();
       await late.unlock();
       await assertRejects(() => lock.checkLock("a"), LockedError);
@@ -178,16 +201,21 @@ both(
 
 test("an outage during withLock() aborts the signal, and rejects once fn has finished", async () => {
   await using own = await startRedis();
-  const client = { port: own.port, maxRetriesPerRequest: 0 };
-  await using lock = new RedisMutex({ client, lockTimeout: 300 });
-  await lock.checkLock("a");
+  const client = new Redis(own.url, { maxRetriesPerRequest: 0 });
+  client.on("error", () => {});
+  const clock = new FakeClock();
+  const lock = new RedisMutex({
+    client: onClock(client, clock),
+    lockTimeout: 300,
+  });
   let isDone = false;
   await assertRejects(() =>
     lock.withLock("a", async (signal) => {
       await own.kill();
-      await new Promise((go) => signal.addEventListener("abort", go));
+      await clock.advance(300);
+      await aborted(signal);
       isDone = true;
-    }), LockLostError);
+    }), LockLostError).finally(() => client.disconnect());
   assert(isDone);
 });
 
@@ -212,7 +240,8 @@ test("every key has an expiry, and none is left after unlock()", async () => {
 });
 
 test("withLock() aborts its signal after a loss, and rejects", async () => {
-  const on = memory();
+  const clock = new FakeClock();
+  const on = memory({ clock });
   const lock = new RedisMutex({
     client: on,
     lockTimeout: 200,
@@ -222,7 +251,8 @@ test("withLock() aborts its signal after a loss, and rejects", async () => {
   const error = await assertRejects(() =>
     lock.withLock("a", async (signal) => {
       await on.forceRelease!("p:lock-a");
-      await new Promise((go) => signal.addEventListener("abort", go));
+      await clock.advance(200);
+      await aborted(signal);
       names.push((signal.reason as Error).name);
     }), LockLostError);
   assertEquals(error.reason, "deleted");

@@ -139,7 +139,7 @@ test("fifo: a dead holder and a dead waiter block nobody", async () => {
   await overIoredis(async ({ mutex }) => {
     const name = newName();
     const options = { lockPrefix: "p", fifo: true, retryOptions: PATIENT };
-    const holder = mutex({ ...options, lockTimeout: 2_000 });
+    const holder = mutex({ ...options, lockTimeout: 60_000 });
     const dying = mutex(options);
     await holder.lock(name);
     const never = assertRejects(() => dying.lock(name));
@@ -149,6 +149,7 @@ test("fifo: a dead holder and a dead waiter block nobody", async () => {
     await dying.close();
     await holder.close();
     await never;
+    assertEquals(await server.command("PEXPIRE", `p:lock-${name}`, 0), 1);
     await (await next).unlock();
   });
 });

@@ -28,9 +28,11 @@ import {
   RedlockInstance,
 } from "@dreamer/utils/lock/redlock";
 import { clients } from "../../support/clients.ts";
+import { FakeClock } from "../../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { after, before, test } from "../../support/test.ts";
-import { sleep, type World, worlds } from "../worlds.ts";
+import { type SteadyTime, steadyTime } from "../../timing/steady_time.ts";
+import { onClock, sleep, worlds } from "../worlds.ts";
 
 const LISTENS_ON = "a waiter stays subscribed for a second";
 /** Options for a single attempt. */
@@ -65,13 +67,15 @@ for (const { name, open } of kinds) {
     fn: (
       clients: LockTarget[],
       others: LockTarget[],
-      worlds: World[],
+      time: SteadyTime,
     ) => Promise<void>,
   ) =>
     test(`${name}: ${title}`, async () => {
       const all = await open();
+      // A quorum waits at most 500 ms for a server, and a Redlock has no option to change that.
+      await using time = steadyTime(servers, 10);
       try {
-        await fn(all.map(({ on }) => on), all.map(({ other }) => other), all);
+        await fn(all.map(({ on }) => on), all.map(({ other }) => other), time);
       } finally {
         await Promise.all(all.map((one) => one[Symbol.asyncDispose]()));
       }
@@ -83,7 +87,7 @@ for (const { name, open } of kinds) {
     const updateUserProfile = async (...args: unknown[]) => {
       log.push(args);
       const rival = new Redlock(others, ONCE);
-      assertEquals(await rival.acquire("user:123:profile", 1_000), null);
+      assertEquals(await rival.acquire("user:123:profile", 20_000), null);
     };
 
     const redlock = new Redlock(clients);
@@ -168,7 +172,7 @@ for (const { name, open } of kinds) {
     }
     assertEquals(errors, ["Lock operation failed:,broken"]);
     const lock = await new Redlock(clients, ONCE)
-      .acquire("critical-resource", 1_000);
+      .acquire("critical-resource", 20_000);
     assertEquals(await lock?.release(), true);
   });
 
@@ -208,22 +212,22 @@ for (const { name, open } of kinds) {
     async (clients, others) => {
       const redlock = new Redlock(clients);
       const rival = new Redlock(others, ONCE);
-      const lock = await redlock.acquire(["a", "b"], 5_000);
-      assertEquals(await rival.acquire("a", 1_000), null);
-      assertEquals(await rival.acquire(["b", "c"], 1_000), null);
+      const lock = await redlock.acquire(["a", "b"], 20_000);
+      assertEquals(await rival.acquire("a", 20_000), null);
+      assertEquals(await rival.acquire(["b", "c"], 20_000), null);
       const never = () => Promise.reject(new Error("called"));
       const error = await assertRejects(
-        () => rival.withLock("a", 1_000, never),
+        () => rival.withLock("a", 20_000, never),
         LockNotAcquiredError,
       );
       assertEquals(error.message, "Failed to acquire lock for resource: a");
       await assertRejects(
-        () => rival.withLock(["c", "b"], 1_000, never),
+        () => rival.withLock(["c", "b"], 20_000, never),
         LockNotAcquiredError,
         "Failed to acquire lock for resource: [c, b]",
       );
       // The failed attempts have left "c" free.
-      const free = await redlock.acquire("c", 1_000);
+      const free = await redlock.acquire("c", 20_000);
       assertEquals(await free?.release(), true);
       assertEquals(await lock?.release(), true);
     },
@@ -233,13 +237,13 @@ for (const { name, open } of kinds) {
     "several keys are one lock, sorted and deduplicated",
     async (clients) => {
       const redlock = new Redlock(clients, ONCE);
-      const lock = await redlock.acquire(["b", "a", "b"], 5_000);
+      const lock = await redlock.acquire(["b", "a", "b"], 20_000);
       assertEquals(lock?.resourceKeys, ["a", "b"]);
       assertEquals(lock?.resourceKey, "a");
-      assert(await lock!.extend(8_000));
+      assert(await lock!.extend(60_000));
       for (const key of ["a", "b"]) {
         const { remainingMs = 0 } = await inspectLock(majority(clients), key);
-        assert(remainingMs > 5_000, `${remainingMs} ms`);
+        assert(remainingMs > 20_000, `${remainingMs} ms`);
       }
       assertEquals(await lock?.release(), true);
       assertEquals((await inspectLock(majority(clients), "b")).held, false);
@@ -247,25 +251,26 @@ for (const { name, open } of kinds) {
   );
 
   inWorld("extend() replaces the remaining lease", async (clients) => {
-    const lock = await new Redlock(clients).acquire("extend", 5_000);
+    const lock = await new Redlock(clients).acquire("extend", 20_000);
     const leftMs = async () =>
       (await inspectLock(majority(clients), "extend")).remainingMs ?? 0;
-    assert(await lock!.extend(20_000));
-    assert(await leftMs() > 15_000);
+    assert(await lock!.extend(80_000));
+    assert(await leftMs() > 60_000);
     const known = lock!.expirationTime.getTime() - Date.now();
-    assert(known <= 19_800, `${known} ms`);
+    assert(known <= 79_200, `${known} ms`);
     assert(await lock!.extend());
-    assert(await leftMs() <= 5_000);
+    assert(await leftMs() <= 20_000);
     await Promise.all(clients.map((one) => forceRelease(one, "extend")));
     assertEquals(await lock!.extend(), false);
     assert(!lock!.isValid && lock!.isExpired);
     assertEquals(await lock!.release(), false);
   });
 
-  inWorld("an expired lock stays expired", async (clients, others) => {
+  inWorld("an expired lock stays expired", async (clients, others, time) => {
     const lock = await new Redlock(clients).acquire("expire", 200);
     const next = await new Redlock(others, { maxRetryAttempts: 20 })
-      .acquire("expire", 5_000);
+      .acquire("expire", 20_000);
+    time.catchUp();
     assert(next?.isValid);
     assert(!lock?.isValid && lock?.isExpired && !lock.isReleased);
     assert(lock.expirationTime.getTime() <= Date.now());
@@ -278,13 +283,13 @@ for (const { name, open } of kinds) {
     const redlock = new Redlock(clients);
     await assertRejects(
       () =>
-        redlock.withLock("lost", 2_000, async () => {
+        redlock.withLock("lost", 20_000, async () => {
           await Promise.all(clients.map((one) => forceRelease(one, "lost")));
         }),
       LockLostError,
     );
     const boom = new Error("fn's own");
-    const thrown = await redlock.withLock("lost", 2_000, async () => {
+    const thrown = await redlock.withLock("lost", 20_000, async () => {
       await Promise.all(clients.map((one) => forceRelease(one, "lost")));
       throw boom;
     }).catch((error) => error);
@@ -295,35 +300,41 @@ for (const { name, open } of kinds) {
     const redlock = new Redlock(clients, ONCE);
     const on = majority(clients);
     await using held = await acquireLock(on, "shared");
-    assertEquals(await redlock.acquire("shared", 1_000), null);
+    assertEquals(await redlock.acquire("shared", 20_000), null);
     await held.release();
-    const lock = await redlock.acquire("shared", 1_000);
+    const lock = await redlock.acquire("shared", 20_000);
     const never = { throwOnFail: false } as const;
     assertEquals(await acquireLock(on, "shared", never), null);
     assertEquals(await lock?.release(), true);
   });
 
-  // The next test needs real time. For memory(), lease_test.ts has one on the fake clock.
+  // For memory(), lease_test.ts has the same test.
   if (name.startsWith("memory")) continue;
   inWorld("withLock() outlives its ttl", async (clients, others) => {
     const log: string[] = [];
-    const result = await new Redlock(clients)
-      .withLock("long", 1_000, async (...args: unknown[]) => {
+    const clock = new FakeClock();
+    const result = await new Redlock(clients.map((on) => onClock(on, clock)))
+      .withLock("long", 20_000, async (...args: unknown[]) => {
         assertEquals(args, []);
-        await sleep(1_400);
+        while (clock.now() < 28_000) {
+          await clock.advance(100);
+          // A round trip lets the servers reply to a renewal.
+          await Promise.all(clients.map((on) => inspectLock(on, "long")));
+        }
         const rival = new Redlock(others, ONCE);
-        assertEquals(await rival.acquire("long", 300), null);
+        assertEquals(await rival.acquire("long", 20_000), null);
         log.push("done");
         return 42;
       });
     assertEquals([result, ...log], [42, "done"]);
-    const lock = await new Redlock(others, ONCE).acquire("long", 300);
+    const lock = await new Redlock(others, ONCE).acquire("long", 20_000);
     assertEquals(await lock?.release(), true);
   });
 }
 
 test("with two servers, a lock needs both", async () => {
-  const [a, b] = [memory(), memory()];
+  const clock = new FakeClock();
+  const [a, b] = [memory({ clock }), memory({ clock })];
   const redlock = new Redlock([a, b], ONCE);
   const lock = await redlock.acquire("both", 1_000);
   for (const on of [a, b]) assert((await inspectLock(on, "both")).held);
@@ -335,7 +346,7 @@ test("with two servers, a lock needs both", async () => {
 });
 
 test("withLock() rethrows a LockBackendError of fn unchanged", async () => {
-  const redlock = new Redlock([memory()]);
+  const redlock = new Redlock([memory({ clock: new FakeClock() })]);
   const own = new LockBackendError("other", "fn's own");
   const error = await redlock.withLock("fn", 1_000, () => Promise.reject(own))
     .catch((error) => error);
@@ -343,7 +354,7 @@ test("withLock() rethrows a LockBackendError of fn unchanged", async () => {
 });
 
 test("the error for a bad parameter has its name, value and type", async () => {
-  const on = memory();
+  const on = memory({ clock: new FakeClock() });
   const bad = (parameter: string, expected: string, fn: () => unknown) => {
     const error = assertThrows(fn, InvalidParameterError);
     assertInstanceOf(error, TypeError);
@@ -434,7 +445,7 @@ test("one lock can have nine thousand keys", async () => {
   const keys = Array.from({ length: 9_000 }, (_, i) => `many:${i}`);
   const redlock = new Redlock([opened.client], ONCE);
   const lock = await redlock.acquire(keys, 60_000);
-  assertEquals(await redlock.acquire("many:8999", 1_000), null);
+  assertEquals(await redlock.acquire("many:8999", 60_000), null);
   assertEquals(lock?.resourceKeys.length, 9_000);
   assertEquals(await lock?.release(), true);
 });

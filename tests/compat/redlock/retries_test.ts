@@ -20,6 +20,7 @@ import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
+import { steadyTime } from "../../timing/steady_time.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
 
 /** Options for a single attempt. */
@@ -48,6 +49,7 @@ for (const { name, open } of kinds) {
         servers.slice(0, count).map(({ url }) => open(url)),
       );
       try {
+        await using _ = steadyTime(servers);
         const redlock = new Redlock(all.map(({ client }) => client), {
           maxRetryAttempts: retries,
         });
@@ -168,11 +170,12 @@ test(
     const opened = await Promise.all(own.map(({ url }) => open(url)));
     const redlock = new Redlock(opened.map(({ client }) => client));
     const isFine = async (key: string) => {
-      const lock = await redlock.acquire(key, 5_000);
+      const lock = await redlock.acquire(key, 20_000);
       assert(lock?.isValid);
       assert(await lock.extend());
       assertEquals(await lock.release(), true);
     };
+    await using _ = steadyTime(own.slice(0, 2));
     own[2].freeze();
     await isFine("frozen");
     own[2].thaw();

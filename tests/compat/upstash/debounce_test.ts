@@ -4,6 +4,7 @@ import { assert, assertEquals, assertRejects, assertThrows } from "@std/assert";
 import {
   acquireLock,
   type Backend,
+  inspectLock,
   LockBackendError,
   type LockTarget,
   redlock,
@@ -17,7 +18,7 @@ import { type Script, spawnScript } from "../../support/process.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { after, before, test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
-import { sleep, type World, worlds } from "../worlds.ts";
+import { onClock, sleep, type World, worlds } from "../worlds.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -59,6 +60,40 @@ test.sideBySide(worlds.map(({ name, open }) => [
   },
 ]));
 
+/** No machine is slow enough for this wait to end by itself during a test. */
+const WAIT_MS = 60_000;
+
+/** Adds `ms` to the times of a burst on Redis. */
+async function shiftBurst(key: string, ms: number): Promise<void> {
+  const burst = `{${key}}:burst`;
+  for (const field of ["at", "ranAt", "due"]) {
+    if (await server.command("HEXISTS", burst, field) === 0) continue;
+    await server.command("HINCRBY", burst, field, ms * 1_000);
+  }
+}
+
+/** Returns a world in which the test decides when time passes for the burst of `key`. */
+function withFakeTime(world: World, key: string) {
+  const clock = new FakeClock();
+  const isMemory = connect(world.on).name === "memory";
+  const local = memory({ clock });
+  const [on, other] = [world.on, world.other]
+    .map((target) => isMemory ? local : onClock(target, clock));
+  return {
+    on,
+    other,
+    clock,
+    async pass(ms: number): Promise<void> {
+      await shiftBurst(key, -ms);
+      await clock.advance(ms);
+    },
+  };
+}
+
+/** Waits until all calls have joined their burst. Before that, a reply's timeout is due first. */
+const untilJoined = (clock: FakeClock) =>
+  until("all calls have joined", () => clock.nextInMs === WAIT_MS);
+
 for (const { name, open } of worlds) {
   const inWorld = (title: string, fn: (world: World) => Promise<void>) =>
     test(`${name}: ${title}`, async () => {
@@ -67,23 +102,33 @@ for (const { name, open } of worlds) {
     });
 
   inWorld("only the last call of several instances runs", async (world) => {
-    const { on, other } = world;
+    const { on, other, clock, pass } = withFakeTime(world, "across");
     const ran: unknown[][] = [];
     const [here, there] = [on, other].map((redis) =>
       new Debounce({
         id: "across",
         redis,
-        wait: 400,
+        wait: WAIT_MS,
         callback: (...args) => ran.push(args),
       })
     );
     const calls: Promise<void>[] = [];
     for (let i = 0; i < 6; i++) {
       calls.push((i % 2 ? there : here).call(i, "of", 6));
-      await sleep(20);
+      await untilJoined(clock);
     }
     assertEquals(ran, []);
-    await Promise.all(calls);
+    await pass(WAIT_MS);
+    await calls[5];
+    // The other instance may poll again, to see whether the last call has run.
+    let isFinished = false;
+    const finished = Promise.all(calls).finally(() => isFinished = true);
+    await until("all calls have finished", async () => {
+      await inspectLock(world.on, "across");
+      await clock.advance(100);
+      return isFinished;
+    });
+    await finished;
     assertEquals(ran, [[5, "of", 6]]);
   });
 
@@ -108,15 +153,18 @@ for (const { name, open } of worlds) {
   inWorld(
     "the callback's error rejects the call that ran it",
     async (world) => {
+      const { on, clock, pass } = withFakeTime(world, "failing");
       const boom = new Error("boom");
       const failing = new Debounce({
         id: "failing",
-        redis: world.on,
-        wait: 30,
+        redis: on,
+        wait: WAIT_MS,
         callback: (_: number) => Promise.reject(boom),
       });
-      const [first, second] = [failing.call(1), failing.call(2)];
-      const outcomes = await Promise.allSettled([first, second]);
+      const settled = Promise.allSettled([failing.call(1), failing.call(2)]);
+      await untilJoined(clock);
+      await pass(WAIT_MS);
+      const outcomes = await settled;
       assertEquals(outcomes.map(({ status }) => status), [
         "fulfilled",
         "rejected",
@@ -177,34 +225,38 @@ for (const { name, open } of worlds) {
 
   inWorld(
     "after a burst has finished, only its last call runs",
-    async ({ on }) => {
-      const { debouncer } = connect(on, everything);
-      const [key, waitMs] = [`over on ${name}`, 100];
+    async (world) => {
+      const [key, waitMs] = [`over on ${name}`, WAIT_MS];
+      const { on, pass } = withFakeTime(world, key);
+      const { debouncer } = on;
       const join = () => debouncer!.join(key, waitMs);
       const poll = (number: number) => debouncer!.ask({ key, number, waitMs });
       const first = await join();
-      await sleep(150);
+      await pass(1.5 * waitMs);
       const last = await join();
       // A run is due by then, but the burst has finished, so the run belongs to the last call.
-      await sleep(110);
+      await pass(waitMs);
       assertEquals(typeof await poll(first), "number");
       assertEquals(await poll(last), "run");
       assertEquals(await poll(first), "done");
     },
   );
 
-  inWorld("a caller that is very late is treated as dead", async ({ on }) => {
-    const { debouncer } = connect(on, everything);
+  inWorld("a caller that is very late is treated as dead", async (world) => {
     const key = `late on ${name}`;
+    const { on, pass } = withFakeTime(world, key);
+    const { debouncer } = on;
     const waitMs = 60_000;
     const patient = await debouncer!.join(key, waitMs);
     const late = await debouncer!.join(key, 0);
     const poll = (number: number, nextMs?: number) =>
       debouncer!.ask({ key, number, waitMs, nextMs });
     assertEquals(await poll(patient, 0), "done");
+    // Redis treats a call in the future as one that has just joined, however late the poll is.
+    await shiftBurst(key, WAIT_MS);
     const inMs = Number(await poll(patient));
     assert(inMs > 0 && inMs <= 250, `${inMs} ms`);
-    await sleep(260);
+    await pass(260);
     assertEquals(await poll(patient), "run");
     assertEquals(await poll(late), "done");
   });
@@ -326,23 +378,34 @@ test("on Redis, a steady stream of calls keeps running, and leaves only a key th
   await using opened = await open(server.url);
   await server.command("FLUSHALL");
   const wait = 300;
-  const runs: number[] = [];
+  let runs = 0;
   const it = new Debounce({
     id: "steady",
     redis: opened.client,
     wait,
-    callback: () => void runs.push(performance.now()),
+    callback: () => void runs++,
   });
+  // The server chooses each run at some time between the poll and its reply.
+  const chosen: { sentAt: number; repliedAt: number }[] = [];
+  const debouncer = connect(opened.client).debouncer!;
+  const { ask } = debouncer;
+  debouncer.ask = async (call) => {
+    const sentAt = performance.now();
+    const reply = await ask.call(debouncer, call);
+    if (reply === "run") chosen.push({ sentAt, repliedAt: performance.now() });
+    return reply;
+  };
   const calls: Promise<void>[] = [];
-  while (runs.length < 4) {
-    assert(calls.length < 500, `${runs.length} runs`);
+  while (runs < 4) {
+    assert(calls.length < 500, `${runs} runs`);
     calls.push(it.call());
     await sleep(40);
   }
   await Promise.all(calls);
-  for (let i = 1; i < runs.length; i++) {
-    // The server spaces the runs, so allow for replies that take different times to arrive.
-    assert(runs[i] - runs[i - 1] > wait - 100, `${runs[i] - runs[i - 1]} ms`);
+  assertEquals(chosen.length, runs);
+  for (let i = 1; i < runs; i++) {
+    const apartMs = chosen[i].repliedAt - chosen[i - 1].sentAt;
+    assert(apartMs > wait - 2, `${apartMs} ms`);
   }
   const keys = await server.command("KEYS", "*") as string[];
   assertEquals(keys, ["{steady}:burst"]);
@@ -354,25 +417,20 @@ test("setting the server's clock back delays no call by more than one wait", asy
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
   const debouncer = connect(opened.client, everything).debouncer!;
-  const [key, waitMs, hourUs] = ["set back", 60_000, 3_600_000_000];
+  const [key, waitMs, hourMs] = ["set back", WAIT_MS, 3_600_000];
   const join = () => debouncer.join(key, waitMs);
   const poll = (number: number) => debouncer.ask({ key, number, waitMs });
-  const move = async (us: number) => {
-    for (const field of ["at", "ranAt", "due"]) {
-      await server.command("HINCRBY", `{${key}}:burst`, field, us);
-    }
-  };
   assertEquals(await poll(await join()), "run");
   for (const isBeforeCalls of [true, false]) {
-    if (isBeforeCalls) await move(hourUs);
+    if (isBeforeCalls) await shiftBurst(key, hourMs);
     const [first, last] = [await join(), await join()];
-    if (!isBeforeCalls) await move(hourUs);
+    if (!isBeforeCalls) await shiftBurst(key, hourMs);
     for (const number of [first, last]) {
       const inMs = Number(await poll(number));
       assert(inMs > 0 && inMs < 2 * waitMs, `${inMs} ms`);
     }
     // Simulate that one wait passes.
-    await move(-waitMs * 1_000);
+    await shiftBurst(key, -waitMs);
     assertEquals([await poll(last), await poll(first)], ["run", "done"]);
   }
 });
@@ -394,15 +452,15 @@ test("a call runs even if the server loses its data", async () => {
   assertEquals(ran.at(-1), 3);
 });
 
-/** Starts a process that calls a debounced function. */
-function caller(id: string, waitMs: number): Script {
+/** Starts a process that calls a debounced function. All calls must join within its 5 s wait. */
+function caller(id: string): Script {
   const file = new URL("../../support/programs/debouncer.ts", import.meta.url);
-  return spawnScript(file, [server.url, id, waitMs]);
+  return spawnScript(file, [server.url, id, 5_000]);
 }
 
 test("only the last call of several processes runs", async () => {
-  await using a = caller("processes", 600);
-  await using b = caller("processes", 600);
+  await using a = caller("processes");
+  await using b = caller("processes");
   const both = [a, b];
   const last = () => server.command("HGET", "{processes}:burst", "last");
   await Promise.all(both.map((one) => one.next("ready")));
@@ -421,8 +479,8 @@ test("only the last call of several processes runs", async () => {
 });
 
 test("a waiting call runs in place of a dead process", async () => {
-  await using a = caller("dead", 800);
-  await using b = caller("dead", 800);
+  await using a = caller("dead");
+  await using b = caller("dead");
   await Promise.all([a.next("ready"), b.next("ready")]);
   const last = () => server.command("HGET", "{dead}:burst", "last");
   a.send({ call: 1 });
@@ -441,20 +499,19 @@ test("call() rejects if the server fails", async () => {
   const own = await startRedis();
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   const { client, close } = await open(own.url, { offline: "fail" });
+  const clock = new FakeClock();
   const it = new Debounce({
     id: "down",
-    redis: client,
-    wait: 1_000,
+    redis: onClock(client, clock),
+    wait: WAIT_MS,
     callback: () => {},
   });
   const call = it.call();
   // The rejection is checked only after the server has been killed.
   call.catch(() => {});
-  await until(
-    "the call has joined",
-    () => own.command("EXISTS", "{down}:burst"),
-  );
+  await untilJoined(clock);
   await own.kill();
+  await clock.advance(WAIT_MS);
   await assertRejects(() => call, LockBackendError);
   await assertRejects(() => it.call(), LockBackendError);
   await close();

@@ -24,7 +24,7 @@ import {
   timersLeft,
 } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
-import { sleep, type World, worlds } from "../worlds.ts";
+import { assertLease, onClock, sleep, type World, worlds } from "../worlds.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
@@ -34,6 +34,8 @@ const LISTENS_ON = "a waiter stays subscribed for a second";
 
 /** Retry options for a single attempt. */
 const ONCE = { attempts: 1 };
+/** Retry options that wait for 40 s. */
+const PATIENT = { attempts: 401, delay: 100 };
 
 /** Returns the remaining lease of `key` on the server, in milliseconds. */
 async function leftMs(on: LockTarget, key: string): Promise<number> {
@@ -64,12 +66,6 @@ async function endOf(on: LockTarget, key: string): Promise<number> {
     const left = await leftMs(on, key);
     if (performance.now() - before < 0.2) return before + left;
   }
-}
-
-/** Asserts that a lease is `expected`, less the time that may have passed on a busy machine. */
-function near(actual: number, expected: number, byMs = 650): void {
-  const isNear = actual <= expected && actual > expected - byMs;
-  assert(isNear, `${actual} ms, and not ${expected}`);
 }
 
 /** Asserts that two times are equal, apart from rounding. */
@@ -123,11 +119,15 @@ for (const { name, open } of worlds) {
     async ({ on }) => {
       const plain = new Lock({ id: "lease", redis: on });
       assertEquals(plain.id, "lease");
+      const since = performance.now();
       assert(await plain.acquire());
-      near(await leftMs(on, "lease"), 10_000);
+      await assertLease(on, "lease", 10_000, since);
       assert(await plain.release());
-      const own = new Lock({ id: "lease", redis: on, lease: 300, retry: ONCE });
+      const clock = new FakeClock();
+      const redis = onClock(on, clock);
+      const own = new Lock({ id: "lease", redis, lease: 300, retry: ONCE });
       assert(await own.acquire());
+      await clock.advance(300);
       const retry = { attempts: 50 };
       assertEquals(await plain.acquire({ retry }), true); // The short lease expires.
       assertEquals(await own.getStatus(), "FREE");
@@ -141,9 +141,10 @@ for (const { name, open } of worlds) {
   inWorld(
     "the options of acquire() apply to that call only",
     async ({ on }) => {
-      const lock = new Lock({ id: "once", redis: on, lease: 2_000 });
-      assert(await lock.acquire({ lease: 700 }));
-      near(await leftMs(on, "once"), 700, 700);
+      const lock = new Lock({ id: "once", redis: on, lease: 120_000 });
+      const since = performance.now();
+      assert(await lock.acquire({ lease: 60_000 }));
+      await assertLease(on, "once", 60_000, since);
       const rival = new Lock({
         id: "once",
         redis: on,
@@ -152,7 +153,7 @@ for (const { name, open } of worlds) {
       assertEquals(await rival.acquire({ retry: ONCE }), false);
       assert(await lock.release());
       assert(await lock.acquire());
-      near(await leftMs(on, "once"), 2_000);
+      await assertLease(on, "once", 120_000, since);
       assert(await lock.release());
     },
   );
@@ -205,7 +206,7 @@ for (const { name, open } of worlds) {
   inWorld(
     "extend() adds the exact amount, to the current lease only",
     async ({ on }) => {
-      const lock = new Lock({ id: "extend", redis: on, lease: 2_000 });
+      const lock = new Lock({ id: "extend", redis: on, lease: 120_000 });
       assertEquals(await lock.extend(100), false); // never acquired
       assert(await lock.acquire());
       const before = await endOf(on, "extend");
@@ -213,16 +214,17 @@ for (const { name, open } of worlds) {
       same(await endOf(on, "extend"), before + 1_500);
       assert(await lock.extend(0.4));
       assert(await lock.extend(0));
-      assert(await lock.extend(-3_050)); // At most 450 ms remain.
-      same(await endOf(on, "extend"), before - 1_550);
+      assert(await lock.extend(-61_500));
+      same(await endOf(on, "extend"), before - 60_000);
       assert(await lock.extend(1_000));
-      same(await endOf(on, "extend"), before - 550);
-      assert(await lock.extend(10_000));
-      same(await endOf(on, "extend"), before + 9_450);
+      same(await endOf(on, "extend"), before - 59_000);
+      assert(await lock.extend(200_000));
+      same(await endOf(on, "extend"), before + 141_000);
       assert(await lock.release());
+      const since = performance.now();
       assert(await lock.acquire());
-      near(await leftMs(on, "extend"), 2_000);
-      assert(await lock.extend(-2_000));
+      await assertLease(on, "extend", 120_000, since);
+      assert(await lock.extend(-120_000));
       assertEquals(await lock.getStatus(), "FREE");
       assertEquals(await lock.extend(10), false);
       assertEquals(await lock.release(), false);
@@ -230,10 +232,14 @@ for (const { name, open } of worlds) {
   );
 
   inWorld("an extended lock outlasts its original lease", async ({ on }) => {
-    const lock = new Lock({ id: "outlast", redis: on, lease: 300 });
+    const clock = new FakeClock();
+    const redis = onClock(on, clock);
+    const lock = new Lock({ id: "outlast", redis, lease: 60_000 });
+    const since = performance.now();
     assert(await lock.acquire());
-    assert(await lock.extend(5_000));
-    await sleep(310);
+    assert(await lock.extend(100_000));
+    await assertLease(on, "outlast", 160_000, since);
+    await clock.advance(61_000);
     assertEquals(await lock.getStatus(), "ACQUIRED");
     assert(await lock.extend(-2_000));
     assert(await lock.release());
@@ -242,13 +248,14 @@ for (const { name, open } of worlds) {
   inWorld("a uuid is the value of the key", async ({ on, other }) => {
     const lock = new Lock({ id: "uuid", redis: on, retry: ONCE });
     for (const uuid of ["12345", "{}", "true", "a 7 b", "0@0"]) {
+      const since = performance.now();
       assert(await lock.acquire({ uuid }));
       assertEquals(
         (await connect(on, everything).inspect!("uuid")).owner,
         uuid,
       );
       assertEquals(await lock.getStatus(), "ACQUIRED");
-      near(await leftMs(on, "uuid"), 10_000);
+      await assertLease(on, "uuid", 10_000, since);
       // Using the same uuid doesn't make another instance the holder.
       const twin = new Lock({ id: "uuid", redis: other, retry: ONCE });
       assertEquals(await twin.acquire({ uuid }), false);
@@ -266,8 +273,7 @@ for (const { name, open } of worlds) {
       const lock = new Lock({ id: "uuid-line", redis: on });
       assert(await lock.acquire());
       const rivals = [on, other, other].map((redis, i) => {
-        const retry = { attempts: 50, delay: 100 };
-        const rival = new Lock({ id: "uuid-line", redis, retry });
+        const rival = new Lock({ id: "uuid-line", redis, retry: PATIENT });
         return rival.acquire({ uuid: `rival-${i}` }).then(async (isMine) => {
           const { owner } = await connect(on, everything).inspect!(
             "uuid-line",
@@ -288,8 +294,7 @@ for (const { name, open } of worlds) {
     const order: number[] = [];
     const waiters: Promise<void>[] = [];
     for (const i of [0, 1, 2]) {
-      const retry = { attempts: 100, delay: 100 };
-      const lock = new Lock({ id: "line", redis: other, retry });
+      const lock = new Lock({ id: "line", redis: other, retry: PATIENT });
       waiters.push(
         lock.acquire().then(async (isMine) => {
           assert(isMine);
@@ -332,26 +337,32 @@ for (const { name, open } of worlds) {
 }
 
 test("a Lock works on a quorum, with or without a uuid", async () => {
-  const redis = redlock([memory(), memory(), memory()]);
+  const clock = new FakeClock();
+  const redis = redlock([1, 2, 3].map(() => memory({ clock })));
   const lock = new Lock({ id: "quorum", redis, lease: 2_000 });
+  // On a quorum, each extension loses the margin for clock drift.
+  const assertLeft = async (ms: number) => {
+    const actual = await leftMs(redis, "quorum");
+    assert(actual <= ms && actual > ms - 100, `${actual} ms, and not ${ms}`);
+  };
   assert(await lock.acquire({ uuid: "a" }));
   assertEquals((await redis.inspect!("quorum")).owner, "a");
   assert(await lock.release());
   assert(await lock.acquire());
   assert(await lock.extend(1_500));
-  near(await leftMs(redis, "quorum"), 3_500);
+  await assertLeft(3_500);
   assert(await lock.extend(-2_000));
-  near(await leftMs(redis, "quorum"), 1_500);
+  await assertLeft(1_500);
   assert(await lock.release());
 });
 
 test("releasing a lock with a uuid ends the subscription", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
-  const retry = { attempts: 100 };
-  const lock = new Lock({ id: "ears", redis: opened.client, retry });
+  const config = { id: "ears", lease: 600_000, retry: PATIENT };
+  const lock = new Lock({ ...config, redis: opened.client });
   assert(await lock.acquire());
-  const named = new Lock({ id: "ears", redis: opened.client, retry });
+  const named = new Lock({ ...config, redis: opened.client });
   const acquired = named.acquire({ uuid: "named" });
   const inboxes = () => server.command("PUBSUB", "CHANNELS", "lock:inbox:*");
   await until(
@@ -361,9 +372,9 @@ test("releasing a lock with a uuid ends the subscription", async () => {
   await lock.release();
   assert(await acquired);
   assert(await named.release());
-  // The limit is shorter than the lease of the grant, whose expiry would also end the subscription.
+  // The lease is too long for its expiry to end the subscription before until() gives up.
   const isQuiet = async () => (await inboxes() as string[]).length === 0;
-  await until("the subscription has ended", isQuiet, 6_000);
+  await until("the subscription has ended", isQuiet);
 });
 
 test("a command that is resent after a lost reply leaves no lock without a holder", async () => {
@@ -397,10 +408,11 @@ test("a command that is resent after a lost reply leaves no lock without a holde
       },
     },
   }) as LockTarget;
-  const lock = new Lock({ id: "lost", redis: twice, lease: 5_000 });
+  const lock = new Lock({ id: "lost", redis: twice, lease: 60_000 });
+  const since = performance.now();
   assert(await lock.acquire());
-  assert(await lock.extend(1_000));
-  near(await leftMs(opened.client, "lost"), 6_000);
+  assert(await lock.extend(30_000));
+  await assertLease(opened.client, "lost", 90_000, since);
   await lock.release();
   assert(await lock.acquire({ uuid: "named" }));
   assertEquals(await lock.getStatus(), "ACQUIRED");
@@ -456,7 +468,7 @@ test("every method rejects if the server is down", async () => {
   const own = await startRedis();
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   const { client, close } = await open(own.url, { offline: "fail" });
-  const lock = new Lock({ id: "down", redis: client, lease: 400 });
+  const lock = new Lock({ id: "down", redis: client, lease: 60_000 });
   assert(await lock.acquire());
   await own.kill();
   await settle();

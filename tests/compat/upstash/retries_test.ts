@@ -6,6 +6,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test, timersEnd } from "../../support/test.ts";
+import { steadyTime } from "../../timing/steady_time.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
 import { sleep } from "../worlds.ts";
 
@@ -74,6 +75,7 @@ test("a slow server does not use up the attempts", async () => {
 });
 
 test("a slow quorum does not use up the attempts", async () => {
+  await using _ = steadyTime([]);
   const members = [memory(), memory(), memory()];
   for (const member of members) {
     const tryAcquire = member.tryAcquire.bind(member);
