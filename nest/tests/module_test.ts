@@ -172,7 +172,7 @@ both("example: inherit", async (client, on) => {
     ]),
     DistributedLockModule.inherit([
       {
-        config: { lockPrefix: "special", lockTimeout: 2_000 },
+        config: { lockPrefix: "special", lockTimeout: 60_000 },
         name: "redis2",
         inheritFrom: "redis",
       },
@@ -183,7 +183,10 @@ both("example: inherit", async (client, on) => {
     assertNotStrictEquals(lock, get(getLockToken("redis")));
     const { unlock } = await lock.lock("a");
     const { held, remainingMs = 0 } = await inspectLock(on, "special:lock-a");
-    assert(held && remainingMs <= 2_000, `${remainingMs} ms`);
+    assert(
+      held && remainingMs > 10_000 && remainingMs <= 60_000,
+      `${remainingMs} ms`,
+    );
     await unlock();
   });
 });

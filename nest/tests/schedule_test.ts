@@ -32,6 +32,7 @@ import {
   timersEnd,
 } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
+import { steadyTime } from "../../tests/timing/steady_time.ts";
 import {
   DistributedLockModule,
   HeldLock,
@@ -178,10 +179,10 @@ test("OncePerTick() runs a failing job only once, and logs one error", async () 
 });
 
 test("OncePerTick() runs a job once a second under two real schedulers", async () => {
-  const runs: number[] = [];
+  let runs = 0;
   class EachSecond {
     job(): void {
-      runs.push(Date.now());
+      runs++;
     }
   }
   decorate(
@@ -190,10 +191,13 @@ test("OncePerTick() runs a job once a second under two real schedulers", async (
     OncePerTick("redis", Cron("* * * * * *", { name: "job" })),
   );
   const errors = await onTwo(EachSecond, async () => {
-    await until("the job has run twice", () => runs.length >= 2);
+    await until("the job has run twice", () => runs >= 2);
   });
   assertEquals(errors, []);
-  assert(runs[1] - runs[0] > 500, `both instances ran the job: ${runs}`);
+  // Each tick leaves a result, whose key contains the time of the tick.
+  const keys = await server.command("KEYS", "{EachSecond:*}:result");
+  const seconds = new Set(String(keys).match(/T\d\d:\d\d:\d\d/g));
+  assertEquals(runs, seconds.size, `the results are ${keys}`);
 });
 
 test("an application that closes finishes its job, and others do not repeat it", async () => {
@@ -319,7 +323,7 @@ test("a job that waits for its lock does not start once its tick is lost", async
     await server.command("DEL", key, tick);
     await ticking;
     assertEquals(one.runs, 1);
-  }, { lockTimeout: 3_000 });
+  }, { lockTimeout: 10_000 });
   assertEquals(errors, []);
 });
 
@@ -336,7 +340,7 @@ test("the signal of a job under WithLock() aborts when its tick is lost", async 
   const locked = WithLock<Notified["job"]>("redis", "report");
   decorate(Notified, "job", OncePerTick("redis", later("job")), locked);
   const errors = await onTwo(Notified, (_, due) => due("job", 0), {
-    lockTimeout: 3_000,
+    lockTimeout: 10_000,
   });
   assert(wasNotified);
   assertEquals(errors.map((text) => text.split(":")[0]), ["LockLostError"]);
@@ -344,10 +348,12 @@ test("the signal of a job under WithLock() aborts when its tick is lost", async 
 
 test("a job under WithLock() sees its loss before any timer has run", async () => {
   const seen: unknown[] = [];
+  await using time = steadyTime([server]);
   class Blocked {
     job(lock?: HeldLock): Promise<void> {
       const { signal } = lock!;
       stall(1_100);
+      time.catchUp();
       seen.push(signal.aborted, signal.reason?.name);
       return Promise.resolve();
     }
@@ -362,6 +368,11 @@ test("a job under WithLock() sees its loss before any timer has run", async () =
 test("a job does not start under a tick that expired while the event loop was blocked", async () => {
   const seen: boolean[] = [];
   let isBlocked = false;
+  await using time = steadyTime([server]);
+  const block = () => {
+    stall(1_100);
+    time.catchUp();
+  };
   class Late {
     job(lock?: HeldLock): Promise<void> {
       const { signal } = lock!;
@@ -372,7 +383,7 @@ test("a job does not start under a tick that expired while the event loop was bl
   HeldLock()(Late.prototype, "job", 0);
   const name = () => {
     // Block the event loop just after the job has requested its own lock.
-    if (!isBlocked) queueMicrotask(() => process.nextTick(stall, 1_100));
+    if (!isBlocked) queueMicrotask(() => process.nextTick(block));
     isBlocked = true;
     return "report";
   };
