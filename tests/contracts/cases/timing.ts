@@ -22,7 +22,7 @@ export function lockCases({ test }: LockSuite): void {
   test(
     "graceMs aborts the signal before anyone else can acquire the lock",
     async ({ on, key, pass }) => {
-      const lock = await acquireLock(on, key, { ttl: 5, graceMs: 2_500 });
+      const lock = await acquireLock(on, key, { ttl: 3, graceMs: 1_500 });
       const { signal } = lock;
       let attempts = 0;
       while (!signal.aborted) await pass(10);
