@@ -37,7 +37,8 @@ concurrently(({ queueTest }) => {
           ? undefined
           : startWaiting(here, key, { ttl: 60, label: "brief" });
         if (brief !== undefined) await untilQueued(server, key, 1);
-        const next = startWaiting(there, key);
+        // With a deadline, the waiter would poll once before it, and find the lock free anyway.
+        const next = startWaiting(there, key, { waitMs: Infinity });
         await untilQueued(server, key, brief === undefined ? 1 : 2);
         const expire = () => server.command("PEXPIRE", key, 0);
         if (by === "its holder") await holder!.extend(60);
