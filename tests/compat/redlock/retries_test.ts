@@ -79,8 +79,14 @@ for (const { name, open } of kinds) {
   }
 }
 
-function connect(client: LockTarget): Promise<unknown> {
-  return (client as unknown as { connect(): Promise<unknown> }).connect();
+async function connect(target: LockTarget): Promise<void> {
+  const client = target as unknown as {
+    status?: string;
+    connect(): Promise<unknown>;
+  };
+  // ioredis refuses to connect until the server has closed the previous connection.
+  await until("the client is closed", () => (client.status ?? "end") === "end");
+  await client.connect();
 }
 
 test("3 retries wait for 900 ms, and 0 retries don't wait", async () => {
