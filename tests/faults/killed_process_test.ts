@@ -38,18 +38,18 @@ concurrently(({ queueTest }) => {
     async (scene) => {
       const { server, key } = scene;
       const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
-      // Never released, as of a holder that has crashed.
+      // This lock is never released, as if its holder had crashed.
       await acquireLock(on, key, { ttl: 3 });
       waitInProcess(script, key);
       await untilQueued(server, key, 1);
       script.kill();
       await script.exited;
       await untilOwnerChanges(server, key, await server.command("GET", key));
-      // Its request is still queued, but must not block anybody.
+      // The killed waiter's request is still queued, but must not block anyone.
       assertEquals(await server.command("EXISTS", key, `{${key}}:line`), 1);
       const keys = [key, `${key}:2`];
       const lock = await acquireLock(on, keys, { throwOnFail: false });
-      assert(lock !== null, "nobody has it");
+      assert(lock !== null, "the free lock was reported as taken");
       assert(await lock.release());
       await untilGone(server, key);
     },

@@ -41,7 +41,7 @@ for (const { name, open, isCalled } of clients) {
     const holder = await acquireLock(it.client, "told");
     const next = acquireLock(on, "told", { waitMs: 25_000, label: "patient" });
     await until(
-      "it is told",
+      "push-failed is emitted",
       () =>
         events.some(({ type, key, label }) =>
           type === "push-failed" && key === "told" && label === "patient"
@@ -50,7 +50,7 @@ for (const { name, open, isCalled } of clients) {
     await holder.release();
     await (await next).release();
     await until(
-      "nothing is left",
+      "no key or timer is left",
       async () => await server.command("DBSIZE") === 0 && timersLeft() === 0,
     );
   });
@@ -76,10 +76,10 @@ concurrently(({ test, queueTest }) => {
       const next = startWaiting(on, key);
       await untilQueued(server, key, 1);
       await server.command("ACL", "SETUSER", "deaf", "resetchannels");
-      // Newer servers than Redis 6.2.5 have done that by themselves.
+      // Servers newer than Redis 6.2.5 have already closed the subscription.
       await server.command("CLIENT", "KILL", "TYPE", "pubsub");
       await until(
-        "it is told",
+        "push-failed is emitted",
         () => events.some(({ type }) => type === "push-failed"),
       );
       await holder.release();
@@ -121,7 +121,7 @@ concurrently(({ test, queueTest }) => {
         );
       }
       const failed = events.filter(({ type }) => type === "push-failed");
-      assert(failed.length > 0, "nobody was told");
+      assert(failed.length > 0, "push-failed was not emitted");
       assertEquals(failed[0].key, key);
       assert(failed[0].type === "push-failed");
       assert(failed[0].error instanceof Error);
@@ -160,13 +160,16 @@ concurrently(({ test, queueTest }) => {
     };
     const holder = await acquireLock(send, "held");
     const next = acquireLock(send, "held", { waitMs: 25_000 });
-    await until("it stands there", () => polls > 12);
+    await until("the waiter has polled for a while", () => polls > 12);
     const before = polls;
     const startedAt = performance.now();
-    await until("it goes on", () => polls - before >= 10);
-    // Of 120 ms each, give or take a half; it was asked every 25 ms at first.
+    await until(
+      "the waiter has polled ten more times",
+      () => polls - before >= 10,
+    );
+    // The interval started at 25 ms. It is now 120 ms, give or take a half.
     const tookMs = performance.now() - startedAt;
-    assert(tookMs > 10 * 50, `10 times in ${tookMs} ms`);
+    assert(tookMs > 10 * 50, `10 polls in ${tookMs} ms`);
     assertEquals(await holder.release(), true);
     assertEquals(await (await next).release(), true);
   });
@@ -184,10 +187,10 @@ concurrently(({ test, queueTest }) => {
         const waiting = acquireLock(it.client, "proxy", { waitMs: 50_000 });
         const polls = () =>
           proxy.requests.filter(([name]) => /^EVAL/i.test(name)).length;
-        await until("it polls", () => polls() > 10);
+        await until("the waiter polls", () => polls() > 10);
         const connections = () =>
           proxy.requests.filter(([name]) => /^SUBSCRIBE$/i.test(name)).length;
-        assert(connections() <= 10, `it tried ${connections()} times`);
+        assert(connections() <= 10, `${connections()} attempts to subscribe`);
         await holder.release();
         await (await waiting).release();
         it.close();

@@ -22,13 +22,13 @@ import {
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { spawnSleeper } from "../support/sleeper_process.ts";
 
-/** Every way to look at a lock; after a stall any of them may be the first. */
+/** Every way to check a lock. Each must notice the loss if it is the first check after a pause. */
 const CHECKS = [
   ...["isAcquired", "remainingMs", "assertHeld"],
   ...["aborted", "reason", "throwIfAborted"],
 ];
 
-/** Tries until the lock is free; the test's own limit ends what never is. */
+/** Retries until it acquires the lock. Only the test's time limit stops it. */
 async function acquireSoon(on: LockTarget, key: string) {
   let lock: DistributedLock | null = null;
   while (lock === null) {
@@ -38,7 +38,7 @@ async function acquireSoon(on: LockTarget, key: string) {
   return lock;
 }
 
-/** The holder ends with an error, and the next one notices nothing of it. */
+/** Checks that the former holder fails with LockLostError, and doesn't affect the next holder. */
 async function endsAlone(
   server: RedisServer,
   sleeper: Script,
@@ -48,7 +48,7 @@ async function endsAlone(
   const { name, reason } = await sleeper.next(`ended, ${check}`);
   assertEquals([name, reason], ["LockLostError", "expired"]);
   assertEquals(await sleeper.exited, { code: 0, signal: null });
-  assertEquals(sleeper.stderr, "", "nothing is printed");
+  assertEquals(sleeper.stderr, "", "the process printed an error");
   assertEquals(await server.command("GET", next.key), next.owner);
   next.assertHeld();
   assertEquals(await next.release(), true);
@@ -78,7 +78,7 @@ concurrently(({ test, queueTest }) => {
           const { lastHeld, stillHeld, reason } = await sleeper.next(
             `lost, ${check}`,
           );
-          assert(Number(lastHeld) <= acquiredAt, `two holders, by ${check}`);
+          assert(Number(lastHeld) <= acquiredAt, `${check}: two holders`);
           assertEquals([stillHeld, reason], [[], "expired"]);
           await endsAlone(server, sleeper, check, next);
         }
@@ -99,7 +99,7 @@ concurrently(({ test, queueTest }) => {
           check,
         );
         const { isAcquired } = await sleeper.next("blocked");
-        assertEquals(isAcquired, true, "it was not renewed");
+        assertEquals(isAcquired, true, "the lock was not renewed");
         const next = await acquireSoon(opened.client, `${key}:${check}`);
         sleeper.send("go on");
         const { stillHeld, reason } = await sleeper.next(`lost, ${check}`);

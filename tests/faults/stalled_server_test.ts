@@ -13,11 +13,11 @@ import { spawnSleeper } from "../support/sleeper_process.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
-/** Waits until the holder of `key` has just renewed it: by what is left. */
+/** Waits until `key` has just been renewed, and returns the milliseconds left of its lease. */
 async function renewed({ command }: RedisServer, key: string, ttl: number) {
   const leftMs = async () => Number(await command("PTTL", key));
-  await until("no renewal is due", async () => await leftMs() < ttl * 850);
-  await until("it was renewed", async () => await leftMs() > ttl * 900);
+  await until("the lease has run down", async () => await leftMs() < ttl * 850);
+  await until("the lease is renewed", async () => await leftMs() > ttl * 900);
   return await leftMs();
 }
 
@@ -28,13 +28,13 @@ test("acquiring several keys fails if the first expires before the last is grant
   const keys = ["s:1", "s:2", "s:3"];
   const lock = await acquireLock(it.client, keys, { ttl: 0.6 });
   await lock.release();
-  // The first is over by the time of the last.
+  // The first lease expires before the reply for the last key arrives.
   proxy.delayReplies(250);
   await assertRejects(() => lock.acquire(), LockError);
   proxy.delayReplies(0);
   assertEquals(lock.isAcquired(), false);
   await until(
-    "all are freed",
+    "all the keys are free",
     async () => await server.command("EXISTS", ...keys) === 0,
   );
 });
@@ -52,20 +52,23 @@ concurrently(({ test }) => {
       );
       await sleeper.next(`held, ${check}`);
       const leftMs = await renewed(frozen, key, 4);
-      // When the server would have let the next one in.
+      // From this moment, the server could grant the lock to someone else.
       const expiresAt = Date.now() + leftMs;
       frozen.freeze();
       const { lastHeld, stillHeld, reason } = await sleeper.next(
         `lost, ${check}`,
       );
       assertEquals([stillHeld, reason], [[], "unreachable"]);
-      assert(Number(lastHeld) < expiresAt, "the server was first");
-      // It still is frozen: no reply ends what the process may be waiting for.
+      assert(
+        Number(lastHeld) < expiresAt,
+        "the lock was reported as held too long",
+      );
+      // The server is still frozen, so the process has to exit without waiting for a reply.
       assertEquals(await sleeper.exited, { code: 0, signal: null });
-      assertEquals(sleeper.stderr, "", "nothing is printed");
+      assertEquals(sleeper.stderr, "", "the process printed an error");
       frozen.thaw();
       await until(
-        "it expires",
+        "the lock expires",
         async () => await frozen.command("EXISTS", key) === 0,
       );
     });

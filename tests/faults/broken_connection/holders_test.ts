@@ -58,7 +58,7 @@ for (const kind of clients) {
       proxy.refuse(true);
       proxy.cut();
       await assertRejects(() => lock.extend(), LockBackendError);
-      assert(lock.isAcquired(), "ours until its time is up");
+      assert(lock.isAcquired(), "the lock must stay held until its lease ends");
       await assertRejects(() => lock.release(), LockBackendError);
       assertFalse(lock.isAcquired(), "the release may have arrived");
       proxy.refuse(false);
@@ -99,7 +99,10 @@ test("a release that waits for a reconnect still reports a lost lock", async () 
       const lock = await acquireLock(client, key, { waitMs });
       proxy.refuse(true);
       proxy.cut();
-      await until("it is cut off", () => client.status === "reconnecting");
+      await until(
+        "the client is offline",
+        () => client.status === "reconnecting",
+      );
       await server.command("SET", key, "another", "PX", 60_000);
       const releasing = lock.release();
       proxy.refuse(false);
@@ -123,14 +126,14 @@ for (const { name, open } of allClients) {
     const kept = await acquireLock(it.client, "kept", LONG_LEASE);
     await server.command("DEL", "lost");
     await server.command("CLIENT", "KILL", "TYPE", "normal");
-    await until("it is lost", () => lost.signal.aborted);
+    await until("the lock is lost", () => lost.signal.aborted);
     assertEquals(lost.signal.reason.reason, "deleted");
     assert(kept.isAcquired());
     assertEquals([await lost.release(), await kept.release()], [false, true]);
   });
 }
 
-test("the releases that a reconnect repeats spare a lock that the same owner acquired again", async () => {
+test("the releases that are repeated after a reconnect do not free a lock that the same owner acquired again", async () => {
   await using server = await startRedis();
   const kinds = clients.filter(({ name }) => /^(io)?redis$/.test(name));
   for (const { name, open } of kinds) {
@@ -142,18 +145,18 @@ test("the releases that a reconnect repeats spare a lock that the same owner acq
     assert(await again.acquire());
     const last = await acquireLock(it.client, "last", { ttl: 600 });
     assert(await last.release());
-    // As if the server had missed that.
+    // Simulate a server that has missed the release.
     await server.command("SET", "last", last.owner);
     await server.command("CLIENT", "KILL", "TYPE", "normal");
     await until(
-      "the last is released again",
+      "the last lock is released again",
       async () => await server.command("EXISTS", "last") === 0,
     );
     assertEquals(await server.command("GET", name), first.owner);
   }
 });
 
-test("a reconnect spares a lock whose resume() never reached the server", async () => {
+test("a reconnect does not release a lock whose resume() never reached the server", async () => {
   await using server = await startRedis();
   await using it = await clients[0].open(server.url);
   const backend = redis(it.client as IoredisClient);
@@ -186,7 +189,7 @@ test("a reconnect checks the recent releases with a few short scripts", async ()
     .map(([, count]) => Number(count));
   const sum = calls.reduce((a, b) => a + b, 0);
   assert(sum > 0 && sum < 30, `${sum} scripts`);
-  // For a client that caches, the time of a script grows with the square of its keys.
+  // With client-side caching, a script's duration grows with the square of its number of keys.
   const counts = proxy.requests.filter(([name]) => /^eval/i.test(name))
     .map(([, , keys]) => Number(keys));
   assert(Math.max(...counts) < keys.length, `${counts} keys`);
@@ -203,10 +206,13 @@ test("the release of an extended lock is retried for longer than its ttl", async
   await lock.extend(600);
   awayUntil = performance.now() + 3_000;
   await assertRejects(() => lock.release(), LockBackendError);
-  await until("it is free", async () => !await server.command("EXISTS", "k"));
+  await until(
+    "the lock is free",
+    async () => !await server.command("EXISTS", "k"),
+  );
 });
 
-/** A backend whose releases fail, and for how long it was told to repeat them. */
+/** Returns a backend whose releases fail, and records how long each clean-up is meant to last. */
 function failing(): { on: Backend; discardedMs: Set<number> } {
   const on: Backend = memory();
   const discardedMs = new Set<number>();
@@ -245,7 +251,7 @@ test("the clean-up on one member of a quorum lasts for the extended lease", asyn
     const lock = await acquireLock(quorum, "k", { ttl: 30, waitMs });
     await lock.extend(3_600);
     await lock.release();
-    await until("it is told", () => discardedMs.size > 0);
+    await until("the clean-up has started", () => discardedMs.size > 0);
     assertEquals([...discardedMs], [3_600_000]);
   }
 });

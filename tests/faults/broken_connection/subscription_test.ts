@@ -15,7 +15,7 @@ import { until } from "../../support/until.ts";
 
 subscriptionFaults(clients.filter(({ isCalled }) => isCalled));
 
-/** Longer than a subscription may be away before its process asks instead. */
+/** Longer than a subscription can be down before its waiters start to poll. */
 const AWAY_MS = 500;
 
 test(
@@ -41,7 +41,7 @@ test(
         waiting.catch(() => {});
         const count = () => server.command("ZCARD", "{k}:line");
         await until(
-          "it is in the queue",
+          "the waiter is queued",
           async () => await count() === position,
         );
         return { waiting };
@@ -55,11 +55,11 @@ test(
       subscriptions.cut();
       await new Promise((go) => setTimeout(go, AWAY_MS));
       subscriptions.refuse(false);
-      await until("both can be notified", async () => {
+      await until("both waiters can be notified", async () => {
         const channels = await server.command("PUBSUB", "CHANNELS", "lock:*");
         return (channels as unknown[]).length === 2;
       });
-      // Its process has seen that, too.
+      // Give the library time to notice that the subscription is back.
       await new Promise((go) => setTimeout(go, AWAY_MS));
       await lock.release();
       commands.hold(false);

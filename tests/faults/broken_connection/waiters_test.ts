@@ -21,7 +21,7 @@ import { subscribingClients } from "../../support/queue_scene.ts";
 import { startRedis } from "../../support/redis_server.ts";
 import { until } from "../../support/until.ts";
 
-/** Requests that only come once the server has answered another one of the call. */
+/** The requests that `once()` sends after the server has replied to an earlier one. */
 const LOST: readonly [what: string, key: string][] = [
   ["its first attempt", "once-waits-on"],
   ["its queue request", "{once-waits-on}:line"],
@@ -44,7 +44,7 @@ concurrently(({ test }) => {
     const send = async (args: string[]) => {
       if (isLeaving) {
         isLeaving = false;
-        // A reply counts for 2 seconds. node-redis 6 takes 5 to report that it has none.
+        // A reply counts as recent for 2 seconds, but node-redis 6 takes 5 to report a timeout.
         away = new Promise((back) => setTimeout(back, 2_100));
         void away.then(() => away = undefined);
       }
@@ -86,9 +86,9 @@ concurrently(({ test }) => {
       });
       client.on("error", () => {});
       try {
-        await until("it is connected", () => client.status === "ready");
+        await until("the client is ready", () => client.status === "ready");
         await withLock(client, "first", () => {});
-        // So that only the broken connection is a reason to continue.
+        // Let the last reply age, so that only the broken connection is a reason to continue.
         await pause(systemClock, 2_500);
         const send = client.sendCommand.bind(client);
         let hasRequestFailed = false;
@@ -142,8 +142,8 @@ concurrently(({ test }) => {
         const client = new Redis(proxy.url, { retryStrategy: () => 1 });
         client.on("error", () => {});
         try {
-          await until("it is connected", () => client.status === "ready");
-          // As `commandTimeout` would, but at a known moment.
+          await until("the client is ready", () => client.status === "ready");
+          // Record the commands, to reject them like `commandTimeout` but at a known moment.
           const send = client.sendCommand.bind(client);
           const sent: Command[] = [];
           client.sendCommand = (command, stream) => {
@@ -152,10 +152,13 @@ concurrently(({ test }) => {
           };
           proxy.hold(true);
           const calling = call(client).catch((error) => error.message);
-          await until("it has asked", () => sent.length > 0);
+          await until("the call has sent a command", () => sent.length > 0);
           const pending = [...sent];
           proxy.cut();
-          await until("it has a socket", () => client.status === "connect");
+          await until(
+            "the client has a new socket",
+            () => client.status === "connect",
+          );
           for (const command of pending) {
             command.reject(
               new Error("timed out"),
@@ -182,7 +185,7 @@ concurrently(({ test }) => {
       });
       client.on("error", () => {});
       try {
-        await until("it is connected", () => client.status === "ready");
+        await until("the client is ready", () => client.status === "ready");
         let isLost = false;
         proxy.hangUpOn((words) => !isLost && (isLost = words.includes("cut")));
         const result = await CALLS["one key"](client).catch(String);
@@ -195,7 +198,7 @@ concurrently(({ test }) => {
 
   for (const { name, open } of subscribingClients) {
     test(
-      `${name}: waiters continue if the request for the next of them is lost`,
+      `${name}: waiters continue if the queue request of the next waiter is lost`,
       async () => {
         await using server = await startRedis();
         await using proxy = await startProxy(server.port);
@@ -212,7 +215,7 @@ concurrently(({ test }) => {
             );
             await until("the request is lost", () => isLost);
           }, patient);
-          await until("it waits", async () => {
+          await until("the waiter is queued", async () => {
             const line = await server.command("ZRANGE", `{${key}}:line`, 0, -1);
             return areInLine(line, 1);
           });
@@ -238,7 +241,7 @@ concurrently(({ test }) => {
         waitMs: 20_000,
       });
       calling.catch(() => {});
-      await until("it was told twice", () => countPolls() > 2);
+      await until("the call was refused twice", () => countPolls() > 2);
       proxy.moveTo(primary.port);
       let isLost = false;
       proxy.hangUpOn((words) =>
@@ -262,7 +265,7 @@ concurrently(({ test }) => {
           waitMs: 20_000,
         });
         waiting.catch(() => {});
-        await until("it waits", async () => {
+        await until("the waiter is queued", async () => {
           return await server.command("ZCARD", `{${keys[0]}}:line`) === 1;
         });
         proxy.hangUpOn((words) =>
@@ -283,10 +286,10 @@ concurrently(({ test }) => {
       const options = { ttl: 20, waitMs: 20_000 };
       const waiting = acquireLock(here.client, keys, options);
       waiting.catch(() => {});
-      await until("it waits", async () => {
+      await until("the waiter is queued", async () => {
         return await server.command("ZCARD", `{${keys[1]}}:line`) === 1;
       });
-      // They are extended together, as half of the first lease may be over.
+      // The last command extends both keys, because half of the first lease may have passed.
       const isLost = proxy.dropRepliesAfter((words) => words.includes(keys[0]));
       await holder.release();
       assertEquals(await (await waiting).release(), true);
@@ -333,10 +336,10 @@ concurrently(({ test }) => {
       const options = { ttl: 20, waitMs: 20_000 };
       const waiting = acquireLock(here.client, keys, options);
       waiting.catch(() => {});
-      await until("it waits", async () => {
+      await until("the waiter is queued", async () => {
         return await server.command("ZCARD", `{${keys[1]}}:line`) === 1;
       });
-      // As after a failover to a replica that lacks it.
+      // Simulate a failover to a replica that lacks the first key.
       await server.command("DEL", keys[0]);
       await holder.release();
       const lock = await waiting;
@@ -349,7 +352,7 @@ concurrently(({ test }) => {
       await using proxy = await startProxy(server.port);
       await using here = await open(proxy.url);
       const options = { ttl: 20, waitMs: 20_000 };
-      // The server has answered a moment before.
+      // The call continues only if the server has replied recently.
       await withLock(here.client, "warm", () => {}, options);
       const keys = ["all-on:1", "all-on:2"];
       const isLost = proxy.dropRepliesAfter(keys[1]);
@@ -365,7 +368,7 @@ concurrently(({ test }) => {
       await using proxy = await startProxy(server.port);
       await using here = await open(proxy.url);
       await once(here.client, "first", () => 1, { keep: 60 });
-      // The result is there: so the server has answered a moment before the next call.
+      // This call reads the stored result, so the server has replied just before the next call.
       assertEquals(await once(here.client, "first", () => 2), 1);
       const isLost = proxy.dropRepliesAfter("second");
       assertEquals(await once(here.client, "second", () => 2), 2);
@@ -389,7 +392,7 @@ concurrently(({ test }) => {
           );
           waiting = once(here.client, key, () => "again", { ttl: 20 });
           waiting.catch(() => {});
-          await until("it waits", async () => {
+          await until("the waiter is queued", async () => {
             const line = await server.command("ZCARD", `{${key}}:line`);
             return Number(line) > 0 || isLost;
           });

@@ -48,12 +48,12 @@ const beReplica = async (server: RedisServer) =>
 const bePrimary = (server: RedisServer) =>
   server.command("REPLICAOF", "NO", "ONE");
 
-// One for each way to send commands, or a machine has too much to do at a time.
+// One client for each way to send commands. Testing all of them would overload the machine.
 const kinds = clients.filter(({ name }) =>
   ["ioredis", "redis", "upstash", "bun", "minimal"].includes(name)
 );
 
-/** Has the client reject what is asked of it for as long as `isRefused`. */
+/** Makes the client reject its commands with `message` while `isRefused()` is true. */
 function refuse(client: object, isRefused: () => boolean, message: string) {
   const commands = client as Record<string, (...args: unknown[]) => unknown>;
   const names = ["set", "eval", "evalsha", "evalSha"];
@@ -76,7 +76,7 @@ test("a replica is not trusted to say that a lock is free, taken or lost", async
   for (let i = 0; i < 2; i++) {
     await backend.tryAcquireShared(claimOf("several", 9), false);
   }
-  // The replica of a primary that is gone keeps its data, and knows no newer locks.
+  // A replica whose primary is gone keeps its data, but misses any newer locks.
   await server.command("REPLICAOF", "127.0.0.1", await freePort());
   const result = {
     id: "1",
@@ -138,12 +138,12 @@ test("a replica is not trusted to say that a lock is held", async () => {
         backend.inquire(claim).then((it) => it.verdict, (error) => error.reply)
       ),
     );
-  // It may have missed that the lease was made shorter.
+  // A replica may have missed a shortening of the lease.
   await server.command("REPLICAOF", "127.0.0.1", await freePort());
   const ofReplica = await inquireAll();
   await server.command("REPLICAOF", "NO", "ONE");
   assertEquals(ofReplica, ["READONLY", "READONLY"]);
-  // Asking changes nothing.
+  // Check twice, to show that a check doesn't change the locks.
   for (let i = 0; i < 2; i++) {
     assertEquals(await inquireAll(), ["done", "done"]);
   }
@@ -159,7 +159,7 @@ test("once() does not run again because a replica lacks the last result", async 
   await once(at(behind), "k", () => "not kept");
   await behind.command("REPLICAOF", "127.0.0.1", await freePort());
   await once(at(primary), "k", job, { keep: 600 });
-  // As in a pool: two reads get the connection that stayed at the former primary.
+  // Simulate a pool in which two reads use a connection to the former primary.
   let reads = 0;
   const pool = (args: string[]) => {
     const isRead = args[2] === "1" && args[3] === "{k}:result";
@@ -191,14 +191,14 @@ concurrently(({ test }) => {
         await beReplica(server);
         return "done";
       }, { ttl: 30 });
-      // What fn returned comes out, whatever becomes of the lock.
+      // withLock() returns the callback's value although its release fails.
       assertEquals(await scoped, "done");
       const error = await assertRejects(() => lock.release(), LockBackendError);
       assertEquals(error.reply, "READONLY");
       await bePrimary(server);
       assertEquals(await lock.release(), true);
       await until(
-        "what fn had is cleaned away",
+        "the lock of withLock() is released",
         async () => await server.command("DBSIZE") === 0,
       );
     });
@@ -213,7 +213,7 @@ concurrently(({ test }) => {
       const line = `{${key}}:line`;
       const untilQueueHas = (count: number) =>
         until(
-          `${count} are queued`,
+          `${count} waiters are queued`,
           async () => await server.command("ZCARD", line) === count,
         );
       const holder = await acquireLock(here.client, key, { ttl: 30 });
@@ -230,7 +230,7 @@ concurrently(({ test }) => {
       // Calls that can't wait long enough fail.
       const words: (string | undefined)[] = [];
       for (const waitMs of [0, 150]) {
-        // Should it have had no reply, it is cleaned up after for this long.
+        // If the attempt times out, its clean-up lasts for `ttl`, so keep that short.
         const options = { ttl: 3, waitMs, throwOnFail: false } as const;
         const error = await assertRejects(
           () => acquireLock(there.client, `${key}:other`, options),
@@ -238,7 +238,7 @@ concurrently(({ test }) => {
         );
         words.push(error.reply);
       }
-      // A busy machine may have had no reply for the other by then.
+      // On a busy machine, the second call may time out before it gets a reply.
       assertEquals(words[0], "READONLY");
       const later = wait("later");
       const several = acquireLock(there.client, [`${key}:1`, `${key}:2`], {
@@ -279,7 +279,7 @@ concurrently(({ test }) => {
   }
 
   for (const { name, open } of clients) {
-    // The others have other ways to send a command, or one that can't be stopped.
+    // refuse() can't intercept the commands of the other clients.
     if (!/^(io)?redis(?!3)/.test(name)) continue;
     test(
       `${name}: calls retry after every error that means "not ready"`,
@@ -303,8 +303,8 @@ concurrently(({ test }) => {
     );
   }
 
-  test("READONLY is recognised inside a script error of Redis 6", async () => {
-    // As those before version 7 put it, with the script's digest and line.
+  test("READONLY is recognized inside a script error of Redis 6", async () => {
+    // Before version 7, Redis wraps the error in the script's digest and line number.
     const message =
       "ERR Error running script (call to f_9ab3): @user_script:5: " +
       "@user_script: 5: -READONLY You can't write against a read only replica.";

@@ -16,7 +16,7 @@ import { until } from "../../support/until.ts";
 /** Enough for several pages of a scan. */
 const LOCKS = 6_000;
 
-/** A primary with that many locks, and replicas that have them in another order. */
+/** Starts a primary with that many locks, and replicas that scan them in a different order. */
 async function startWithLocks(all: Closing, replicaCount: number) {
   const args = ["--repl-diskless-sync-delay", "0"];
   const primary = all.use(await startRedis({ args }));
@@ -27,7 +27,7 @@ async function startWithLocks(all: Closing, replicaCount: number) {
       const replica = all.use(await startRedis());
       await replica.command("REPLICAOF", primary.host, primary.port);
       await until(
-        "it has all locks",
+        "the replica has all the locks",
         async () => await replica.command("DBSIZE").catch(() => 0) === LOCKS,
       );
       return replica;

@@ -30,17 +30,17 @@ function queueOf(server: RedisServer): Promise<string[]> {
   return server.command("ZRANGE", QUEUE, 0, -1) as Promise<string[]>;
 }
 
-/** The request that waits for a notification; the first of a client may not. */
+/** Returns the queued request once it can be notified. A client's first request may poll. */
 async function requestAt(server: RedisServer): Promise<string> {
   let request = "";
-  await until("it waits", async () => {
+  await until("the waiter can be notified", async () => {
     [request = ""] = await queueOf(server);
     return /@[0-9a-f]/.test(request);
   });
   return request;
 }
 
-/** Each learns that `lock` is lost, after it has called `failOver`. */
+/** The ways to find out that `lock` was lost in a failover. */
 const ENDS: Record<
   string,
   (
@@ -80,7 +80,7 @@ interface Moved {
   readonly endpoint: Proxy;
   /** Clients of the endpoint. */
   readonly all: readonly OpenClient[];
-  /** Makes the second a primary, once it has all that the first has. */
+  /** Promotes the second server once it has caught up with the first. */
   promote(): Promise<void>;
 }
 
@@ -93,10 +93,10 @@ async function whileMoved(fn: (it: Moved) => Promise<void>): Promise<void> {
   const url = `redis://127.0.0.1:${endpoint.port}`;
   const all = await Promise.all(kinds.map(({ open }) => open(url)));
   const promote = async () => {
-    // WAIT is about what came by the same connection, and what was before.
+    // WAIT covers only the writes up to this connection's last one, so write something first.
     await primary.command("SET", "replicated", "", "PX", 1);
     await until(
-      "the next has it all",
+      "the replica has caught up",
       async () => await primary.command("WAIT", 1, 100) === 1,
     );
     await next.command("REPLICAOF", "NO", "ONE");
@@ -116,14 +116,14 @@ concurrently(({ test }) => {
         const acquire = () =>
           acquireLock(client, key, { ttl: 600, waitMs: 60_000, localTurns: 0 });
         const isWaitedFor = () => primary.command("EXISTS", `{${key}}:line`);
-        // The first lock of a client is not that of a waiter.
+        // A client's first lock doesn't come from the queue, so acquire another one that does.
         const free = await acquire();
         const waiting = acquire();
-        await until("it is waited for", isWaitedFor);
+        await until("the waiter is queued", isWaitedFor);
         await free.release();
         const first = await waiting;
         const second = acquire();
-        await until("it is waited for", isWaitedFor);
+        await until("the waiter is queued", isWaitedFor);
         return { key, first, second };
       }));
       await promote();
@@ -131,11 +131,11 @@ concurrently(({ test }) => {
         await first.release();
         await (await second).release();
       }
-      await until("nobody is notified any more", async () => {
+      await until("the subscriptions are closed", async () => {
         const channels = await primary.command("PUBSUB", "CHANNELS");
         return (channels as unknown[]).length === 0;
       });
-      // It hears what is meant for both, as a connection does that nobody reads any more.
+      // Subscribe to both inboxes, like a stale connection that nobody reads.
       const deaf = createConnection(next.port, next.host);
       const inboxes = lines.map(({ first }) =>
         /@([0-9a-f]+\*?)/.exec(first.owner)![1]
@@ -147,7 +147,7 @@ concurrently(({ test }) => {
       endpoint.cut();
       const keys = lines.flatMap(({ key }) => [key, `{${key}}:line`]);
       await until(
-        "nobody has them, and nobody waits",
+        "the locks have neither holders nor queues",
         async () => await next.command("EXISTS", ...keys) === 0,
       );
       deaf.destroy();
@@ -164,11 +164,11 @@ concurrently(({ test }) => {
       const isRepeated = ({ owner }: { owner: string }) =>
         endpoint.requests.slice(before).filter((words) => words.includes(owner))
           .length > 3;
-      await until("all are refused", () => locks.every(isRepeated));
+      await until("all releases were refused", () => locks.every(isRepeated));
       endpoint.moveTo(next.port);
       endpoint.cut();
       for (const [i, result] of (await releasing).entries()) {
-        // The cut may leave one without a reply, which is told as it is.
+        // A release may reject, because the broken connection can lose its reply.
         const wasLost = result.status === "fulfilled" && !result.value;
         assert(!wasLost, locks[i].key);
       }
@@ -179,7 +179,7 @@ concurrently(({ test }) => {
     await using it = await clients[0].open(server.url);
     const json = (await acquireLock(it.client, "k", { ttl: 600 })).toJSON();
     const lock = await DistributedLock.resume(it.client, json);
-    // As after a failover to a replica that has missed the new owner.
+    // Simulate a failover to a replica that has missed the new owner.
     await server.command("SET", "k", json.owner, "EX", 600);
     assertEquals(await lock.release(), false);
     await untilFree(server, [lock]);
@@ -199,7 +199,7 @@ concurrently(({ test }) => {
           await server.command("ZADD", QUEUE, 1, request);
         });
         await until(
-          "nobody waits",
+          "the queue is empty",
           async () => !(await queueOf(server)).length,
         );
         assertEquals(await server.command("GETSET", "k", ""), "somebody");
@@ -225,18 +225,18 @@ concurrently(({ test }) => {
       await next.command("REPLICAOF", "NO", "ONE");
       await first.release();
       await until(
-        "it waits for a replica",
+        "the grant waits for a replica",
         () => /\bwait\b/i.test(endpoint.seen),
       );
       endpoint.moveTo(next.port);
       endpoint.cut();
-      await until("only its new request is left", async () => {
+      await until("only the new request is queued", async () => {
         const all = await queueOf(next);
         return all.length === 1 && all[0] !== request;
       });
-      // A late request puts the first one back, and it is granted.
+      // Simulate a late command that puts the first request back, so that it is granted.
       await until(
-        "it can be notified",
+        "the waiter can be notified",
         async () =>
           String(await next.command("PUBSUB", "CHANNELS")).includes("inbox"),
       );
@@ -247,7 +247,7 @@ concurrently(({ test }) => {
           .release(),
       );
       await until(
-        "it is given back",
+        "that grant is released",
         async () => !request.endsWith(` ${await next.command("GET", "k")}`),
       );
       end.abort();
@@ -263,7 +263,7 @@ concurrently(({ test }) => {
       await using next = await startRedis();
       await using it = await clients[0].open(primary.url);
       const options = { ...WAITING, replicas: 1, fencing: true };
-      // Three, so that they share their requests.
+      // Use three keys, so that their requests are batched.
       const waiting = ["a", "b", "k"].map((key) =>
         acquireLock(it.client, key, options)
       );
@@ -271,14 +271,14 @@ concurrently(({ test }) => {
       const tokens = async () =>
         (await primary.command("MGET", ...FENCES) as string[]).map(Number);
       await until(
-        "all are granted",
+        "all locks are granted",
         async () => (await tokens()).every(Boolean),
       );
       const [a, b, k] = await tokens();
-      // Somebody else has had the lock in between.
+      // Simulate another holder in the meantime.
       await primary.command("INCRBY", "{k}:fence", 2);
-      // A confirmation that began before that could still succeed, if the replica came in time.
-      await until("it has noticed", async () => (await tokens())[2] > k + 2);
+      // Connect the replica only afterwards, or an earlier confirmation could still succeed.
+      await until("k has a new token", async () => (await tokens())[2] > k + 2);
       await next.command("REPLICAOF", primary.host, primary.port);
       const locks = await Promise.all(waiting);
       const [first, second, third] = locks.map((lock) => lock.fencingToken!);
@@ -289,7 +289,7 @@ concurrently(({ test }) => {
 
   for (const isHeld of [false, true]) {
     const when = isHeld
-      ? "with the lock that took it over"
+      ? "together with the lock that replaced it"
       : "at the reconnect";
     test(`the grant to a replaced request is released ${when}`, async () => {
       await using server = await startRedis();
@@ -308,12 +308,15 @@ concurrently(({ test }) => {
       await server.command("CLIENT", "KILL", "TYPE", "normal");
       await isBack;
       if (isHeld) {
-        // It keeps others out until the holder has stopped.
+        // The old grant must keep others out until the holder has finished.
         await backend.discarded!();
         assertEquals(await server.command("GET", "k"), former.owner);
         assertEquals(await backend.release(next), "taken");
       }
-      await until("it is free", async () => !await server.command("GET", "k"));
+      await until(
+        "the key is free",
+        async () => !await server.command("GET", "k"),
+      );
     });
   }
 });

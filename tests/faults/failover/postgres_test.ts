@@ -35,9 +35,9 @@ test("a standby is not trusted to say that a key is free or has no result", asyn
   assertEquals(replies, ["25006", "25006"]);
 });
 
-test("a standby returns a kept result, except to a caller that would run because of it", async () => {
+test("a standby returns a stored result, unless the read decides whether the callback runs", async () => {
   await once(postgres(app.client), "kept", () => 1, { keep: 600 });
-  // The functions tell a replica by this setting.
+  // The SQL functions recognize a standby by this setting.
   const options = encodeURIComponent("-c default_transaction_read_only=on");
   await using replica = await pgKind.open(`${server.url}?options=${options}`);
   const { results } = new PostgresBackend(adapterOf(replica.client));

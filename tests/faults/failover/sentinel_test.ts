@@ -30,7 +30,7 @@ const FENCED: LockOptions = { ttl: 60, waitMs: 40_000, fencing: true };
 
 function untilQueueHas(server: RedisServer, key: string, count: number) {
   return until(
-    `${count} are queued`,
+    `${count} waiters are queued`,
     async () => await server.command("ZCARD", `{${key}}:line`) === count,
   );
 }
@@ -95,19 +95,22 @@ concurrently(({ test }) => {
       assert(/^(deleted|taken)$/.test(error.reason), error.reason);
       assert(lossOf.aborted);
       const served = await next;
-      assert(served.fencingToken! > lost.fencingToken!, "the tokens fell");
+      assert(
+        served.fencingToken! > lost.fencingToken!,
+        "the fencing token did not increase",
+      );
       assertEquals(await lost.release(), false);
       served.assertHeld();
-      // Sent again by a client that has just moved, it may find its own work done.
+      // A client that has just switched servers may resend this release, so ignore its result.
       await served.release();
 
       await holder.extend();
       assert(!signal.aborted);
       await untilQueueHas(replica, key, 4);
-      // One who doesn't listen yet would be passed over, and come back; a client may
-      // open a connection for it, and another one in its place.
+      // A release would skip a waiter that hasn't subscribed yet. A client may also replace its
+      // first subscription with another one.
       let times = 0;
-      await until("all of them listen", async () => {
+      await until("all clients are subscribed", async () => {
         const channels = await replica.command("PUBSUB", "CHANNELS", "lock:*");
         times = (channels as unknown[]).length === on.length ? times + 1 : 0;
         return times > 50;
@@ -115,7 +118,10 @@ concurrently(({ test }) => {
       assertEquals(order, []);
       const ended = Promise.all([...all, late].map(async (waiting) => {
         const lock = await waiting;
-        assert(lock.fencingToken! > token, "the tokens fell");
+        assert(
+          lock.fencingToken! > token,
+          "the fencing token did not increase",
+        );
         token = lock.fencingToken!;
         assertEquals(++inside, 1, "two holders");
         await new Promise((go) => setTimeout(go, 5));
@@ -142,16 +148,16 @@ concurrently(({ test }) => {
       await group.sentinel.command("SENTINEL", "FAILOVER", GROUP);
       await group.promoted();
       await group.primary.kill();
-      await until("the first is lost", () => first.signal.aborted);
-      // Sentinel's further news may cause another renewal, a second later. Each leaves 594 s.
+      await until("the first lock is lost", () => first.signal.aborted);
+      // Sentinel's later messages may cause another renewal after a second. A renewal leaves 594 s.
       await until(
-        "it was not renewed for 3 s",
+        "the other lock has not been renewed for 3 s",
         () => later.remainingMs < 591_000,
       );
       assert(later.isAcquired());
       await group.replica.command("DEL", "later");
       await group.replica.command("CLIENT", "KILL", "TYPE", "normal");
-      await until("the other is lost", () => later.signal.aborted);
+      await until("the other lock is lost", () => later.signal.aborted);
       for (const lock of [first, later]) {
         assertEquals(await lock.release(), false);
       }
@@ -169,12 +175,12 @@ concurrently(({ test }) => {
       await group.part();
       await releaseEach(locks);
       await group.sentinel.command("SENTINEL", "FAILOVER", GROUP);
-      await until("clients are sent there", async () => {
+      await until("Sentinel names the new primary", async () => {
         const query = ["GET-MASTER-ADDR-BY-NAME", GROUP];
         const address = await group.sentinel.command("SENTINEL", ...query);
         return String(address).endsWith(`,${group.replica.port}`);
       });
-      // Sentinel does it some seconds later.
+      // Sentinel itself would disconnect the clients only a few seconds later.
       await group.primary.command("CLIENT", "KILL", "TYPE", "normal");
       await untilFree(group.replica, locks);
     } finally {

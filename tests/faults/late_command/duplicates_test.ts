@@ -19,9 +19,9 @@ before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
 /**
- * Locks through a client that reconnects at each command, and what it has sent.
+ * Returns a backend whose client reconnects at each command, and copies of those commands.
  *
- * @param isShown Whether the client shows that.
+ * @param isShown Whether the client reports its reconnects.
  */
 function reconnecting(isShown = true) {
   let connections = 0;
@@ -38,7 +38,7 @@ function reconnecting(isShown = true) {
     eval: (lua, keys, args) => send("EVAL", lua, keys.length, ...keys, ...args),
     ...isShown ? { resends: () => connections } : {},
     isClosed: () => isClosed,
-    // As at a former primary, which a client leaves with its next command.
+    // Simulate a former primary, which the client leaves with its next command.
     evalAndWait: () => Promise.reject(new Error("READONLY It is a replica")),
   };
   const close = () => void (isClosed = true);
@@ -102,16 +102,16 @@ test("a debounced call that arrives twice counts once", async () => {
   const number = await backend.debouncer.join("burst", 0);
   await copies[0]();
   const call = { key: "burst", number, waitMs: 0, nextMs: undefined };
-  // As the last of its burst it is the one to run.
+  // The call runs only if it is still the last of its burst.
   assertEquals(await backend.debouncer.ask(call), "run");
 });
 
-test("a late release frees no lock that the same owner has acquired again", async () => {
+test("a late release does not free a lock that the same owner has acquired again", async () => {
   let connections = 0;
   let arrive: (() => void) | undefined;
   const claim = claimOf("own");
   const backend = direct(server, {
-    // As with a pool, a command may overtake another.
+    // One command can overtake another, as in a pool.
     eval: async (lua, keys, args) => {
       const isLate = keys.length === 2 && args[0] === claim.owner;
       if (isLate) await new Promise<void>((go) => arrive = go);
@@ -121,7 +121,7 @@ test("a late release frees no lock that the same owner has acquired again", asyn
   });
   assert((await backend.tryAcquire(claim)).granted);
   backend.discard(claim);
-  await until("it is being released", () => arrive !== undefined);
+  await until("the release is sent", () => arrive !== undefined);
   const again = backend.tryAcquire(claim);
   await server.command("PING");
   await server.command("PING");
@@ -136,7 +136,7 @@ test("the clean-up of an attempt does not release the lock of the next attempt",
   let isReady = true;
   const readOnly = () => Promise.reject(new Error("READONLY It is a replica."));
   const backend = direct(server, {
-    // The client has sent it again, to a server that is a replica by now.
+    // The client has resent the attempt to a server that has since become a replica.
     setIfAbsent: () => (connections++, readOnly()),
     eval: (lua, keys, args) =>
       keys.length === 2 && !isReady
@@ -144,7 +144,7 @@ test("the clean-up of an attempt does not release the lock of the next attempt",
         : server.command("EVAL", lua, keys.length, ...keys, ...args),
     resends: () => connections,
   });
-  // The permissions are known after this one.
+  // The first lock checks the client's permissions.
   await (await acquireLock(backend, "first")).release();
   isReady = false;
   const lock = await acquireLock(backend, "again", { waitMs: 10_000 });
@@ -199,7 +199,7 @@ test("the list of holders still expires after the last of them was resumed", asy
   assert(Number(await server.command("PTTL", "{resumed}:holders")) > 0);
 });
 
-/** A backend whose permissions are known, and which `before` may keep from sending a command. */
+/** Returns a backend that has checked its permissions. `before` can delay or fail a command. */
 async function failing(before: (name: string) => Promise<unknown> | void) {
   let isArmed = false;
   const send = async (name: string, ...words: (string | number)[]) => {
@@ -231,7 +231,7 @@ test("an attempt that is rejected late does not release the next hold of its own
   // The reply to the first attempt was lost.
   backend.discard(claim);
   const late = assertRejects(() => backend.tryAcquire(claim));
-  await until("it is sent", () => reject);
+  await until("the attempt is sent", () => reject);
   isReady = true;
   assert((await backend.tryAcquire(claim)).granted);
   reject!();

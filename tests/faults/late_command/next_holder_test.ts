@@ -20,7 +20,7 @@ import { startProxy } from "../../support/proxy.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { until } from "../../support/until.ts";
 
-/** A client that keeps its commands until `deliver()`, as while its server is down. */
+/** Returns a client that queues its commands until `deliver()`, as if its server were down. */
 function queueing(server: RedisServer) {
   let connect = () => {};
   const connected = new Promise<void>((resolve) => connect = resolve);
@@ -29,7 +29,7 @@ function queueing(server: RedisServer) {
     sent.push(connected.then(() => server.command(...words)));
     return sent.at(-1)!;
   };
-  /** Resolves when they are answered, and all that follow from the answers. */
+  /** Sends the queued commands, and waits for their replies and for any follow-up commands. */
   const deliver = async () => {
     connect();
     while (sent.length > 0) {
@@ -88,15 +88,14 @@ concurrently(({ test }) => {
       const waiting = acquireLock(here.client, key, options);
       const queued = async () =>
         await server.command("EXISTS", `{${key}}:line`);
-      await until("it is queued", async () => await queued() === 1);
+      await until("the waiter is queued", async () => await queued() === 1);
       const deliver = proxy.keepBack("turn ");
       await first.release();
 
-      // The lease that it is not told of runs out, before it asks, and somebody else
-      // has the lock.
+      // The waiter's grant expires before the waiter learns of it, and someone else gets the lock.
       await server.command("PEXPIRE", key, 1);
       let second: DistributedLock | null = null;
-      await until("the lease is over", async () => {
+      await until("someone else has the lock", async () => {
         second = await acquireLock(there.client, key, { throwOnFail: false });
         return second;
       });
@@ -105,9 +104,11 @@ concurrently(({ test }) => {
         heldByBoth = second!.isAcquired() && lock.isAcquired();
         return lock.release();
       });
-      await until("it has asked again", async () => await queued() === 1);
-      // It has been told that it waits: the reply to this comes after, by the same
-      // connection.
+      await until(
+        "the waiter is queued again",
+        async () => await queued() === 1,
+      );
+      // This call uses the same connection, so the waiter has its refusal when it returns.
       await acquireLock(here.client, `${key}, then`);
       deliver();
       await new Promise((done) => setTimeout(done, 100));

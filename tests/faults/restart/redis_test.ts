@@ -57,24 +57,24 @@ function observed(client: LockTarget) {
 
 const TTL = 3;
 
-/** Resolves once a lease that was asked for now would be over. */
+/** Resolves once a lease that starts now would have expired. */
 function leaseOver(): Promise<void> {
   return new Promise((done) => setTimeout(done, TTL * 1_000 + 200));
 }
 
-/** Fails unless `key` was deleted: its lease would have blocked everybody. */
+/** Waits until `key` is free, and fails if it expired instead of being deleted. */
 async function assertDeleted(server: RedisServer, key: string): Promise<void> {
   const isGone = async () => await server.command("EXISTS", key) === 0;
   await until(`${key} is free`, isGone);
   const stats = String(await server.command("INFO", "stats"));
-  assertEquals(/^expired_keys:(\d+)/m.exec(stats)?.[1], "0", "it expired");
+  assertEquals(/^expired_keys:(\d+)/m.exec(stats)?.[1], "0", "the key expired");
 }
 
-/** Resolves once `on` takes and releases a lock: what it kept was sent by then. */
+/** Resolves once `on` can acquire and release a lock, so it has sent its queued commands. */
 function works(on: LockTarget): Promise<void> {
   return until("the client works", async () => {
-    // With a short lease, as a release without a reply in time may not have been carried
-    // out: a new server asks for the text of the script first.
+    // The lease is short, because a release that timed out may not have been executed: a restarted
+    // server first needs the text of the script.
     const options = { ttl: 1, throwOnFail: false } as const;
     const lock = await acquireLock(on, "other", options).catch(() => null);
     return await lock?.release().catch(() => false);
@@ -98,14 +98,14 @@ for (const kind of clients) {
     const extended = count("extended");
     await forgetful.kill();
     await forgetful.restart();
-    await until("the loss is told", () => signal.aborted);
+    await until("the loss is reported", () => signal.aborted);
     const error: unknown = signal.reason;
     assert(error instanceof LockLostError);
     assertEquals(error.reason, "deleted");
     assertStrictEquals(
       count("extended"),
       extended,
-      "renewed what is not there",
+      "a missing lock was renewed",
     );
     assertEquals([lock.isAcquired(), count("lost")], [false, 1]);
     assertEquals(timersLeft(), timers);
@@ -136,7 +136,7 @@ concurrently(({ test, queueTest }) => {
             LockBackendError,
           );
           await over;
-          // It comes back empty, and knows no script.
+          // The server comes back without data or scripts.
           await server.restart();
           await works(on);
           await assertDeleted(server, "late");
@@ -162,15 +162,15 @@ concurrently(({ test, queueTest }) => {
       await durable.kill();
       await durable.restart();
       const extended = count("extended");
-      await until("it is renewed again", () => count("extended") > extended);
+      await until("the lock is renewed", () => count("extended") > extended);
       assertFalse(signal.aborted);
       lock.assertHeld();
       assertEquals(await durable.command("GET", "durable"), lock.owner);
       assertEquals(await lock.release(), true);
       assertEquals([count("lost"), count("released")], [0, 1]);
-      // What inspection shows of the renewal is forgotten behind the release.
+      // The record of the renewal, which inspection reads, is deleted just after the release.
       const isEmpty = async () => await durable.command("DBSIZE") === 0;
-      await until("nothing is left", isEmpty);
+      await until("no key is left", isEmpty);
     });
   }
 
@@ -182,7 +182,7 @@ concurrently(({ test, queueTest }) => {
       await using it = await open(proxy.url, { offline: "fail" });
       await (await acquireLock(it.client, "before")).release();
       const dropped = proxy.dropRepliesAfter(key);
-      // Nobody gets through any more until the server has been away for a while.
+      // Keep the client from reconnecting until the server has restarted.
       proxy.refuse(true);
       await assertRejects(() => acquireLock(it.client, key), LockBackendError);
       await dropped;
@@ -191,7 +191,7 @@ concurrently(({ test, queueTest }) => {
       assertEquals(
         await keeping.command("EXISTS", key),
         1,
-        "there is no orphan",
+        "the lock did not survive the restart",
       );
       proxy.refuse(false);
       await untilGone(keeping, key);
@@ -228,7 +228,7 @@ concurrently(({ test, queueTest }) => {
         await new Promise((go) => setTimeout(go, 5));
         each.assertHeld();
         inside.delete(each);
-        assert(await each.release(), "freed by somebody else");
+        assert(await each.release(), "someone else released the lock");
       }));
       await untilGone(server, key);
     },
@@ -279,7 +279,7 @@ concurrently(({ test, queueTest }) => {
     }
   });
 
-  test("an older snapshot brings back neither a resumed lock nor that of an aborted call", async () => {
+  test("a resumed lock and an aborted call's lock are released again if a snapshot brings them back", async () => {
     await using server = await startRedis();
     await using proxy = await startProxy(server.port);
     await using it = await clients[0].open(proxy.url);
@@ -288,7 +288,10 @@ concurrently(({ test, queueTest }) => {
     const deliverReply = proxy.keepBack("OK");
     const options = { ttl: 600, signal: end.signal };
     const aborted = acquireLock(it.client, "aborted", options).catch(() => {});
-    await until("it is granted", () => server.command("EXISTS", "aborted"));
+    await until(
+      "the lock is granted",
+      () => server.command("EXISTS", "aborted"),
+    );
     await server.command("SAVE");
     end.abort();
     deliverReply();
@@ -298,10 +301,10 @@ concurrently(({ test, queueTest }) => {
     ]);
     const areFree = async () =>
       await server.command("EXISTS", "handed", "aborted") === 0;
-    await until("both are free", areFree);
+    await until("both locks are free", areFree);
     await server.kill();
     await server.restart();
-    await until("both are free again", areFree);
+    await until("both locks are free again", areFree);
   });
 
   test("a lock that an older snapshot brings back is released on each server of a quorum", async () => {
@@ -316,7 +319,10 @@ concurrently(({ test, queueTest }) => {
       const quorum = redlock(all.map(({ client }) => client));
       const lock = await acquireLock(quorum, "k", { ttl: 600 });
       for (const server of servers) {
-        await until("it has voted", () => server.command("EXISTS", "k"));
+        await until(
+          "the server has voted",
+          () => server.command("EXISTS", "k"),
+        );
         await server.command("SAVE");
       }
       await releaseEach([lock]);
