@@ -4,22 +4,21 @@ import {
   type DistributedLock,
   type LockTarget,
 } from "@dreamer/utils/lock";
-import { timersLeft } from "./test.ts";
+import { connect } from "../../src/connect.ts";
+import { settle } from "./fake_clock.ts";
 import { until } from "./until.ts";
 
 /**
- * How many successes in a row are needed. One is not enough, because a clean-up has no timer while
- * it waits for a reply, and replies over HTTP or from a pool can arrive out of order.
+ * How many successes in a row are needed. One is not enough, because a late reply can start another
+ * clean-up, and replies over HTTP or from a pool can arrive out of order.
  */
 const TIMES = 5;
 
-/** The timers of concurrent tests count too, so this may have to wait for the slowest of them. */
-const LIMIT_MS = 100_000;
-
 /**
- * Resolves once `on` can acquire and release `key` again, and the library has no timers left. Call
- * this before closing a client whose closing the library can't detect, because the library would
- * otherwise retry its clean-ups for a long time.
+ * Resolves once `on` can acquire and release `key` again, and has no clean-ups left. Call this
+ * before closing a client whose closing the library can't detect, because the library would
+ * otherwise retry its clean-ups for a long time. Other clients don't delay it, so concurrent tests
+ * can use it.
  *
  * @param onError Gets each error that occurs in the meantime.
  */
@@ -39,7 +38,7 @@ export async function worksAgain(
         held ??= await acquireLock(on, key, { ttl: 1 });
         const isReleased = await held.release();
         held = undefined;
-        const isDone = isReleased && timersLeft() === 0;
+        const isDone = isReleased && await isCleanedUp(on);
         inARow = isDone ? inARow + 1 : 0;
       } catch (error) {
         inARow = 0;
@@ -47,6 +46,13 @@ export async function worksAgain(
       }
       return inARow >= TIMES;
     },
-    LIMIT_MS,
   );
+}
+
+/** Whether the client has finished all its clean-ups. It doesn't wait for them. */
+function isCleanedUp(on: LockTarget): Promise<boolean> {
+  return Promise.race([
+    connect(on).discarded!().then(() => true),
+    settle().then(() => false),
+  ]);
 }

@@ -73,12 +73,12 @@ async function assertDeleted(server: RedisServer, key: string): Promise<void> {
 /** Resolves once `on` can acquire and release a lock, so it has sent its queued commands. */
 function works(on: LockTarget): Promise<void> {
   return until("the client works", async () => {
-    // The lease is short, because a release that timed out may not have been executed: a restarted
-    // server first needs the text of the script.
-    const options = { ttl: 1, throwOnFail: false } as const;
-    const lock = await acquireLock(on, "other", options).catch(() => null);
+    // A release that fails can leave its lock behind. So each try has its own key, and a lease that
+    // is too long to expire, because assertDeleted() counts all expired keys.
+    const key = crypto.randomUUID();
+    const lock = await acquireLock(on, key, { ttl: 600 }).catch(() => null);
     return await lock?.release().catch(() => false);
-  }, 20_000);
+  });
 }
 
 /** With persistence, a lock without a holder survives the restart. */
@@ -140,6 +140,7 @@ concurrently(({ test, queueTest }) => {
           await server.restart();
           await works(on);
           await assertDeleted(server, "late");
+          await worksAgain(on, "other");
         },
       );
     }
@@ -316,7 +317,9 @@ concurrently(({ test, queueTest }) => {
       servers.map(({ url }) => clients[0].open(url)),
     );
     try {
-      const quorum = redlock(all.map(({ client }) => client));
+      const quorum = redlock(all.map(({ client }) => client), {
+        serverTimeoutMs: 20_000,
+      });
       const lock = await acquireLock(quorum, "k", { ttl: 600 });
       for (const server of servers) {
         await until(
