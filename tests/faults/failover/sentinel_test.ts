@@ -13,6 +13,7 @@ import {
 } from "@dreamer/utils/lock";
 import { Closing } from "../../support/closing.ts";
 import { concurrently } from "../../support/concurrently.ts";
+import { areInLine } from "../../support/line.ts";
 import {
   acquireSome,
   releaseEach,
@@ -26,13 +27,32 @@ import { until } from "../../support/until.ts";
 
 /** Long enough that Sentinel doesn't mistake a busy primary for a dead one. */
 const DOWN_AFTER_MS = 3_000;
-const FENCED: LockOptions = { ttl: 60, waitMs: 40_000, fencing: true };
+/** The wait has to outlast the failover, which Sentinel postpones by 30 s if it was stalled. */
+const FENCED: LockOptions = { ttl: 600, waitMs: 120_000, fencing: true };
 
 function untilQueueHas(server: RedisServer, key: string, count: number) {
   return until(
     `${count} waiters are queued`,
     async () => await server.command("ZCARD", `{${key}}:line`) === count,
   );
+}
+
+/**
+ * Waits until the server can notify `count` waiters, because a release would skip any other. After a
+ * failover, a client may replace its first subscription, so each must have lasted for a second.
+ */
+function untilNotifiable(server: RedisServer, key: string, count: number) {
+  return until(`${count} waiters can be notified`, async () => {
+    const queue = await server.command("ZRANGE", `{${key}}:line`, 0, -1);
+    if (!areInLine(queue, count)) return false;
+    const channels = await server.command("PUBSUB", "CHANNELS", "lock:*");
+    const isSubscribed = (member: string) =>
+      String(channels).includes(/@([0-9a-f]{16})/.exec(member)![1]);
+    const list = await server.command("CLIENT", "LIST", "TYPE", "pubsub");
+    // The server counts whole seconds, so an age of 1 may be much less than a second.
+    const hasNew = / name=(?!sentinel)\S* age=[01] /.test(String(list));
+    return (queue as string[]).every(isSubscribed) && !hasNew;
+  });
 }
 
 /** The regular renewal is due long after the test. */
@@ -106,15 +126,7 @@ concurrently(({ test }) => {
 
       await holder.extend();
       assert(!signal.aborted);
-      await untilQueueHas(replica, key, 4);
-      // A release would skip a waiter that hasn't subscribed yet. A client may also replace its
-      // first subscription with another one.
-      let times = 0;
-      await until("all clients are subscribed", async () => {
-        const channels = await replica.command("PUBSUB", "CHANNELS", "lock:*");
-        times = (channels as unknown[]).length === on.length ? times + 1 : 0;
-        return times > 50;
-      });
+      await untilNotifiable(replica, key, 4);
       assertEquals(order, []);
       const ended = Promise.all([...all, late].map(async (waiting) => {
         const lock = await waiting;
