@@ -21,12 +21,15 @@ concurrently(({ queueTest }) => {
     async (scene) => {
       const { server, key } = scene;
       const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
-      waitInProcess(script, key, { ttl: 3, autoExtend: true });
+      waitInProcess(script, key, { ttl: 600, autoExtend: true });
       await script.next("held");
       const next = startWaiting(on, key);
       await untilQueued(server, key, 1);
       script.kill();
       await script.exited;
+      const leftMs = Number(await server.command("PTTL", key));
+      assert(leftMs > 0 && leftMs <= 600_000, `${leftMs} ms are left`);
+      await server.command("PEXPIRE", key, 1);
       const lock = await served(next);
       assert(await lock.release());
       await untilGone(server, key);
@@ -39,12 +42,13 @@ concurrently(({ queueTest }) => {
       const { server, key } = scene;
       const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
       // This lock is never released, as if its holder had crashed.
-      await acquireLock(on, key, { ttl: 3 });
+      const { owner } = await acquireLock(on, key, { ttl: 600 });
       waitInProcess(script, key);
       await untilQueued(server, key, 1);
       script.kill();
       await script.exited;
-      await untilOwnerChanges(server, key, await server.command("GET", key));
+      await server.command("PEXPIRE", key, 1);
+      await untilOwnerChanges(server, key, owner);
       // The killed waiter's request is still queued, but must not block anyone.
       assertEquals(await server.command("EXISTS", key, `{${key}}:line`), 1);
       const keys = [key, `${key}:2`];

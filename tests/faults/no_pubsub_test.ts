@@ -56,6 +56,9 @@ for (const { name, open, isCalled } of clients) {
   });
 }
 
+/** A refused subscription is retried only every 5 seconds, so the locks have to last long. */
+const PATIENT = { ttl: 600, waitMs: 100_000 };
+
 concurrently(({ test, queueTest }) => {
   queueTest(
     "a waiter polls while its permission to subscribe is revoked",
@@ -72,8 +75,8 @@ concurrently(({ test, queueTest }) => {
       const on = redis(client as IoredisClient, {
         onEvent: (event) => events.push(event),
       });
-      const holder = await acquireLock(there, key);
-      const next = startWaiting(on, key);
+      const holder = await acquireLock(there, key, PATIENT);
+      const next = startWaiting(on, key, PATIENT);
       await untilQueued(server, key, 1);
       await server.command("ACL", "SETUSER", "deaf", "resetchannels");
       // Servers newer than Redis 6.2.5 have already closed the subscription.
@@ -84,7 +87,7 @@ concurrently(({ test, queueTest }) => {
       );
       await holder.release();
       const lock = await served(next);
-      const last = startWaiting(on, key);
+      const last = startWaiting(on, key, PATIENT);
       await server.command("ACL", "SETUSER", "deaf", "allchannels");
       await untilQueued(server, key, 1);
       await lock.release();
@@ -120,11 +123,12 @@ concurrently(({ test, queueTest }) => {
           async () => await server.command("ZCARD", `{${key}}:line`) === i + 1,
         );
       }
-      const failed = events.filter(({ type }) => type === "push-failed");
-      assert(failed.length > 0, "push-failed was not emitted");
-      assertEquals(failed[0].key, key);
-      assert(failed[0].type === "push-failed");
-      assert(failed[0].error instanceof Error);
+      const failure = () => events.find(({ type }) => type === "push-failed");
+      await until("push-failed is emitted", failure);
+      const failed = failure()!;
+      assertEquals(failed.key, key);
+      assert(failed.type === "push-failed");
+      assert(failed.error instanceof Error);
       await holder.release();
       await Promise.all(all);
       assertEquals(order, [0, 1, 2]);
@@ -184,13 +188,17 @@ concurrently(({ test, queueTest }) => {
         const open = name === "ioredis" ? openIoredis : openNodeRedis;
         const it = await open(name as never, proxy.url);
         const holder = await acquireLock(it.client, "proxy");
+        const startedAt = performance.now();
         const waiting = acquireLock(it.client, "proxy", { waitMs: 50_000 });
         const polls = () =>
           proxy.requests.filter(([name]) => /^EVAL/i.test(name)).length;
         await until("the waiter polls", () => polls() > 10);
         const connections = () =>
           proxy.requests.filter(([name]) => /^SUBSCRIBE$/i.test(name)).length;
-        assert(connections() <= 10, `${connections()} attempts to subscribe`);
+        // The pause between attempts grows to a second, so a slow run has time for more of them.
+        const seconds = (performance.now() - startedAt) / 1_000;
+        const most = Math.max(10, 6 + seconds);
+        assert(connections() <= most, `${connections()} attempts to subscribe`);
         await holder.release();
         await (await waiting).release();
         it.close();

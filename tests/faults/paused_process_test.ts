@@ -16,11 +16,13 @@ import {
   served,
   startWaiting,
   untilGone,
+  untilOwnerChanges,
   untilQueued,
   waitInProcess,
 } from "../support/queue_scene.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { spawnSleeper } from "../support/sleeper_process.ts";
+import { until } from "../support/until.ts";
 
 /** Every way to check a lock. Each must notice the loss if it is the first check after a pause. */
 const CHECKS = [
@@ -28,14 +30,26 @@ const CHECKS = [
   ...["aborted", "reason", "throwIfAborted"],
 ];
 
-/** Retries until it acquires the lock. Only the test's time limit stops it. */
-async function acquireSoon(on: LockTarget, key: string) {
+/**
+ * The lease of a process that is paused. It has to pass in real time, because the process must find
+ * out from its own clock. Until the pause, it has to survive a busy machine.
+ */
+const TTL = 12;
+
+/** The options of a waiter that has to outwait such a lease. */
+const PATIENT = { waitMs: 100_000 };
+
+/** Retries until it acquires the lock. */
+async function acquireSoon(
+  on: LockTarget,
+  key: string,
+): Promise<DistributedLock> {
   let lock: DistributedLock | null = null;
-  while (lock === null) {
-    await new Promise((done) => setTimeout(done, 5));
-    lock = await acquireLock(on, key, { throwOnFail: false });
-  }
-  return lock;
+  await until(`${key} is acquired`, async () => {
+    lock = await acquireLock(on, key, { ttl: 600, throwOnFail: false });
+    return lock;
+  });
+  return lock!;
 }
 
 /** Checks that the former holder fails with LockLostError, and doesn't affect the next holder. */
@@ -65,7 +79,7 @@ concurrently(({ test, queueTest }) => {
         await using opened = await kind.open(server.url);
         const key = `stall:${kind.name}:stopped`;
         await using sleeper = spawnSleeper(
-          ...["watch", kind, server, key, 12, ...CHECKS] as const,
+          ...["watch", kind, server, key, TTL, ...CHECKS] as const,
         );
         for (const check of CHECKS) await sleeper.next(`held, ${check}`);
         sleeper.kill("SIGSTOP");
@@ -95,7 +109,7 @@ concurrently(({ test, queueTest }) => {
           kind,
           server,
           key,
-          3,
+          TTL,
           check,
         );
         const { isAcquired } = await sleeper.next("blocked");
@@ -115,13 +129,14 @@ concurrently(({ test, queueTest }) => {
       const { server, key } = scene;
       const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
       const holder = await acquireLock(on, key);
-      waitInProcess(script, key, { ttl: 3 });
+      waitInProcess(script, key, { ...PATIENT, ttl: TTL });
       await untilQueued(server, key, 1);
-      const next = startWaiting(on, key);
+      const next = startWaiting(on, key, PATIENT);
       await untilQueued(server, key, 2);
       script.kill("SIGSTOP");
       await holder.release();
       // The paused waiter is granted the lock, and blocks it for one lease.
+      await untilOwnerChanges(server, key, await server.command("GET", key));
       const lock = await served(next);
       script.kill("SIGCONT");
       // The resumed waiter queues again, and ignores the expired grant.
@@ -143,15 +158,16 @@ concurrently(({ test, queueTest }) => {
       const { server, key } = scene;
       const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
       const first = await acquireLock(on, key);
-      waitInProcess(script, key, { ttl: 3, autoExtend: true });
+      waitInProcess(script, key, { ttl: TTL, autoExtend: true });
       await untilQueued(server, key, 1);
       await first.release();
       // The process gets the lock through the queue.
       await script.next("held");
       const owner = await server.command("GET", key);
-      const next = startWaiting(on, key);
+      const next = startWaiting(on, key, PATIENT);
       await untilQueued(server, key, 1);
       script.kill("SIGSTOP");
+      await untilOwnerChanges(server, key, owner);
       const lock = await served(next);
       const acquiredAt = Date.now();
       script.kill("SIGCONT");

@@ -4,34 +4,49 @@
  */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
-import { acquireLock, LockError } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  type IoredisClient,
+  LockError,
+  redis,
+} from "@dreamer/utils/lock";
 import { clients } from "../support/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
-import { startProxy } from "../support/proxy.ts";
+import { FakeClock } from "../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { spawnSleeper } from "../support/sleeper_process.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
+import { withClock } from "../support/with_clock.ts";
 
 /** Waits until `key` has just been renewed, and returns the milliseconds left of its lease. */
-async function renewed({ command }: RedisServer, key: string, ttl: number) {
-  const leftMs = async () => Number(await command("PTTL", key));
-  await until("the lease has run down", async () => await leftMs() < ttl * 850);
-  await until("the lease is renewed", async () => await leftMs() > ttl * 900);
-  return await leftMs();
+async function renewed({ command }: RedisServer, key: string) {
+  let leftMs = Infinity;
+  await until("the lease is renewed", async () => {
+    const before = leftMs;
+    leftMs = Number(await command("PTTL", key));
+    return leftMs > before;
+  });
+  return leftMs;
 }
 
 test("acquiring several keys fails if the first expires before the last is granted", async () => {
   await using server = await startRedis();
-  await using proxy = await startProxy(server.port);
-  await using it = await clients[0].open(proxy.url);
+  await using it = await clients[0].open(server.url);
   const keys = ["s:1", "s:2", "s:3"];
-  const lock = await acquireLock(it.client, keys, { ttl: 0.6 });
+  const clock = new FakeClock();
+  let isSlow = false;
+  const backend = redis(it.client as IoredisClient, {
+    onEvent({ type, key }) {
+      // Each step takes more than half of the lease, so the first lease expires after two.
+      const isStep = type === "acquired" && key !== keys.at(-1);
+      if (isSlow && isStep) clock.stall(350_000);
+    },
+  });
+  const lock = await acquireLock(withClock(backend, clock), keys, { ttl: 600 });
   await lock.release();
-  // The first lease expires before the reply for the last key arrives.
-  proxy.delayReplies(250);
+  isSlow = true;
   await assertRejects(() => lock.acquire(), LockError);
-  proxy.delayReplies(0);
   assertEquals(lock.isAcquired(), false);
   await until(
     "all the keys are free",
@@ -48,10 +63,10 @@ concurrently(({ test }) => {
       const check = "isAcquired";
       const key = `frozen:${check}`;
       await using sleeper = spawnSleeper(
-        ...["keep", kind, frozen, "frozen", 4, check] as const,
+        ...["keep", kind, frozen, "frozen", 12, check] as const,
       );
       await sleeper.next(`held, ${check}`);
-      const leftMs = await renewed(frozen, key, 4);
+      const leftMs = await renewed(frozen, key);
       // From this moment, the server could grant the lock to someone else.
       const expiresAt = Date.now() + leftMs;
       frozen.freeze();

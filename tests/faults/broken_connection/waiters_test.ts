@@ -28,7 +28,8 @@ const LOST: readonly [what: string, key: string][] = [
   ["its request for the result", "{once-waits-on}:result"],
 ];
 
-const PATIENT = { waitMs: 60_000 };
+/** The lease is longer than the wait, so no call can succeed because a stray grant expired. */
+const PATIENT = { ttl: 600, waitMs: 60_000 };
 const CALLS: Record<string, (on: LockTarget) => Promise<string>> = {
   "one key": (on) => withLock(on, "cut", () => "done", PATIENT),
   "several keys": (on) => withLock(on, ["cut", "cut2"], () => "done", PATIENT),
@@ -53,11 +54,10 @@ concurrently(({ test }) => {
       await away;
       throw new Error("Timeout");
     };
-    const options = { ttl: 20, waitMs: 20_000 };
     for (const keys of ["late-on", ["late-on:1", "late-on:2"]]) {
-      await withLock(send, "warm", () => {}, options);
+      await withLock(send, "warm", () => {}, PATIENT);
       isLeaving = true;
-      assertEquals(await withLock(send, keys, () => "done", options), "done");
+      assertEquals(await withLock(send, keys, () => "done", PATIENT), "done");
     }
     assert(lost >= 2);
   });
@@ -205,7 +205,6 @@ concurrently(({ test }) => {
         await using here = await open(proxy.url);
         await using there = await open(server.url);
         const key = "waits-on";
-        const patient = { ttl: 20, waitMs: 20_000 };
         let isLost = false;
         let waiting: Promise<unknown>[] = [];
         await withLock(there.client, key, async () => {
@@ -214,12 +213,12 @@ concurrently(({ test }) => {
               !isLost && (isLost = words.includes(`{${key}}:line`))
             );
             await until("the request is lost", () => isLost);
-          }, patient);
+          }, PATIENT);
           await until("the waiter is queued", async () => {
             const line = await server.command("ZRANGE", `{${key}}:line`, 0, -1);
             return areInLine(line, 1);
           });
-          waiting = [first, withLock(here.client, key, () => {}, patient)];
+          waiting = [first, withLock(here.client, key, () => {}, PATIENT)];
         });
         await Promise.all(waiting);
       },
@@ -236,10 +235,7 @@ concurrently(({ test }) => {
       const countPolls = () =>
         proxy.requests.filter((words) => words.includes(`{${key}}:line`))
           .length;
-      const calling = withLock(here.client, key, () => "done", {
-        ttl: 20,
-        waitMs: 20_000,
-      });
+      const calling = withLock(here.client, key, () => "done", PATIENT);
       calling.catch(() => {});
       await until("the call was refused twice", () => countPolls() > 2);
       proxy.moveTo(primary.port);
@@ -260,10 +256,7 @@ concurrently(({ test }) => {
       let isLost = false;
       let waiting: Promise<unknown> = Promise.resolve();
       await withLock(there.client, keys[0], async () => {
-        waiting = withLock(here.client, keys, () => "done", {
-          ttl: 20,
-          waitMs: 20_000,
-        });
+        waiting = withLock(here.client, keys, () => "done", PATIENT);
         waiting.catch(() => {});
         await until("the waiter is queued", async () => {
           return await server.command("ZCARD", `{${keys[0]}}:line`) === 1;
@@ -271,7 +264,7 @@ concurrently(({ test }) => {
         proxy.hangUpOn((words) =>
           !isLost && (isLost = words.includes(keys[1]))
         );
-      }, { ttl: 20 });
+      }, { ttl: 600 });
       assertEquals(await waiting, "done");
       assertEquals(isLost, true);
     });
@@ -282,9 +275,8 @@ concurrently(({ test }) => {
       await using here = await open(proxy.url);
       await using there = await open(server.url);
       const keys = ["whole-on:1", "whole-on:2"];
-      const holder = await acquireLock(there.client, keys[1], { ttl: 60 });
-      const options = { ttl: 20, waitMs: 20_000 };
-      const waiting = acquireLock(here.client, keys, options);
+      const holder = await acquireLock(there.client, keys[1], { ttl: 600 });
+      const waiting = acquireLock(here.client, keys, PATIENT);
       waiting.catch(() => {});
       await until("the waiter is queued", async () => {
         return await server.command("ZCARD", `{${keys[1]}}:line`) === 1;
@@ -302,9 +294,8 @@ concurrently(({ test }) => {
       for (const keys of ["first-on", ["first-on:1", "first-on:2"]]) {
         await using here = await open(proxy.url);
         const isLost = proxy.dropRepliesAfter([keys].flat()[0]);
-        const options = { ttl: 20, waitMs: 20_000 };
         assertEquals(
-          await withLock(here.client, keys, () => "done", options),
+          await withLock(here.client, keys, () => "done", PATIENT),
           "done",
         );
         await isLost;
@@ -332,9 +323,8 @@ concurrently(({ test }) => {
       await using server = await startRedis();
       await using here = await open(server.url);
       const keys = ["anew-on:1", "anew-on:2"];
-      const holder = await acquireLock(here.client, keys[1], { ttl: 60 });
-      const options = { ttl: 20, waitMs: 20_000 };
-      const waiting = acquireLock(here.client, keys, options);
+      const holder = await acquireLock(here.client, keys[1], { ttl: 600 });
+      const waiting = acquireLock(here.client, keys, PATIENT);
       waiting.catch(() => {});
       await until("the waiter is queued", async () => {
         return await server.command("ZCARD", `{${keys[1]}}:line`) === 1;
@@ -351,13 +341,12 @@ concurrently(({ test }) => {
       await using server = await startRedis();
       await using proxy = await startProxy(server.port);
       await using here = await open(proxy.url);
-      const options = { ttl: 20, waitMs: 20_000 };
       // The call continues only if the server has replied recently.
-      await withLock(here.client, "warm", () => {}, options);
+      await withLock(here.client, "warm", () => {}, PATIENT);
       const keys = ["all-on:1", "all-on:2"];
       const isLost = proxy.dropRepliesAfter(keys[1]);
       assertEquals(
-        await withLock(here.client, keys, () => "done", options),
+        await withLock(here.client, keys, () => "done", PATIENT),
         "done",
       );
       await isLost;
@@ -390,7 +379,7 @@ concurrently(({ test }) => {
             !isLost && (isWaiting || !lost.endsWith("result")) &&
             (isLost = words.includes(lost))
           );
-          waiting = once(here.client, key, () => "again", { ttl: 20 });
+          waiting = once(here.client, key, () => "again", { ttl: 600 });
           waiting.catch(() => {});
           await until("the waiter is queued", async () => {
             const line = await server.command("ZCARD", `{${key}}:line`);
@@ -398,7 +387,7 @@ concurrently(({ test }) => {
           });
           isWaiting = true;
           return "first";
-        }, { ttl: 20 });
+        }, { ttl: 600 });
         assertEquals(await waiting, "first");
         assertEquals(isLost, true);
       });

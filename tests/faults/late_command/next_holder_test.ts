@@ -17,6 +17,7 @@ import { clients } from "../../support/clients.ts";
 import { concurrently } from "../../support/concurrently.ts";
 import { settle } from "../../support/fake_clock.ts";
 import { startProxy } from "../../support/proxy.ts";
+import { untilQueued } from "../../support/queue_scene.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { until } from "../../support/until.ts";
 
@@ -88,8 +89,10 @@ concurrently(({ test }) => {
       const waiting = acquireLock(here.client, key, options);
       const queued = async () =>
         await server.command("EXISTS", `{${key}}:line`);
-      await until("the waiter is queued", async () => await queued() === 1);
+      await untilQueued(server, key, 1);
       const deliver = proxy.keepBack("turn ");
+      // Hold back the waiter's heartbeats too, because one of them could find the grant.
+      proxy.hold(true);
       await first.release();
 
       // The waiter's grant expires before the waiter learns of it, and someone else gets the lock.
@@ -99,6 +102,7 @@ concurrently(({ test }) => {
         second = await acquireLock(there.client, key, { throwOnFail: false });
         return second;
       });
+      proxy.hold(false);
       let heldByBoth = false;
       const served = waiting.then((lock) => {
         heldByBoth = second!.isAcquired() && lock.isAcquired();
