@@ -32,7 +32,7 @@ import {
   timersEnd,
 } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/until.ts";
-import { steadyTime } from "../../tests/timing/steady_time.ts";
+import { steadyTime } from "../../tests/support/steady_time.ts";
 import {
   DistributedLockModule,
   HeldLock,

@@ -10,7 +10,7 @@ import { FakeClock } from "../support/fake_clock.ts";
 import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
-import { steadyTime } from "../timing/steady_time.ts";
+import { steadyTime } from "../support/steady_time.ts";
 import { onClock } from "./worlds.ts";
 
 let cluster: RedisCluster;

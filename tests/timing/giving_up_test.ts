@@ -17,7 +17,7 @@ import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
-import { steadyTime } from "./steady_time.ts";
+import { steadyTime } from "../support/steady_time.ts";
 
 /** The library waits only 100 ms for a clean-up, so its clock has to move in small steps. */
 const STEP_MS = 4;

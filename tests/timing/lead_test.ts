@@ -6,7 +6,7 @@ import { runtimeClients } from "../support/clients.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { after, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/until.ts";
-import { steadyTime } from "./steady_time.ts";
+import { steadyTime } from "../support/steady_time.ts";
 
 after(timersEnd);
 

@@ -27,7 +27,7 @@ import { startProxy } from "../support/proxy.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { stall } from "../support/stall.ts";
 import { test, timersEnd } from "../support/test.ts";
-import { steadyTime } from "./steady_time.ts";
+import { steadyTime } from "../support/steady_time.ts";
 
 const STAYS_SUBSCRIBED = {
   allowTimers: "a subscription outlives its last waiter by a second",

@@ -31,7 +31,7 @@ import { clients } from "../../support/clients.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { after, before, test } from "../../support/test.ts";
-import { type SteadyTime, steadyTime } from "../../timing/steady_time.ts";
+import { type SteadyTime, steadyTime } from "../../support/steady_time.ts";
 import { onClock, sleep, worlds } from "../worlds.ts";
 
 const LISTENS_ON = "a waiter stays subscribed for a second";

@@ -20,7 +20,7 @@ import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
-import { steadyTime } from "../../timing/steady_time.ts";
+import { steadyTime } from "../../support/steady_time.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
 
 /** Options for a single attempt. */

@@ -6,7 +6,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test, timersEnd } from "../../support/test.ts";
-import { steadyTime } from "../../timing/steady_time.ts";
+import { steadyTime } from "../../support/steady_time.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
 import { sleep } from "../worlds.ts";
 

@@ -6,7 +6,7 @@
  * Leases on a server still expire in real time, so a lease that must survive has to be long.
  */
 import { systemClock } from "../../src/core/util/clock.ts";
-import type { RedisServer } from "../support/redis_server.ts";
+import type { RedisServer } from "./redis_server.ts";
 
 /** Keeps the library's clock steady until it is disposed. */
 export interface SteadyTime extends AsyncDisposable {
