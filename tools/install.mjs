@@ -64,11 +64,11 @@ export async function installDeno() {
 }
 
 /**
- * Fills Deno's cache of npm packages. Importing one package fetches all of them, and every process
- * that finds the cache empty would repeat that download.
+ * Fills Deno's cache of npm packages, because every process that finds it empty would repeat the
+ * download. Unless Deno caches lazily, any file that imports a package fetches all of them.
  */
-export async function installDenoPackages() {
-  await run(await installDeno(), ["cache", "--frozen", "examples/cache.ts"]);
+export async function installDenoPackages(files = ["examples/cache.ts"]) {
+  await run(await installDeno(), ["cache", "--frozen", ...files]);
 }
 
 /** Installs Bun 1.4 or later. Under older versions, clients don't reconnect reliably. */

@@ -51,7 +51,7 @@ if (flags.servers !== undefined) await useServers(flags.servers);
 await Promise.all([
   install.installPackages(),
   install.installBun(),
-  install.installDenoPackages(),
+  installDenoPackages(),
   install.installRedis(),
   install.installPostgres(),
 ]);
@@ -89,6 +89,17 @@ function checkArguments() {
   }
 }
 
+/** Fetches Deno's packages: for the quick tier, only those that its tests import. */
+function installDenoPackages() {
+  if (includes("slow")) return install.installDenoPackages();
+  process.env.DENO_UNSTABLE_NPM_LAZY_CACHING = "1";
+  const files = testFiles.filter((file) => {
+    const { tier, runtimes } = FOLDERS[folderOf(file)];
+    return tier === "quick" && runtimes.includes("deno");
+  });
+  return install.installDenoPackages(files);
+}
+
 /** Names the versions of the servers and runtimes that the tests will start. */
 async function describeVersions() {
   const redis = await install.installRedis();
@@ -106,14 +117,19 @@ async function describeVersions() {
   return `Testing with ${(await Promise.all(versions)).join(", ")}`;
 }
 
-function isSelected(checkOrFile, tier) {
-  if (names.length > 0) return names.some((name) => isIn(checkOrFile, name));
-  return isFull || tier === flags.tier;
+/** Whether the arguments name a check or file, or name nothing and so allow all. */
+function isNamed(checkOrFile) {
+  return names.length === 0 || names.some((name) => isIn(checkOrFile, name));
+}
+
+/** Whether this run includes `tier`. Named checks and paths run whatever their tier is. */
+function includes(tier) {
+  return isFull || names.length > 0 || tier === flags.tier;
 }
 
 function checkJobs(tier) {
   return CHECKS.filter((check) =>
-    check.tier === tier && isSelected(check.name, tier)
+    check.tier === tier && includes(tier) && isNamed(check.name)
   )
     .map((check) => ({
       name: check.name,
@@ -125,7 +141,7 @@ function checkJobs(tier) {
 function testJobs() {
   return Object.entries(FOLDERS).flatMap(([folder, settings]) => {
     const files = testFiles.filter((file) =>
-      folderOf(file) === folder && isSelected(file, settings.tier)
+      folderOf(file) === folder && isNamed(file)
     );
     if (files.length === 0) return [];
     const run = settings.isBatched && !isFull ? runBatches : runTests;
@@ -146,10 +162,14 @@ function folderOf(file) {
   );
 }
 
-function runtimesOf({ runtimes, isPinned }) {
-  if (isPinned) return runtimes;
+function runtimesOf({ tier, runtimes, slowRuntimes = [], isPinned }) {
+  const usual = [
+    ...includes(tier) ? runtimes : [],
+    ...includes("slow") ? slowRuntimes : [],
+  ];
+  if (isPinned || usual.length === 0) return usual;
   if (flags.runtime !== undefined) return [flags.runtime];
-  return isFull ? RUNTIMES : runtimes;
+  return isFull ? RUNTIMES : usual;
 }
 
 async function runJob({ name, run }) {

@@ -17,11 +17,21 @@ const ON_SERVERS = {
 /**
  * The folders of tests, roughly from the slowest to the fastest. A test belongs to the deepest
  * folder that contains it. The full tier runs a folder under every runtime, unless it `isPinned`.
- * If a folder `isBatched`, several of its files share a process, except in the full tier.
+ * If a folder `isBatched`, several of its files share a process, except in the full tier. The slow
+ * tier also runs a folder of the quick tier under its `slowRuntimes`.
  */
 export const FOLDERS = {
   "tests/promises": ON_SERVERS,
-  "tests/features": ON_SERVERS,
+  "tests/features": {
+    ...ON_SERVERS,
+    runtimes: ["deno", "bun"],
+    slowRuntimes: ["node"],
+  },
+  "tests/equivalence": {
+    tier: "quick",
+    runtimes: ["bun"],
+    needs: ["templates"],
+  },
   "tests/unit": { tier: "quick", runtimes: ["bun"] },
   "tests/project": { tier: "quick", runtimes: ["bun"] },
   "tests/types": { tier: "quick", runtimes: ["bun"] },
@@ -60,7 +70,7 @@ const entryPoints = packages
 
 /** Commands that pass if they exit with 0. */
 export const CHECKS = [
-  check("quick", "types", "deno check -q --doc", ...sources, "tests/types"),
+  check("quick", "types", "deno check -q", ...sources, "tests/types"),
   check("quick", "format", "deno fmt --check"),
   check("quick", "lint", "deno lint"),
   check("quick", "doc-lint", "deno doc --lint", ...new Set(entryPoints)),
@@ -73,6 +83,7 @@ export const CHECKS = [
     "deno check -q examples tools",
     ...inPackages("tests"),
   ),
+  check("slow", "doc-types", "deno check -q --doc", ...sources),
   check("slow", "install", "deno run -A tools/release/try_install.ts"),
   check(
     "slow",

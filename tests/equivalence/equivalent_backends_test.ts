@@ -6,24 +6,21 @@
 import { assert, assertEquals } from "@std/assert";
 import process from "node:process";
 
-import type {
-  DebouncedCall,
-  Entry,
-} from "../../../src/core/backend/backend.ts";
-import { generateId } from "../../../src/core/backend/results.ts";
-import type { Notification } from "../../../src/core/backend/server_queue.ts";
-import { generateOwner, labelOf } from "../../../src/core/common/owners.ts";
+import type { DebouncedCall, Entry } from "../../src/core/backend/backend.ts";
+import { generateId } from "../../src/core/backend/results.ts";
+import type { Notification } from "../../src/core/backend/server_queue.ts";
+import { generateOwner, labelOf } from "../../src/core/common/owners.ts";
 import {
   clock,
   startStores,
   type Store,
   wire,
-} from "../../support/clocked_stores.ts";
-import { Closing } from "../../support/closing.ts";
-import type { Whole } from "../../support/direct.ts";
-import { isFull, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
-import { seededRandom } from "../../support/random.ts";
+} from "../support/clocked_stores.ts";
+import { Closing } from "../support/closing.ts";
+import type { Whole } from "../support/direct.ts";
+import { isFull, test, timersEnd } from "../support/test.ts";
+import { until } from "../support/until.ts";
+import { seededRandom } from "../support/random.ts";
 
 const COUNT = Number(process.env.SAME_SCHEDULES ?? (isFull ? 200 : 12));
 const FIRST_SEED = Number(
