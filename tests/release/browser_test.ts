@@ -5,15 +5,19 @@ import {
   acquireLock,
   type DistributedLock,
   inspectLock,
+  lead,
+  releaseAll,
 } from "@dreamer/utils/lock";
 import { type Backend, memory } from "@dreamer/utils/lock/memory";
 import { lockPage, type LockPageOptions } from "@dreamer/utils/lock/page";
+import { aborted } from "../support/aborted.ts";
 import {
   type Browser,
   startBrowser,
   type Tab,
   type TabOptions,
 } from "../support/browser.ts";
+import { FakeClock } from "../support/fake_clock.ts";
 import { type PageServer, servePage } from "../support/page_server.ts";
 import { after, before, test } from "../support/test.ts";
 import { until } from "../support/until.ts";
@@ -308,4 +312,31 @@ test("a hidden tab doesn't poll", async () => {
   const count = world.requests.length;
   await new Promise((done) => setTimeout(done, 3_000));
   assertEquals(world.requests.length, count);
+});
+
+test("a leader with a standby gets no warning until its renewal is overdue", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const leaders = ["web-1", "web-2"].map((label) =>
+    lead(on, "lock:leader:poller", ({ signal }) => aborted(signal), { label })
+      .catch(() => {})
+  );
+  await clock.advance(240_000);
+  const server = await servePage(lockPage(on, { canRelease: () => true }));
+  const tab = await browser.open(server.url);
+  try {
+    await shows(tab, "leader web-1 for 4 min, renewing");
+    await shows(tab, "1 standby");
+    await shows(tab, "Nobody is waiting");
+    const warnings = "#rows .long, #rows .wait, #free:not([hidden])";
+    const count = `document.querySelectorAll("${warnings}").length`;
+    assertEquals(await tab.read(count), 0);
+    clock.stall(15_000);
+    await shows(tab, "1 standby for lock:leader:poller");
+    assertEquals(await tab.read(count), 3);
+  } finally {
+    await tab.close();
+    server.close();
+    await Promise.all([releaseAll(on), ...leaders]);
+  }
 });
