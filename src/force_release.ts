@@ -52,8 +52,8 @@ export interface ForceReleaseOptions {
  * import { memory } from "@dreamer/utils/lock/memory";
  *
  * const here = memory();
- * const lock = await acquireLock(here, "report");
- * if (!await forceRelease(here, "report")) throw new Error("nobody had it");
+ * const lock = await acquireLock(here, "lock:report");
+ * if (!await forceRelease(here, "lock:report")) throw new Error("nobody had it");
  * if (await lock.release()) throw new Error("still ours");
  * ```
  *
@@ -63,12 +63,12 @@ export interface ForceReleaseOptions {
  * import { memory } from "@dreamer/utils/lock/memory";
  *
  * const here = memory();
- * const seen = await acquireLock(here, "report");
- * const { id } = await inspectLock(here, "report");
+ * const seen = await acquireLock(here, "lock:report");
+ * const { id } = await inspectLock(here, "lock:report");
  * await seen.release();
- * await using next = await acquireLock(here, "report");
+ * await using next = await acquireLock(here, "lock:report");
  * // If there is no id, nobody held the lock.
- * if (id && await forceRelease(here, "report", { id })) throw new Error("hit the next");
+ * if (id && await forceRelease(here, "lock:report", { id })) throw new Error("hit the next");
  * next.assertHeld();
  * ```
  */
