@@ -10,13 +10,27 @@ import {
   watched,
 } from "../support/postgres_batches.ts";
 import { pgKind, POOL_SIZE } from "../support/postgres_clients.ts";
-import { useDatabases } from "../support/postgres_databases.ts";
 import { FIRST_SETUP } from "../support/postgres_revision_1.ts";
 import { SECOND_SETUP } from "../support/postgres_revision_2.ts";
 import { THIRD_SETUP } from "../support/postgres_revision_3.ts";
-import { test } from "../support/test.ts";
+import {
+  type PostgresServer,
+  startSmallPostgres,
+} from "../support/postgres_server.ts";
+import { after, before, test, timersEnd } from "../support/test.ts";
 
-const { urlOf, newDatabase } = useDatabases();
+let server: PostgresServer;
+const openAs = (user: string) =>
+  pgKind.open(server.url.replace("lock@", `${user}@`));
+before(async () => {
+  server = await startSmallPostgres();
+  await using root = await openAs("postgres");
+  await root.query("CREATE ROLE app LOGIN");
+});
+after(async () => {
+  await server.stop();
+  await timersEnd();
+});
 
 const REVISIONS = {
   first: FIRST_SETUP,
@@ -27,14 +41,14 @@ const REVISIONS = {
 
 for (const [name, setup] of Object.entries(REVISIONS)) {
   test(`each member of a batch gets its own reply with the ${name} revision and only USAGE`, async () => {
-    const database = await newDatabase(`revision_${name}`);
-    await using owner = await pgKind.open(urlOf("lock", database));
+    await using owner = await openAs("lock");
+    await owner.query("DROP SCHEMA IF EXISTS dreamer_lock CASCADE");
     await owner.query(
       "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC",
     );
     await owner.query(setup);
     await owner.query("GRANT USAGE ON SCHEMA dreamer_lock TO app");
-    await using app = await pgKind.open(urlOf("app", database));
+    await using app = await openAs("app");
     const { on, sent } = await watched(app);
     const keys = [...keysOf(POOL_SIZE), "z", "first", "it's \\0 ☃", "z", "a"];
     const locks = (await Promise.all(keys.map((key) =>

@@ -32,7 +32,7 @@ export const FOLDERS = {
     runtimes: ["bun"],
     needs: ["templates"],
   },
-  "tests/unit": { tier: "quick", runtimes: ["bun"] },
+  "tests/unit": { tier: "quick", runtimes: ["bun"], isBatched: true },
   "tests/project": { tier: "quick", runtimes: ["bun"] },
   "tests/types": { tier: "quick", runtimes: ["bun"] },
 

@@ -16,7 +16,7 @@ import { pgKind } from "../../support/postgres_clients.ts";
 import { SECOND_SETUP } from "../../support/postgres_revision_2.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
-import { useDatabases } from "../../support/postgres_databases.ts";
+import { useDatabases } from "./databases.ts";
 
 const { urlOf, newDatabase, root } = useDatabases();
 

@@ -16,10 +16,7 @@ import { guard, postgres, SETUP } from "@dreamer/utils/lock/postgres";
 import { claimOf } from "../../support/direct.ts";
 import { pgKind } from "../../support/postgres_clients.ts";
 import { test } from "../../support/test.ts";
-import {
-  lockAndRelease,
-  useDatabases,
-} from "../../support/postgres_databases.ts";
+import { lockAndRelease, useDatabases } from "./databases.ts";
 
 const { newDatabase, root, server, urlOf } = useDatabases();
 

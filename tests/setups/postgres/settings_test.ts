@@ -17,10 +17,7 @@ import { pgKind } from "../../support/postgres_clients.ts";
 import { startPostgres } from "../../support/postgres_server.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
-import {
-  lockAndRelease,
-  useDatabases,
-} from "../../support/postgres_databases.ts";
+import { lockAndRelease, useDatabases } from "./databases.ts";
 
 const { newDatabase, root, server, urlOf } = useDatabases();
 

@@ -16,7 +16,7 @@ import { pgKind } from "../../support/postgres_clients.ts";
 import { startProxy } from "../../support/proxy.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
-import { useDatabases } from "../../support/postgres_databases.ts";
+import { useDatabases } from "./databases.ts";
 
 const { newDatabase, server, urlOf } = useDatabases();
 
