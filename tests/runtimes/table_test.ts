@@ -12,7 +12,7 @@ const TITLES: Record<string, string> = {
   "ioredis5": "ioredis 5",
   "ioredis Cluster": "ioredis 6, `Cluster`",
   "redis": "node-redis 6",
-  "redis5": "node-redis 5",
+  "redis5": "node-redis 5 ([**avoid 5.12**](#ioredis-and-node-redis))",
   "redis4": "node-redis 4",
   "redis3": "node-redis 3",
   "redis pool": "node-redis 6, pool",
@@ -24,8 +24,8 @@ const TITLES: Record<string, string> = {
   "deno-redis": "@db/redis",
   "deno-redis pool": "@db/redis, pool",
   "deno-redis cluster": "@db/redis, cluster",
-  "function": "a function",
-  "minimal": "four methods",
+  "function": "A function that sends a command",
+  "minimal": "An object with `set`, `get`, `del` and `eval`",
 };
 
 test("docs/clients.md has a line for each client, and it is true", () => {
@@ -39,15 +39,9 @@ test("docs/clients.md has a line for each client, and it is true", () => {
   const documented = rows.filter((row) => row[column] === "yes")
     .map(([title, _deno, _bun, _node, ...rest]) => [title, ...rest]);
 
-  const lostReply = (resends: unknown) =>
-    resends ? "sent again, found" : "cleaned up";
-  const actual = [
-    ...allClients.map((kind) => ({ ...kind, end: lostReply(kind.resends) })),
-    ...allClusterClients.map((kind) => ({ ...kind, end: "–" })),
-  ].map(({ name, isCalled, end }) => [
-    TITLES[name],
-    isCalled ? "notified" : "poll",
-    end,
-  ]);
+  const actual = [...allClients, ...allClusterClients]
+    .map((
+      { name, isCalled },
+    ) => [TITLES[name], isCalled ? "notified" : "poll"]);
   assertEquals(documented.sort(), actual.sort());
 });
