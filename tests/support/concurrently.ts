@@ -1,6 +1,8 @@
 /** Overlaps tests that spend most of their time waiting. */
+import { clients } from "./clients.ts";
 import { openScene, type Scene, subscribingClients } from "./queue_scene.ts";
-import { test, timersEnd } from "./test.ts";
+import { startRedis } from "./redis_server.ts";
+import { before, test, timersEnd } from "./test.ts";
 
 interface Registrar {
   /** Adds a test, which must not share a server with the others. */
@@ -11,6 +13,17 @@ interface Registrar {
 
 /** A batch shares one time limit, which must also suffice in the full tier. */
 const BATCH_SIZE = 24;
+
+let loading: Promise<void> | undefined;
+
+/**
+ * Opens each client once. Loading a client's package blocks the process, on a busy machine for so
+ * long that the calls of concurrent tests would time out.
+ */
+async function loadClients(): Promise<void> {
+  await using server = await startRedis();
+  for (const { open } of clients) await (await open(server.url)).close();
+}
 
 /** Runs the tests that `define` adds, and then checks that the library's timers end. */
 export function concurrently(
@@ -29,6 +42,7 @@ export function concurrently(
       }
     },
   });
+  before(() => loading ??= loadClients());
   while (tests.length > 0) {
     test.sideBySide(tests.splice(0, BATCH_SIZE), timersEnd, { atOnce });
   }
