@@ -197,8 +197,10 @@ export async function showcase(on: LockTarget): Promise<void> {
     await acquireLock(on, key, { throwOnFail: false });
   }, { label: `process ${process.pid}`, fencing: true });
   await once(on, lockKey("login", "ann"), () => "a secret token");
-  await acquireLock(on, lockKey("forgotten", 1), { ttl: 0.05 });
-  await new Promise((done) => setTimeout(done, 100));
+  const forgotten = await acquireLock(on, lockKey("forgotten", 1), { ttl: 2 });
+  while (forgotten.isAcquired()) {
+    await new Promise((done) => setTimeout(done, 100));
+  }
 }
 
 if (process.argv[1] === fileURLToPath(import.meta.url)) {

@@ -76,6 +76,8 @@ async function openNodeRedis(name: string, url = master.url) {
     rootNodes: [{ url }],
     defaults: credentials,
     useReplicas: true,
+    // Version 6 would reload its slots by itself after 5 seconds, and hide a fault in the library.
+    topologyRefreshOnReconnectionAttemptStrategy: false,
   });
   client.on("error", () => {});
   await client.connect();
@@ -145,9 +147,10 @@ test("redis: an idle client finds the new master after the former one is killed"
     () => next.command("CLUSTER", "REPLICATE", id).catch(() => false),
   );
   const { client, close } = await openNodeRedis("redis", former.url);
-  const { slots: [{ master: known }] } = client as unknown as {
-    slots: { master: { client: { isReady: boolean } } }[];
+  const state = client as unknown as {
+    slots: { master: { port: number; client: { isReady: boolean } } }[];
   };
+  const known = state.slots[0].master;
   try {
     await (await acquireLock(client, "lock:{b}:earlier")).release();
     await until(
@@ -177,6 +180,10 @@ test("redis: an idle client finds the new master after the former one is killed"
     );
     // This attempt gets stuck in the client's command queue for the former master.
     await acquireLock(client, "lock:{b}:first", { ttl: 2 }).catch(() => {});
+    await until(
+      "the client knows the new master",
+      () => state.slots[0]?.master.port === next.port,
+    );
     assertEquals(await (await acquireLock(client, "lock:{b}")).release(), true);
   } finally {
     await close();
