@@ -158,14 +158,12 @@ test("calls finish while one server is paused", async () => {
   for (const index of [0, 1, 4]) {
     const stopped = servers[index];
     stopped.freeze();
-    let isStopped = true;
     const key = `stopped:${index}`;
     await live(on, key);
     const held = await acquireLock(on, key, { ttl: 30 });
     await withLock(on, `${key}:with`, () => {}, { fencing: true });
     await held.release();
-    assert(isStopped, "a call waited for the paused server");
-    isStopped = false;
+    // A call that waited for the paused server would never have got here.
     stopped.thaw();
     // By the time of this reply, the server has run the commands that it got while paused.
     await stopped.command("PING");
