@@ -37,6 +37,21 @@ if (binary) {
   process.exit(0);
 }
 const { build } = createRequire(join(ROOT, "tests", "package.json"))("esbuild");
+/**
+ * Loads `node:util` with require(). An import reads all its members, and in Node 26 one of them
+ * reads `process.stderr`, which makes an inherited pipe non-blocking.
+ */
+const requireUtil = {
+  name: "require node:util",
+  setup({ onResolve, onLoad }) {
+    onResolve({ filter: /^node:util$/ }, ({ kind, path }) => {
+      if (kind === "import-statement") return { path, namespace: "required" };
+    });
+    onLoad({ filter: /./, namespace: "required" }, () => ({
+      contents: 'module.exports = require("node:util");',
+    }));
+  },
+};
 const outfile = file ?? join(ROOT, "cli", "dist", "lock-cli.mjs");
 const { metafile } = await build({
   absWorkingDir: ROOT,
@@ -51,6 +66,7 @@ const { metafile } = await build({
   minifyWhitespace: true,
   lineLimit: 100,
   legalComments: "none",
+  plugins: [requireUtil],
   metafile: true,
   logLevel: "warning",
   outfile,
