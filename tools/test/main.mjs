@@ -40,6 +40,7 @@ const EXTRAS = {
   pgbouncer: install.installPgBouncer,
   cliBinary: buildCliBinary,
   templates: () => prepare("bun", "tools/test/templates.ts"),
+  pglite: () => prepare("bun", "tools/test/pglite_template.ts"),
 };
 
 const testFiles = filesIn(".").filter((file) => file.endsWith("_test.ts"));

@@ -36,10 +36,14 @@ export const FOLDERS = {
   "tests/project": { tier: "quick", runtimes: ["bun"] },
   "tests/types": { tier: "quick", runtimes: ["bun"] },
 
-  "tests/faults": { tier: "slow", runtimes: ["deno"] },
-  "tests/setups": { tier: "slow", runtimes: ["bun"], needs: ["pgbouncer"] },
+  "tests/faults": { tier: "slow", runtimes: ["deno"], needs: ["pglite"] },
+  "tests/setups": {
+    tier: "slow",
+    runtimes: ["bun"],
+    needs: ["pgbouncer", "pglite"],
+  },
   "cli/tests": { tier: "slow", runtimes: ["bun"], needs: ["cliBinary"] },
-  "tests/timing": { tier: "slow", runtimes: ["bun"] },
+  "tests/timing": { tier: "slow", runtimes: ["bun"], needs: ["pglite"] },
   "tests/stress": { tier: "slow", runtimes: ["bun"] },
   "tests/compat": { tier: "slow", runtimes: ["deno"] },
   "tests/clients": { tier: "slow", runtimes: ["deno"] },
