@@ -125,6 +125,8 @@ test("a waiter joins and leaves the queue although the first probe failed", asyn
   await until("the waiter is queued", waiting).finally(() => abort.abort());
   await server.command("PERSIST", "{queued}:line");
   await until("the waiter has left the queue", async () => !await waiting());
+  // The server removes the waiter before the library has finished its clean-ups.
+  await timersEnd();
 });
 
 test("the probe deletes no lock on a test double that treats every script as a release", async () => {
