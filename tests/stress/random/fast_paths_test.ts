@@ -97,6 +97,7 @@ local function run(scripts, lock, queue, fence, holders)
   return cjson.encode({
     reply, messages, server.call("GET", lock), call("PTTL", lock),
     server.call("ZRANGE", queue, 0, -1, "WITHSCORES"), call("PTTL", queue),
+    server.call("ZRANGE", lock .. ":asked", 0, -1, "WITHSCORES"),
     server.call("GET", fence), call("PTTL", fence),
     server.call("ZRANGE", holders, 0, -1, "WITHSCORES"), call("PTTL", holders)
   }), needed
@@ -152,7 +153,7 @@ function scheduleOf(seed: number) {
   }
   for (const member of members.slice(2, 2 + pick([0, 0, 1, 2, 3]))) {
     // A time in the future stands for a waiter that arrived before the clock was set back.
-    const at = now + pick([-9_000, -9_000, -8_000, 60_000]);
+    const at = now + pick([-9_000, -9_000, -8_000, -500, 500, 60_000]);
     setup.push(["ZADD", 2, `${at}000`, member], ["PEXPIRE", 2, 9_000]);
   }
   const steps = Array.from({ length: 5 }, (_, i) =>

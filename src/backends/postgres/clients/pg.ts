@@ -71,7 +71,8 @@ const IN_TRANSACTION = "25001";
  * The SQL that listens on a channel, and holds an advisory lock to show that this process is alive.
  * It does nothing behind a pooler, where both would stay on a connection that others use.
  *
- * With these settings, the server notices within 11 seconds if our machine loses power. The join
+ * With these settings, the server notices within 11 seconds if our machine loses power. It sends no
+ * keepalives while a notification is unacknowledged, which `tcp_user_timeout` covers. The join
  * skips the settings that the server's version doesn't have.
  */
 const listenTo = (channel: string, pid: number) => `
@@ -79,7 +80,7 @@ DO $$ BEGIN
   IF pg_backend_pid() = ${pid} THEN
     PERFORM set_config(name, value, false) FROM (VALUES
       ('tcp_keepalives_idle', '5'), ('tcp_keepalives_interval', '2'),
-      ('tcp_keepalives_count', '3'), ('idle_session_timeout', '0')
+      ('tcp_keepalives_count', '3'), ('tcp_user_timeout', '11000'), ('idle_session_timeout', '0')
     ) wanted (name, value) JOIN pg_settings USING (name);
     LISTEN "${channel}";
     PERFORM pg_advisory_lock_shared(${numberOf(channel)});
