@@ -21,6 +21,7 @@ import {
 import { FIRST_SETUP } from "../../support/postgres_revision_1.ts";
 import { SECOND_SETUP } from "../../support/postgres_revision_2.ts";
 import { THIRD_SETUP } from "../../support/postgres_revision_3.ts";
+import { FOURTH_SETUP } from "../../support/postgres_revision_4.ts";
 import {
   type PostgresServer,
   startPostgres,
@@ -84,6 +85,7 @@ const RELEASED = Object.entries({
   first: FIRST_SETUP,
   second: SECOND_SETUP,
   third: THIRD_SETUP,
+  fourth: FOURTH_SETUP,
 });
 
 for (const [nth, setup] of RELEASED) {
@@ -126,6 +128,34 @@ for (const [nth, setup] of RELEASED) {
     );
   }
 
+  test(`an upgrade of the ${nth} revision keeps who may call the functions`, async () => {
+    await using owner = await openOld(`${nth}_revoked`, setup);
+    await owner.query(`
+      REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA dreamer_lock FROM PUBLIC;
+      GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA dreamer_lock TO app;
+      REVOKE EXECUTE ON FUNCTION dreamer_lock.force_release FROM app`);
+    const namesWhere = async (condition: string) => {
+      const rows = await owner.query(`SELECT proname FROM pg_proc
+        WHERE pronamespace = 'dreamer_lock'::regnamespace
+        AND (prosecdef OR proname = 'version') AND ${condition}`);
+      return rows.map(({ proname }) => proname);
+    };
+    const mayCall = (role: string) =>
+      `has_function_privilege('${role}', oid, 'EXECUTE')`;
+    for (
+      const upgrade of [() => lockAndRelease(owner), () => owner.query(SETUP)]
+    ) {
+      await upgrade();
+      assertEquals(await namesWhere(`prosrc ~ 'revision ${REVISION} '`), [
+        "version",
+      ]);
+      assertEquals(await namesWhere(mayCall("public")), []);
+      assertEquals(await namesWhere(`NOT ${mayCall("app")}`), [
+        "force_release",
+      ]);
+    }
+  });
+
   test(`a role with only USAGE works with the ${nth} revision, and tries no upgrade`, async () => {
     await using owner = await openOld(`${nth}_usage`, setup);
     await using app = await pgKind.open(urlOf("app", `${nth}_usage`));
@@ -148,6 +178,17 @@ for (const [nth, setup] of RELEASED) {
     assertEquals(await functionsOf(owner), current);
   });
 }
+
+test("USAGE is enough after an installation, even if new functions are private by default", async () => {
+  const privateByDefault =
+    "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC";
+  await using _owner = await openOld(
+    "private",
+    `${privateByDefault}; ${SETUP}`,
+  );
+  await using app = await pgKind.open(urlOf("app", "private"));
+  assertEquals(await withLock(postgres(app.client), "k", () => 7), 7);
+});
 
 test("calls that are running during an upgrade finish", async () => {
   await using owner = await openOld("running");
