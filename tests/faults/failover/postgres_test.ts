@@ -1,16 +1,23 @@
-/** A client reaches a PostgreSQL standby, whose stale data must not be trusted. */
+/** During a failover of PostgreSQL, a client reaches a stale standby or a host that is gone. */
 import { assert, assertEquals, assertRejects } from "@std/assert";
+import pg from "pg";
 
-import { acquireLock, once } from "@dreamer/utils/lock";
+import { acquireLock, once, releaseAll } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { PostgresBackend } from "../../../src/backends/postgres/backend.ts";
 import { adapterOf } from "../../../src/backends/postgres/clients/detect.ts";
-import { type OpenPostgres, pgKind } from "../../support/postgres_clients.ts";
+import {
+  type OpenPostgres,
+  pgKind,
+  RECOMMENDED_POOL,
+} from "../../support/postgres_clients.ts";
 import {
   type PostgresServer,
   startPostgres,
 } from "../../support/postgres_server.ts";
+import { startProxy } from "../../support/proxy.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
+import { until } from "../../support/until.ts";
 
 let server: PostgresServer;
 let app: OpenPostgres;
@@ -43,5 +50,25 @@ test("a standby returns a stored result, unless the read decides whether the cal
   const { results } = new PostgresBackend(adapterOf(replica.client));
   assert(await results.read("kept"));
   await assertRejects(() => results.read("kept", true), Error, "is a replica");
+  await timersEnd();
+});
+
+test("the recommended pg pool recovers after all its connections were opened to a dead host", async () => {
+  await using wire = await startProxy(server.port);
+  const connectionString = server.url.replace(`${server.port}`, `${wire.port}`);
+  const pool = new pg.Pool({ connectionString, ...RECOMMENDED_POOL });
+  pool.on("error", () => {});
+  const on = postgres(pool);
+  const { max } = RECOMMENDED_POOL;
+  wire.hold(true);
+  for (let i = 0; i < max; i++) pool.query("SELECT").catch(() => {});
+  await until("the pool is full", () => wire.connections === max);
+  wire.freeze();
+  await until(
+    "a lock is acquired",
+    () => acquireLock(on, "moved").catch(() => null),
+  );
+  assertEquals((await releaseAll(on)).released, 1);
+  await pool.end();
   await timersEnd();
 });

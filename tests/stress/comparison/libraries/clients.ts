@@ -41,7 +41,12 @@ function clientFor({ protocol, hostname: host, port }: URL): Redis | Cluster {
 export function openPool(url: string): Pool {
   const { hostname: host, port } = new URL(url);
   const who = { user: "lock", database: "lock" };
-  const pool = new Pool({ host, port: Number(port), ...who });
+  const pool = new Pool({
+    host,
+    port: Number(port),
+    ...who,
+    connectionTimeoutMillis: 2_000,
+  });
   pool.on("error", () => {});
   return pool;
 }
