@@ -19,7 +19,7 @@ const PAGE = readFileSync(
 const statements = [...PAGE.matchAll(/^```sql\n(.*?)^```$/gms)]
   .map(([, sql]) => sql.trim());
 
-/** The one statement of the page that reads like this. */
+/** Returns the page's only statement that matches `pattern`. */
 function statement(pattern: RegExp): string {
   const found = statements.filter((sql) => pattern.test(sql));
   assertEquals(found.length, 1, `${pattern} in ${statements.join("\n\n")}`);
@@ -31,7 +31,7 @@ const UPDATE = statement(/^UPDATE.*\sSET balance = /s);
 const UPSERT = statement(/^INSERT.*\sON CONFLICT/s);
 const READ = statement(/^UPDATE.*\sRETURNING /s);
 
-/** As much of sql.js as we use; it brings no types. */
+/** The part of sql.js that we use. The package has no types. */
 interface Database {
   run(sql: string, values?: Values): void;
   exec(sql: string, values?: Values): { values: unknown[][] }[];
@@ -44,7 +44,7 @@ const sqlJs = await (initSqlJs as () => Promise<
   { Database: new () => Database }
 >)();
 
-/** A database with the table of the page. */
+/** Opens a database with the table that the page defines. */
 function openBank() {
   const db = new sqlJs.Database();
   db.run(CREATE);
@@ -54,12 +54,12 @@ function openBank() {
     ...balance === undefined ? {} : { ":balance": balance },
   });
   return {
-    /** How many rows the write came to. */
+    /** Returns the number of rows that the write changed. */
     write(sql: string, token: number, balance: number): number {
       db.run(sql, values(token, balance));
       return db.getRowsModified();
     },
-    /** The balance, or undefined for who is late. */
+    /** Returns the balance, or undefined if the token is outdated. */
     read(token: number): unknown {
       return db.exec(READ, values(token))[0]?.values[0][0];
     },
@@ -81,7 +81,7 @@ after(async () => {
   await server.stop();
 });
 
-/** A holder that stalls past its lease, and the one that comes after it. */
+/** Lets one holder's lease expire, acquires the lock again, and returns both fencing tokens. */
 async function stalledAndNext(key: string) {
   const stalled = await acquireLock(redis, key, { fencing: true });
   await redis.pexpire(key, 1);
@@ -103,7 +103,7 @@ test("the write of a former holder changes no row", async () => {
     assertEquals(bank.write(sql, b, 70), 1);
     assertEquals(bank.write(sql, a, 40), 0);
     assertEquals(bank.row, [70, b]);
-    // The holder itself may write as often as it likes.
+    // The current holder can write repeatedly with the same token.
     assertEquals(bank.write(sql, b, 60), 1);
     assertEquals(bank.row, [60, b]);
     await next.release();

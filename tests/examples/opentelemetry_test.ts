@@ -1,4 +1,4 @@
-/** What the OpenTelemetry example makes of locks, seen through its exporters. */
+/** The OpenTelemetry example exports the right spans and metrics for each lock event. */
 import {
   assert,
   assertAlmostEquals,
@@ -42,7 +42,7 @@ import { test } from "../support/test.ts";
 const KEY = lockKey("report", 7);
 const KIND = { "lock.kind": "report" };
 
-/** An observer, and what has come out of it. */
+/** Creates the example's event listener, with exporters that the test can read. */
 function open() {
   const exporter = new InMemorySpanExporter();
   const spanProcessors = [new SimpleSpanProcessor(exporter)];
@@ -65,7 +65,7 @@ function open() {
       await spans.forceFlush();
       return exporter.getFinishedSpans();
     },
-    /** What was measured by this name: attributes, and a value or the like. */
+    /** Returns the attributes and the value of each data point of a metric. */
     async points(name: string) {
       metricExporter.reset();
       await metrics.forceFlush();
@@ -87,13 +87,13 @@ function open() {
 /** The length of a span in milliseconds. */
 const lengthOf = ({ duration: [s, ns] }: ReadableSpan) => s * 1e3 + ns / 1e6;
 
-/** A backend out of reach, but for acquiring. */
+/** Makes every extension and release fail. Acquiring still works. */
 function makeUnresponsive(on: Backend): void {
   const fail = () => Promise.reject(new LockBackendError(KEY, "no answer"));
   Object.assign(on, { extend: fail, release: fail });
 }
 
-test("otel: a hold is a span, as long as the hold", async () => {
+test("otel: a span lasts as long as the lock is held", async () => {
   await using seen = open();
   const clock = new FakeClock();
   const on = memory({ clock, onEvent: seen.onEvent });
@@ -123,7 +123,7 @@ test("otel: a hold is a span, as long as the hold", async () => {
   assertEquals([(value as Histogram).count, (value as Histogram).sum], [1, 12]);
 });
 
-test("otel: a refusal is counted, and a span without an error", async () => {
+test("otel: a refusal is counted, and its span has no error", async () => {
   await using seen = open();
   const on = memory({ onEvent: seen.onEvent });
   await using _ = await acquireLock(on, KEY, { ttl: 5 });
@@ -149,12 +149,12 @@ test("otel: a refusal is counted, and a span without an error", async () => {
   );
 });
 
-test("otel: a lost lock is an error, with the reason, and counted once", async () => {
+test("otel: a lost lock is counted once, and its span has an error with the reason", async () => {
   await using seen = open();
   const clock = new FakeClock();
   const on = memory({ clock, onEvent: seen.onEvent });
   const lock = await acquireLock(on, KEY, { ttl: 10 });
-  // Released between the loss and the end on the server: told as well.
+  // The lock counts as lost, but hasn't expired on the server, so the release emits an event too.
   await clock.advance(9_950);
   await lock.release();
   const [span, ...more] = await seen.spans();
@@ -170,7 +170,7 @@ test("otel: a lost lock is an error, with the reason, and counted once", async (
   assertEquals((value as Histogram).count, 1);
 });
 
-test("otel: what fails is an exception of the span, and counted", async () => {
+test("otel: a failed extension or release is counted, and recorded as an exception", async () => {
   await using seen = open();
   const clock = new FakeClock();
   const on = memory({ clock, onEvent: seen.onEvent });
@@ -191,12 +191,12 @@ test("otel: what fails is an exception of the span, and counted", async () => {
   assertFalse(JSON.stringify([attributes, events]).includes(owner));
 });
 
-test("otel: holds that went away untold do not add up", async () => {
+test("otel: open spans don't pile up when locks are handed over", async () => {
   await using seen = open();
   const on = memory({ onEvent: seen.onEvent });
   for (let i = 0; i < 100; i++) {
     const json = (await acquireLock(on, KEY)).toJSON();
-    await on.release(json); // By the process that it was handed to.
+    await on.release(json); // Stands in for the process that received the lock.
   }
   await withLock(on, KEY, () => {});
   const outcomes = (await seen.spans())
@@ -206,7 +206,7 @@ test("otel: holds that went away untold do not add up", async () => {
   assertEquals((value as Histogram).count, 1, "nobody knows how long");
 });
 
-test("otel: each holder has a span of its own, which begins after its wait", async () => {
+test("otel: each holder has its own span, which starts after its wait", async () => {
   await using seen = open();
   const clock = new FakeClock();
   const on = memory({ clock, onEvent: seen.onEvent });
@@ -238,7 +238,7 @@ test("otel: each holder has a span of its own, which begins after its wait", asy
   ]]);
 });
 
-test("otel: holders on a distant server are told apart", async () => {
+test("otel: each holder gets the right span when replies are slow", async () => {
   await using seen = open();
   const clock = new FakeClock();
   const on = memory({ clock, onEvent: seen.onEvent });
@@ -264,11 +264,11 @@ test("otel: holders on a distant server are told apart", async () => {
   const spans = (await seen.spans()).map((span) =>
     `${span.attributes["lock.label"]}: ${lengthOf(span)}`
   );
-  // A lease counts from its request, so each lasts 60 ms longer than its work.
+  // A lease starts with its request, so each span lasts 60 ms longer than the work.
   assertEquals(spans, ["100: 160", "400: 460", "800: 860"]);
 });
 
-test("otel: events come by way of channels just as well", async () => {
+test("otel: the listener also works with diagnostics channels", async () => {
   await using seen = open();
   const listen = (message: unknown) => seen.onEvent(message as LockEvent);
   const names = Object.values(lockChannels);
@@ -283,7 +283,7 @@ const missing = redisMissing();
 const where = missing ? ["memory()"] : ["memory()", "a real server"];
 if (missing) test.unavailable("otel: the program on a real server", missing);
 for (const place of where) {
-  test(`otel: the program prints spans and metrics, of ${place}`, async () => {
+  test(`otel: the program prints spans and metrics on ${place}`, async () => {
     const server = place === "memory()" ? undefined : await startRedis();
     try {
       const program = new URL(
@@ -293,7 +293,7 @@ for (const place of where) {
       const env = { REDIS_URL: server?.url ?? "" };
       await using script = spawnScript(program, [], env);
       const { code } = await script.exited;
-      // What it prints is no JSON, so that it is kept with stderr.
+      // spawnScript() adds any output that isn't JSON to stderr.
       const output = script.stderr;
       assertEquals(code, 0, output);
       for (const name of ["lock.hold", "lock.refused", "lock.losses"]) {

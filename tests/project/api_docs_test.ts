@@ -1,4 +1,4 @@
-/** The manuals have all that their packages export, and all options and events. */
+/** The manuals mention every export, option and event. */
 import { assertEquals } from "@std/assert";
 import { readFileSync } from "node:fs";
 

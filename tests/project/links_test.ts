@@ -1,4 +1,4 @@
-/** Every link between the pages leads somewhere. */
+/** No link between the pages is broken. */
 import { assertEquals } from "@std/assert";
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { dirname, join } from "node:path";
@@ -16,7 +16,7 @@ const pages = [
     .filter((path) => path.endsWith(".md")),
 ];
 
-/** The anchors of a page: one for each heading, as GitHub and JSR name them. */
+/** Returns the anchor of each heading of a page, as GitHub and JSR generate it. */
 function anchorsOf(path: string): string[] {
   const text = readFileSync(join(ROOT, path), "utf8")
     .replace(/^```.*?^```/gms, "");
