@@ -28,7 +28,7 @@ after(async () => {
   await server.stop();
 });
 
-test("forceRelease() says so if it can't release a lock whose value is not text", async () => {
+test("forceRelease() rejects if it can't release a lock because its value is not text", async () => {
   await client.set("raw", Buffer.from([0xff, 0xfe]), "PX", 60_000);
   await assertRejects(
     () => forceRelease(client, "raw"),
@@ -42,14 +42,14 @@ test("forceRelease() does not mistake a released owner with U+FFFD for binary da
   await client.set("replaced", "host \ufffd", "PX", 60_000);
   const on = redis(async ([name, ...args]: string[]) => {
     const reply = await client.call(name, ...args);
-    // Its holder releases it as soon as it was seen.
+    // The holder releases the lock right after forceRelease() has read its owner.
     if (String(reply).includes("\ufffd")) await client.del("replaced");
     return reply;
   });
   assertEquals(await forceRelease(on, "replaced"), true);
 });
 
-test("forceRelease() releases many holders at the same time", async () => {
+test("forceRelease() releases many holders concurrently", async () => {
   const holders = await Promise.all(
     Array.from(
       { length: 20 },

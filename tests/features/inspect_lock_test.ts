@@ -42,7 +42,7 @@ test("heldMs does not include the time in the queue", async () => {
   await first.release();
   const second = await waiting;
   const { heldMs, leaseMs } = await inspectLock(client, "lock:a");
-  // Counted from the request, it would be at least 300 ms more.
+  // If heldMs counted from the request, it would be at least 300 ms higher.
   assert(heldMs! < performance.now() - releasedAt + 50, `${heldMs} ms`);
   assertEquals(leaseMs, 20_000);
   await second.release();
@@ -53,7 +53,7 @@ test("heldMs counts from the grant after extend() with another ttl", async () =>
     const startedAt = performance.now();
     const lock = await acquireLock(client, "lock:short", { ttl: 600 });
     await lock.extend(ttl);
-    // The note comes a moment after the reply.
+    // The start time is stored shortly after extend() has resolved.
     await until("it has been held for a moment", async () => {
       const { heldMs = Infinity } = await inspectLock(client, "lock:short");
       return heldMs < performance.now() - startedAt + 50;
@@ -71,7 +71,7 @@ test("each of several holders has its own id and heldMs", async () => {
   assert((await inspectLock(client, "lock:b")).heldMs! > 1_300, "while alone");
   const second = await acquireLock(other, "lock:b", { ...shared, label: "b" });
   await first.extend();
-  // The note about the extended one comes a moment after the reply.
+  // The first holder's start time is stored shortly after extend() has resolved.
   await until("the first has held it for longer", async () => {
     const { holders, kind } = await inspectLock(client, "lock:b");
     const [a, b] = ["a", "b"].map((label) =>
@@ -85,7 +85,7 @@ test("each of several holders has its own id and heldMs", async () => {
   assertEquals(await keysLeft(server), 0);
 });
 
-test("a client gives its label to all of its locks", async () => {
+test("a backend's label is the default for all of its locks", async () => {
   const here = redis(client, { label: "web-3 pid 7" });
   const labelOf = async (key: string) => (await inspectLock(client, key)).label;
   await withLock(here, "lock:c", async () => {
@@ -94,7 +94,7 @@ test("a client gives its label to all of its locks", async () => {
   await withLock(here, "lock:c", async () => {
     assertEquals(await labelOf("lock:c"), "mine");
   }, { label: "mine" });
-  // As each call has on Cloudflare.
+  // On Cloudflare Workers, each call uses such a copy of the backend.
   await withLock(here.copy!(new FakeClock()), "lock:c", async () => {
     assertEquals(await labelOf("lock:c"), "web-3 pid 7");
   });
@@ -109,7 +109,7 @@ test("the start time of a dead holder is removed by the next holder", async () =
   }
 });
 
-/** A lock that was extended by another time than its own, which is noted. */
+/** Acquires a lock and extends it with a different ttl, which stores its start time. */
 async function extended(key: string): Promise<DistributedLock> {
   const lock = await acquireLock(client, key, { ttl: 20 });
   await lock.extend(30);

@@ -55,7 +55,7 @@ after(async () => {
   await timersEnd();
 });
 
-/** A new backend, like that of another process. */
+/** Opens a new backend, which stands in for another process. */
 function open(
   keyPrefix: string,
   options: PostgresOptions = {},
@@ -152,7 +152,7 @@ test("each prefix has its own results and fenced values", async () => {
   assert(await fencedSet(blog, "value", "old", 1));
 });
 
-test("a list has only the keys of its prefix, whatever characters that has", async () => {
+test("listLocks() yields only the keys with its prefix, even if the prefix has special characters", async () => {
   const prefixes = ["a*:", "a?:", "[ab]:", "a%:", "a_:", "a\\:", "a\0:", "a:"];
   const all = [...prefixes, "ab:", "🔒".repeat(200)].map((it) => open(it));
   for (const [i, on] of all.entries()) await acquireLock(on, [`k${i}`, "x"]);
@@ -190,7 +190,7 @@ test("errors, events and the status page show keys without the prefix", async ()
   );
 });
 
-test("a lock is resumed only with the prefix that it had", async () => {
+test("a lock can be resumed only by a backend with the same prefix", async () => {
   await using here = open("shop:");
   await using there = open("shop:");
   await using blog = open("blog:");

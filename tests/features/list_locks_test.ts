@@ -33,7 +33,7 @@ after(async () => {
   await server.stop();
 });
 
-/** The server by way of a function, and how many commands that has sent. */
+/** Returns a backend, and a function that reports how many commands the backend has sent. */
 function counting(): [on: Backend, sent: () => number] {
   let sent = 0;
   const on = redis((args: string[]) => {
@@ -46,7 +46,7 @@ function counting(): [on: Backend, sent: () => number] {
 const SUBSCRIBED = { allowTimers: "a waiter stays subscribed for a second" };
 
 test(
-  "locks with waiters are found among many other keys, and by the page",
+  "listLocks() and the status page find a lock with waiters among many other keys",
   async () => {
     const fill = "for i = 1, 50000 do redis.call('SET', 'other:' .. i, i) end";
     await server.command("EVAL", fill, 0);
@@ -106,7 +106,7 @@ test("the status page refreshes a dozen locks with few commands", async () => {
   const page = lockPage(counted);
   const refresh = () => page(new Request("http://localhost/?part=data"));
   assertEquals((await (await refresh()).json()).total, 12);
-  // Once more, as every two seconds.
+  // Count the commands of a later refresh, which the page repeats every two seconds.
   const before = sent();
   await refresh();
   assert(sent() - before <= 3, `${sent() - before} commands`);

@@ -1,4 +1,4 @@
-/** `memory()` keeps the contract of a lock, and behaves like a Redis server. */
+/** `memory()` passes the lock contract, and behaves like a Redis server. */
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, listLocks } from "@dreamer/utils/lock";
@@ -31,7 +31,7 @@ test("memory() matches brackets in a pattern as Redis does", async () => {
     for await (const { key } of listLocks(on, pattern)) keys.push(key);
     return keys.map((key) => key.slice(2)).sort().join("");
   };
-  // Found so with a server of version 7.0.
+  // Redis 7.0 returns these results.
   assertEquals(await found("l:[z-a]"), "abdz");
   assertEquals(await found("l:[\\d]"), "d");
   assertEquals(await found("l:[\\w]"), "");
@@ -47,7 +47,7 @@ test("each memory() has its own locks", async () => {
 
 test("memory() forgets expired locks that nobody uses again", async () => {
   const clock = new FakeClock();
-  // What it keeps is in Maps, and shows nowhere else.
+  // The backend's state is private, so record every Map that it writes to.
   const maps = new Set<Map<unknown, unknown>>();
   const { set } = Map.prototype;
   Map.prototype.set = function (...entry) {
@@ -100,7 +100,7 @@ test("memory() does not shorten a lease when its owner repeats the attempt", asy
   assertEquals((await on.inspect!("k")).leftMs, 90_000);
 });
 
-test("memory() adds exactly to a lease, also if the process is held up meanwhile", async () => {
+test("memory() adds the exact time to a lease, even if the process stalls meanwhile", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
   const claim = { key: "k", owner: "o", ttlMs: 2_000 };

@@ -53,7 +53,7 @@ for (const kind of runtimePostgresClients) {
   );
 }
 
-/** Memory that can be out of reach. */
+/** Creates a `memory()` backend whose extensions and releases can be made to fail. */
 function breakable(options: MemoryOptions) {
   const on = memory(options);
   let isDown = false;
@@ -67,7 +67,7 @@ function breakable(options: MemoryOptions) {
   };
   on.extend = guarded(on.extend);
   on.release = guarded(on.release);
-  // What is tried again until it succeeds, is tried with the server there.
+  // Like a real backend, retry a clean-up until the server is back.
   on.discard = (claim) => {
     const again = () => void on.release(claim).catch(() => setTimeout(again));
     again();
@@ -87,7 +87,7 @@ eventContract("memory", (onEvent) => {
   });
 }, { hasFakeClock: true });
 
-/** Memory on a clock of our own, and what was told of its locks. */
+/** Creates a `memory()` backend on a fake clock, and records its events. */
 function open() {
   const clock = new FakeClock();
   const events: LockEvent[] = [];
@@ -96,12 +96,12 @@ function open() {
   return { clock, on, events, types };
 }
 
-/** From now on `name` answers only once it is let. */
+/** Delays the replies of the method `name` until the returned function is called. */
 function delayReplies(on: Backend, name: "extend" | "inquire" | "tryAcquire") {
   const send = on[name] as (what: unknown) => Promise<unknown>;
   let openGate = () => {};
   const gate = new Promise<void>((done) => openGate = done);
-  // What is asked is done at once; it is the reply that takes its time.
+  // The request takes effect immediately, and only its reply is delayed.
   Object.assign(on, {
     [name]: async (what: unknown) => {
       const reply = await send.call(on, what);
@@ -112,17 +112,17 @@ function delayReplies(on: Backend, name: "extend" | "inquire" | "tryAcquire") {
   return () => openGate();
 }
 
-test("a lock that is released while in doubt has no more renewals or events", async () => {
+test("a lock that is released while it is uncertain has no more renewals or events", async () => {
   const { clock, on, types } = open();
   const options = { ttl: 30, autoExtend: true };
   const lock = await acquireLock(on, "k", options);
   const inquired = delayReplies(on, "inquire");
   const extended = delayReplies(on, "extend");
-  // A renewal is on its way when somebody sets the wall clock …
+  // The wall clock jumps while a renewal is in flight, so the lock requests a confirmation.
   await clock.advance(10_000);
   clock.stepWall(3_600_000);
   assertEquals(lock.isAcquired(), false);
-  // … and the lock is released before either has been answered.
+  // Release the lock before the renewal or the confirmation has a reply.
   await lock.release();
   assertEquals(types(), ["acquired", "released"]);
   extended();
@@ -132,7 +132,7 @@ test("a lock that is released while in doubt has no more renewals or events", as
   assertEquals(clock.pending, 0, "renewed on and on");
 });
 
-test("a lock that is lost while in doubt has no more renewals or events", async () => {
+test("a lock that is lost while it is uncertain has no more renewals or events", async () => {
   const { clock, on, types } = open();
   const lock = await acquireLock(on, "k", { ttl: 30, autoExtend: true });
   delayReplies(on, "inquire");
@@ -155,7 +155,7 @@ for (const [how, reason] of [["taken", "taken"], ["deleted", "deleted"]]) {
     await on.tryAcquire({ key, owner: "somebody-else", ttlMs: 20_000 });
   };
 
-  test(`withLock() that finds the lock ${how} at its end emits the loss`, async () => {
+  test(`withLock() emits a loss if the lock turns out to be ${how} when fn returns`, async () => {
     const { on, events, types } = open();
     const error = await assertRejects(
       () => withLock(on, "k", (lock) => others(on, lock)),
@@ -166,7 +166,7 @@ for (const [how, reason] of [["taken", "taken"], ["deleted", "deleted"]]) {
     assertEquals([events[1].reason, events[1].error], [reason, error]);
   });
 
-  test(`release() that finds the lock ${how} emits the loss`, async () => {
+  test(`release() emits a loss if the lock turns out to be ${how}`, async () => {
     const { on, events, types } = open();
     const lock = await acquireLock(on, "k");
     await others(on, lock);
@@ -185,7 +185,7 @@ test("acquire() emits the same events as acquireLock()", async () => {
   assertEquals(await rival.acquire(), false);
   assertEquals(await lock.release(), true);
   assertEquals(types(), ["acquired", "refused", "released"]);
-  // And as often as there is a new hold, not a new look.
+  // Calling acquire() on a lock that is already held emits no second event.
   await lock.acquire();
   await lock.acquire();
   assertEquals(types().slice(3), ["acquired"]);
@@ -276,7 +276,7 @@ test("after a stall, the first check emits `lost`, and nothing repeats it", asyn
 for (const by of ["onEvent", "subscriber"]) {
   const THROWER = new URL("../support/programs/thrower.ts", import.meta.url);
 
-  test(`${by} that throws breaks no lock and is an uncaught exception`, async () => {
+  test(`an error in ${by} becomes an uncaught exception, and doesn't affect the lock`, async () => {
     await using script = spawnScript(THROWER, [by, "catch"]);
     const { types, uncaught, result } = await script.next("done");
     assertEquals(result, "fn's value");
@@ -288,7 +288,7 @@ for (const by of ["onEvent", "subscriber"]) {
     assertEquals(await script.exited, { code: 0, signal: null });
   });
 
-  test(`${by} that throws ends a process that catches nothing`, async () => {
+  test(`an error in ${by} ends a process that has no handler for uncaught exceptions`, async () => {
     await using script = spawnScript(THROWER, [by]);
     const { code } = await script.exited;
     assertEquals(code !== 0, true);

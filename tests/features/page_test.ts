@@ -66,10 +66,10 @@ test("the status page works in Express", () =>
     return listen(app);
   }));
 
-test("the page in Express without toNode() says what is missing", async () => {
+test("the status page explains the mistake if Express mounts it without toNode()", async () => {
   const app = express();
   app.use(PATH, lockPage(memory()) as unknown as RequestListener);
-  // It would print the error.
+  // In any other environment, Express prints the error.
   app.set("env", "test");
   const [send, close] = await listen(app);
   const response = await send("").finally(close);
@@ -82,7 +82,7 @@ test("the status page works in node:http", () =>
 
 test("toNode() responds with 400 to an invalid path", async () => {
   const served = await servePage(lockPage(memory()));
-  // Not by fetch(): that of Bun mends the path.
+  // Use a socket, because Bun's fetch() would correct the path.
   const socket = connect(Number(new URL(served.url).port), "127.0.0.1");
   socket.write("GET // HTTP/1.1\r\nHost: here\r\n\r\n");
   const [response] = await once(socket, "data");
@@ -103,7 +103,7 @@ test("the status page works as a route of Next.js", () =>
     return Promise.resolve([send, () => {}]);
   }));
 
-test("the page releases neither a key outside its pattern, nor a lock without its id", async () => {
+test("the status page refuses to release a key outside its pattern, or without the lock's id", async () => {
   const on = memory();
   const page = lockPage(on, { canRelease: () => true });
   for (const [key, hasId] of [["secret:1", true], ["lock:1", false]] as const) {

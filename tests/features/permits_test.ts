@@ -102,7 +102,7 @@ test("invalid `permits` and `shared` options are refused with the reason", async
     RangeError,
     "value must be a UUID with permits or shared",
   );
-  // What says nothing is no option.
+  // `shared: false` and `permits: undefined` count as not set, so they conflict with nothing.
   const options = { shared: false, permits: undefined, localTurns: 4 };
   await (await acquireLock(here, ["k", "l"], options)).release();
 });

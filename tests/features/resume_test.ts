@@ -39,7 +39,7 @@ const leftMs = async (key: string) => Number(await server.command("PTTL", key));
 
 for (const kind of runtimeClients) {
   if (!["ioredis", "redis", "bun"].includes(kind.name)) continue;
-  /** One test, with its own client and key. */
+  /** Registers a test that gets its own client and key. */
   const it = (
     sentence: string,
     fn: (on: LockTarget, key: string) => Promise<void>,
@@ -92,7 +92,7 @@ for (const kind of runtimeClients) {
         () =>
           withLock(on, key, (lock) => {
             signal = lock.signal;
-            // As a logger does it.
+            // A logger would serialize the lock like this.
             JSON.stringify({ lock });
             assertStringIncludes(String(signal.reason), "handed over");
           }, { ttl: 30 }),
@@ -114,7 +114,7 @@ for (const kind of runtimeClients) {
       const { remainingMs } = resumed;
       assert(remainingMs > 0 && remainingMs < atMost, `${remainingMs} ms`);
       assert(await leftMs(key) <= atMost, "it was not to be renewed");
-      // As long as it was acquired for.
+      // By default, extend() uses the ttl with which the lock was first acquired.
       await resumed.extend();
       assert(resumed.remainingMs > atMost);
       assertEquals(await resumed.release(), true);

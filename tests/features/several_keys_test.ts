@@ -73,7 +73,7 @@ test("each key has a fencing token, and resume() keeps them all", async () => {
   const again = JSON.stringify(resumed);
   await forceRelease(on, "a");
   await assertRejects(() => DistributedLock.resume(on, again), LockLostError);
-  // What was left of it is held by nobody.
+  // The failed resume() has released the remaining key.
   assert(await acquireLock(on, ["a", "b"], { throwOnFail: false }));
 });
 
@@ -82,7 +82,7 @@ test("of two concurrent resume() calls, one gets all keys", async () => {
   const json = JSON.stringify(await acquireLock(on, ["a", "b"]));
   const rename = on.rename!.bind(on);
   let calls = 0;
-  // As in a pool, the second request is overtaken.
+  // Let a later request overtake the second one, as can happen in a pool.
   on.rename = async (...args) => {
     if (++calls === 2) await new Promise((done) => setTimeout(done));
     return await rename(...args);
@@ -124,7 +124,7 @@ test("one command acquires all keys", async () => {
   const stats = String(await server.command("INFO", "commandstats"));
   assertStringIncludes(stats, "cmdstat_evalsha:calls=16,");
   assertFalse(/cmdstat_eval:/.test(stats));
-  // One that is not ours any more is told, and keeps nobody else's.
+  // If someone else has one key, release() returns false, and still releases the other keys.
   const lock = await acquireLock(opened.client, keys);
   await server.command("SET", keys[3], "another's");
   assertEquals(await lock.release(), false);

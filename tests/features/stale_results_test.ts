@@ -31,7 +31,7 @@ after(async () => {
   await timersEnd();
 });
 
-/** A result is stale as soon as it is stored. */
+/** With these options, a result is stale as soon as it is stored. */
 const ALWAYS_STALE = { keepMs: 0, staleMs: 600_000 };
 
 for (const { name, open } of worlds) {

@@ -29,7 +29,7 @@ import * as cases from "../contracts/cases/status.ts";
 const stores = useStores();
 runCases(stores, cases);
 
-/** Fails if the handle claims a longer lease than the server keeps. */
+/** Fails if the handle reports more remaining time than the server does. */
 async function assertClaimsNoMore(
   lock: DistributedLock,
   on: LockTarget,
@@ -90,12 +90,12 @@ for (const { name, connect, connectPolling, expire, waitWorld } of stores) {
   });
 }
 
-test("PostgreSQL: a resent request for several keys gets the whole lease that it is told", async () => {
+test("PostgreSQL: a resent request for several keys gets a full lease on each key", async () => {
   await using db = await pgKind.open(postgresUrl(stores));
   const on = postgres(db.client);
   const claims = [claimOf("resent:a"), claimOf("resent:b")];
   await on.tryAcquireAll!(claims, false);
-  // As if most of the lease had passed since then.
+  // Shorten the leases, as if most of their time had passed before the request was resent.
   await on.extend(claims.map((claim) => ({ ...claim, ttlMs: 20_000 })));
   await on.tryAcquireAll!(claims, false);
   for (const claim of claims) {
@@ -152,7 +152,7 @@ test("a local waiter doesn't inherit a lock whose shortening is still in flight"
   await holder.release();
   const first = await waiting[0];
   await first.extend(600);
-  // The shortening reaches the backend only at arrive().
+  // Delay the request that shortens the lease until arrive() is called.
   const extend = on.extend.bind(on);
   let arrive = async () => {};
   on.extend = (claims) => {

@@ -27,7 +27,7 @@ for (const { name, spawn, waitWorld } of stores) {
     const folder = mkdtempSync(join(tmpdir(), "lock-witness-"));
     try {
       await using all = new Closing();
-      // Hold the lock until all of them are queued, so that they have to compete.
+      // Hold the lock until all workers are queued, so that they have to compete.
       const gate = await acquireLock(world.here.on, key, { ttl: 60 });
       const workers = [1, 2, 3].map(() =>
         all.use(spawn("compete", key, join(folder, "inside")))
@@ -62,7 +62,7 @@ for (const { name, waitWorld, expire } of stores) {
       const abort = new AbortController();
       const first = acquireLock(on, key, { ...PATIENT, signal: abort.signal });
       await world.inLine(key, 1);
-      // Its ttl differs, so it has to replace the request that the two waiters share.
+      // The second waiter has a different ttl, so it has to replace the request that both share.
       const second = acquireLock(on, key, {
         ttl: 30,
         waitMs: 1_000,
@@ -76,7 +76,7 @@ for (const { name, waitWorld, expire } of stores) {
     STAYS_SUBSCRIBED,
   );
 
-  // A client of four methods acquires one key at a time, and so may come before the waiter.
+  // The minimal client acquires one key at a time, so it may get a key before the waiter does.
   if (name === "minimal") continue;
 
   test(
@@ -95,7 +95,7 @@ for (const { name, waitWorld, expire } of stores) {
   );
 }
 
-/** An attempt of another process, as the SQL function `acquire` takes it. */
+/** Returns the argument of the SQL function `acquire` for an attempt of another process. */
 const attemptOf = (key: string, owner: string, fencing = false) => ({
   key,
   owner,
@@ -127,7 +127,7 @@ for (const level of ["read committed", "repeatable read"]) {
   });
 }
 
-test("PostgreSQL: a renewal keeps a permit that is granted concurrently", async () => {
+test("PostgreSQL: a renewal doesn't overwrite a permit that is granted concurrently", async () => {
   await using db = await pgKind.open(postgresUrl(stores));
   const on = postgres(db.client);
   await using first = await acquireLock(on, "two", { permits: 2 });

@@ -51,7 +51,7 @@ for (const { name, open } of runtimeClients) {
       );
     const quitter = new AbortController();
     const reason = new Error("enough");
-    // Before its first lock a client asks whether scripts can be run.
+    // Warm up, because a client's first attempt also checks that it may run scripts.
     await (await acquireLock(it.client, "other")).release();
 
     proxy.hold(true);
@@ -61,14 +61,14 @@ for (const { name, open } of runtimeClients) {
     assertFalse(wasSent(/^set$/i));
 
     proxy.hold(false);
-    // What was under way is granted, and then given back.
+    // The server grants the delayed attempt, and the library then releases the lock.
     await until("it is given back", () => wasSent(/^eval/i));
     await until(
       "the key is gone",
       async () => await server.command("EXISTS", key) === 0,
     );
     assert(wasSent(/^set$/i));
-    // Once this is answered that was, too: nothing is left to be cleaned up.
+    // Replies arrive in order, so the clean-up has finished once these commands have theirs.
     await (await acquireLock(it.client, "other")).release();
   });
 }
@@ -176,11 +176,11 @@ test(
     const late = intercepted(client, async (sql, send) => {
       const [, called = ""] = /dreamer_lock\.(\w+)\(\$1/.exec(sql) ?? [];
       sent.push(called);
-      // As by another connection of the pool, which was slower.
+      // Let the withdrawal overtake the request, as if the request had a slower connection.
       if (called === "enqueue") await isWithdrawn;
       const reply = await send();
       if (called === "withdraw") arrive();
-      // Nobody hears the answer.
+      // The reply to the request never arrives.
       if (called === "enqueue") await new Promise(() => {});
       return reply;
     });

@@ -48,7 +48,7 @@ async function contended(key: string, optionsOf: (n: number) => LockOptions) {
     on,
     call,
     untilQueued,
-    /** Makes a call whose request gets no connection. Returns a function that sends it. */
+    /** Makes a call whose request is delayed, and returns a function that sends the request. */
     async callLate() {
       let send: (() => void) | undefined;
       queue!.enqueue = async (requests) => {

@@ -24,7 +24,7 @@ import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test } from "../support/test.ts";
 
 let server: RedisServer;
-/** Theirs: all of them speak through ioredis. */
+/** The client that all the other libraries use. */
 let redis: Redis;
 
 before(async () => {
@@ -40,12 +40,12 @@ after(async () => {
 /** Releases the other library's lock, if it is still held. */
 type Release = () => Promise<unknown>;
 
-/** Somebody else's way to lock. */
+/** Another library's lock. */
 interface Peer {
   name: string;
-  /** What the key is called on the server that it locks under this name. */
+  /** Returns the Redis key that the library uses for the lock `name`. */
   keyOf(name: string): string;
-  /** Makes one attempt; null where it is taken. */
+  /** Makes one attempt, and returns null if the lock is taken. */
   acquire(name: string, ms: number): Promise<Release | null>;
 }
 
@@ -88,7 +88,7 @@ const peers: Peer[] = [
   },
 ];
 
-/** Turns an error of this kind into null, and passes on all others. */
+/** Returns a handler that turns an error of this class into null, and rethrows any other. */
 function allow(kind: new (...args: never[]) => Error) {
   return (error: unknown): null => {
     if (error instanceof kind) return null;
@@ -102,7 +102,7 @@ for (const peer of peers) {
   for (const { name: client, open } of runtimeClients) {
     const couple = `${peer.name} and ours through ${client}`;
 
-    test(`${couple}: whoever comes first excludes the other`, async () => {
+    test(`${couple}: each lock excludes the other`, async () => {
       await using it = await open(server.url);
       const name = `interop:${++serial}`;
       const key = peer.keyOf(name);
@@ -112,7 +112,7 @@ for (const peer of peers) {
         () => acquireLock(it.client, key),
         LockNotAcquiredError,
       );
-      // A bare object can only be asked who has it.
+      // Through the minimal client, a refusal doesn't report the remaining lease.
       if (client !== "minimal") {
         const { retryAfterMs = 0 } = taken;
         assert(retryAfterMs > 0 && retryAfterMs <= 60_000, `${retryAfterMs}`);

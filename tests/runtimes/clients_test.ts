@@ -1,6 +1,6 @@
 /**
- * What each client has to do for a lock. All other suites run over a few of them.
- * The table of docs/clients.md is made of what these tests come to.
+ * The basics of locking work with every supported client. The other suites use only a few clients,
+ * so the table in docs/clients.md relies on these tests.
  */
 import { assert, assertEquals, assertMatch, assertRejects } from "@std/assert";
 import { createSentinel } from "redis";
@@ -59,16 +59,18 @@ after(async () => {
   await timersEnd();
 });
 
-/** A kind of client, before the servers that it is made for. */
+/** A kind of client, together with the servers that it connects to. */
 interface Kind {
   readonly name: string;
   readonly isCalled: boolean;
   open(): Promise<OpenClient>;
-  /** Asks the server that has `key`, on a connection of the test's. */
+  /** Sends a command to the server that has `key`, on the test's own connection. */
   send(key: string, ...command: (string | number)[]): Promise<unknown>;
 }
 
-/** Older versions are tested under Node: they depend on it as the latest ones do. */
+/**
+ * Older client versions run only under Node, because they use the same runtime APIs as the latest.
+ */
 const clients = isFull || runtime === "node"
   ? allClients
   : allClients.filter(({ name }) => !/\d$/.test(name));
@@ -95,9 +97,10 @@ const kinds: readonly Kind[] = [
 ];
 
 for (const { name, open } of clients) {
-  // A timer would release it again, as if the request had been sent twice.
+  // If the library mistook the first connect for a reconnect, it would set a timer to release
+  // again.
   test(`${name}: the first lock of a new client is released once`, async () => {
-    // Behind a function is a client that somebody has to connect.
+    // The client behind a command function doesn't connect by itself.
     const connect = name === "function";
     await using it = await open(server.url, { connect });
     const client = it.client as { isOpen?: boolean; connect?(): unknown };
@@ -124,14 +127,16 @@ test("redis sentinel: the first lock of a new client is released once", async ()
 });
 
 for (const { name, isCalled, open, send } of kinds) {
-  /** Two clients, as two processes have them: for all tests, as some are slow to make. */
+  /**
+   * Two clients stand in for two processes. All tests share them, because some are slow to open.
+   */
   let both: Promise<LockTarget[]> | undefined;
   const openBoth = async () => {
     const two = await Promise.all([open(), open()]);
     opened.push(...two);
     return two.map(({ client }) => client);
   };
-  /** One test, which leaves nothing but fences. */
+  /** Registers a test, and checks that it leaves neither its lock nor its queue behind. */
   const does = (
     sentence: string,
     fn: (here: LockTarget, there: LockTarget, key: string) => Promise<void>,
@@ -168,21 +173,24 @@ for (const { name, isCalled, open, send } of kinds) {
     assertEquals(await next.release(), true);
   });
 
-  does("a lock that is another's, or gone, is lost", async (here, _, key) => {
-    for (
-      const [reason, ...command] of [
-        ["taken", "SET", key, "another's"],
-        ["deleted", "DEL", key],
-      ]
-    ) {
-      const lock = await acquireLock(here, key);
-      await send(key, ...command);
-      const loss = await assertRejects(() => lock.extend(), LockLostError);
-      assertEquals(loss.reason, reason);
-      assertEquals(await lock.release(), false);
-      await send(key, "DEL", key);
-    }
-  });
+  does(
+    "a lock is lost if its key is taken or deleted",
+    async (here, _, key) => {
+      for (
+        const [reason, ...command] of [
+          ["taken", "SET", key, "another's"],
+          ["deleted", "DEL", key],
+        ]
+      ) {
+        const lock = await acquireLock(here, key);
+        await send(key, ...command);
+        const loss = await assertRejects(() => lock.extend(), LockLostError);
+        assertEquals(loss.reason, reason);
+        assertEquals(await lock.release(), false);
+        await send(key, "DEL", key);
+      }
+    },
+  );
 
   does("an error of the server is told by its word", async (here, _, key) => {
     await send(key, "RPUSH", key, "a list");
@@ -205,12 +213,12 @@ for (const { name, isCalled, open, send } of kinds) {
     const other = await acquireLock(there, keys[1]);
     assertEquals(await acquireLock(here, keys, { throwOnFail: false }), null);
     assertEquals(await other.release(), true);
-    // A busy machine may still give back what it took.
+    // Wait, because on a busy machine the refused call may still be releasing its other keys.
     const free = await acquireLock(there, keys, { waitMs: 25_000 });
     assertEquals(await free.release(), true);
   });
 
-  // What has four methods can't be asked for it.
+  // The minimal client has no method for SCAN.
   if (name !== "minimal") {
     does("locks are listed, of every master", async (here, there, key) => {
       const keys = Array.from({ length: 9 }, (_, i) => `${key} ${i}`);
@@ -225,7 +233,7 @@ for (const { name, isCalled, open, send } of kinds) {
   }
 
   does(
-    `who waits is ${isCalled ? "called" : "asking"}, and served in order`,
+    `waiters ${isCalled ? "are notified" : "poll"}, and are served in order`,
     async (here, there, key) => {
       const events: LockEvent[] = [];
       const on = redis(there as IoredisClient, {
@@ -244,7 +252,7 @@ for (const { name, isCalled, open, send } of kinds) {
           assertEquals(await lock.release(), true);
         }));
         await until(
-          `${nth + 1} in line`,
+          `the queue has ${nth + 1} waiter(s)`,
           async () => await send(key, "ZCARD", `{${key}}:line`) === nth + 1,
         );
       }
@@ -268,7 +276,7 @@ for (
       await using wire = await startProxy(server.port);
       await using it = await open(wire.url);
       const key = `lost reply: ${name}`;
-      // The first lock of a client is taken by a script, and others by SET.
+      // A client acquires its first lock with a script, and later ones with SET.
       const isAttempt = ([word, its, , keyInScript]: readonly string[]) =>
         /^set$/i.test(word) && its === key ||
         /^eval/i.test(word) && keyInScript === key;
@@ -276,7 +284,7 @@ for (
       if (resends) {
         const lock = await acquireLock(it.client, key);
         await dropped;
-        // One that found its lock by SET may then extend it by a script.
+        // Ignore the script with which a client may extend the lock that its resent SET has found.
         const sent = wire.requests.filter(isAttempt)
           .filter(([word], _, [[first]]) => word === first);
         assertEquals(sent, [sent[0], sent[0]]);
@@ -294,7 +302,7 @@ for (
           /^Cannot acquire "lost [^"]+": the server did not/,
         );
         await until(
-          "it is cleaned away",
+          "the key is released",
           async () => await server.command("EXISTS", key) === 0,
         );
       }
@@ -318,7 +326,7 @@ for (
       const error = await assertRejects(call, LockBackendError);
       assertEquals(error.reply, undefined);
     }
-    // What it left undone is tried for as long as nobody knows that it is over.
+    // This client never reconnects, so wait until the library stops retrying its clean-ups.
     if (givesUp) return await timersEnd();
     await own.restart();
     await worksAgain(it.client, "free");
@@ -351,7 +359,7 @@ for (
   }
 
   test(
-    `${name}: the first calls through it are served in their order`,
+    `${name}: the first calls of a new client are served in order`,
     async () => {
       await using it = await open(server.url);
       const key = `first: ${name}`;
@@ -368,7 +376,7 @@ for (
     LISTENS_ON,
   );
 
-  // Of such an object nobody can tell that what it wraps was closed.
+  // The library can't see that the client behind a wrapper was closed.
   if (hidesEnd) continue;
   test(`${name}: a closed client is an error, also for a waiter`, async () => {
     await using other = await allClients[0].open(server.url);
@@ -378,7 +386,7 @@ for (
     const waiting = acquireLock(it.client, key, { waitMs: Infinity });
     const rejected = assertRejects(() => waiting, LockBackendError);
     await until(
-      "it is in line",
+      "the waiter is queued",
       async () => await server.command("ZCARD", `{${key}}:line`) === 1,
     );
     await it.close();

@@ -1,4 +1,6 @@
-/** A server that refuses the connection for notifications: waiters poll, and the cause is named. */
+/**
+ * If a server refuses the connection for notifications, waiters poll, and `push-failed` says why.
+ */
 import { assertFalse, assertMatch } from "@std/assert";
 import { inspect } from "node:util";
 
@@ -12,7 +14,7 @@ import { until } from "../support/until.ts";
 const LATE = { allowTimers: "who waited listens on for a second" };
 const USER = ["ACL", "SETUSER", "app", "on", ">secret", "+@all", "~*", "&*"];
 
-/** What has a server refuse new connections, and what it says then. */
+/** The commands that make a server refuse new connections, each with the error that results. */
 const REFUSALS: Record<string, [command: string[], words: RegExp]> = {
   "a changed password": [
     ["ACL", "SETUSER", "app", "resetpass", ">other"],
@@ -24,7 +26,7 @@ const REFUSALS: Record<string, [command: string[], words: RegExp]> = {
   ],
 };
 
-/** Has a call wait while `server` refuses, and returns what `push-failed` says. */
+/** Waits for a lock while `server` refuses connections, and returns the errors of `push-failed`. */
 async function reportOf(
   { client }: OpenClient,
   server: { command(...words: string[]): Promise<unknown> },

@@ -1,4 +1,4 @@
-/** The table of docs/clients.md says what the tests beside this one show. */
+/** The table in docs/clients.md matches the clients that this folder tests. */
 import { assertEquals } from "@std/assert";
 import { readFileSync } from "node:fs";
 
@@ -28,7 +28,7 @@ const TITLES: Record<string, string> = {
   "minimal": "An object with `set`, `get`, `del` and `eval`",
 };
 
-test("docs/clients.md has a line for each client, and it is true", () => {
+test("docs/clients.md lists each tested client, and whether its waiters are notified", () => {
   const page = readFileSync(
     new URL("../../docs/clients.md", import.meta.url),
     "utf8",
