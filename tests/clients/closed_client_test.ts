@@ -29,8 +29,8 @@ before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
 test("no timer is left after one wait, or after several waits and releaseAll()", async () => {
-  for (const { name, isCalled, open } of clients) {
-    if (!isCalled) continue;
+  for (const { name, isNotified, open } of clients) {
+    if (!isNotified) continue;
     for (const waits of [1, 3]) {
       await using it = await open(server.url);
       for (let i = 0; i < waits; i++) {

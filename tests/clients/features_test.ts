@@ -26,11 +26,11 @@ after(async () => {
 });
 
 for (const kind of allClients) {
-  const { name, isCalled, open } = kind;
+  const { name, isNotified, open } = kind;
   if (name !== "ioredis5" && name !== "upstash") continue;
   const two = () => twoOnRedis(kind, server);
   severalKeysContract(name, () => open(server.url), () => server);
-  permitsContract(name, isCalled ? "called" : "asking", two);
+  permitsContract(name, isNotified ? "notified" : "polling", two);
   onceContract(name, two);
   leadContract(name, two);
   eventContract(name, (onEvent) => cutFromRedis(kind, server, onEvent));

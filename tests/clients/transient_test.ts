@@ -34,7 +34,7 @@ async function isTransientOn(on: LockTarget, ttl = 1): Promise<boolean> {
 const lockOnce = (on: LockTarget) => withLock(on, "first", () => {});
 
 concurrently(({ test }) => {
-  for (const { name, open } of clients.filter((it) => it.isCalled)) {
+  for (const { name, open } of clients.filter((it) => it.isNotified)) {
     test(`${name}: an outage is transient, and a closed client is not`, async () => {
       await using server = await startRedis();
       await using proxy = await startProxy(server.port);

@@ -84,7 +84,7 @@ export function leadContract(
           "releaseAll() was called",
         );
         if (former) {
-          await world.inLine(key, 1);
+          await world.untilQueued(key, 1);
           await former.release();
         }
         await until("it leads", () => signal !== undefined);

@@ -134,7 +134,7 @@ export function permitsContract(
   testCase(
     "readers who come after a waiting writer are served after it",
     async (it) => {
-      const { attempt, wait, served, inLine, here, there, key } = it;
+      const { attempt, wait, served, untilQueued, here, there, key } = it;
       const order: string[] = [];
       const reader = await granted(attempt(here, READER));
       const enter = async (who: string, lock: Promise<DistributedLock>) => {
@@ -143,12 +143,12 @@ export function permitsContract(
         return held;
       };
       const writer = enter("writer", wait(there, WRITER));
-      await inLine(key, 1);
+      await untilQueued(key, 1);
       assertStrictEquals(await attempt(here, READER), null);
       const later = [here, there].map((side) =>
         enter("reader", wait(side, READER))
       );
-      await inLine(key, 3);
+      await untilQueued(key, 3);
       assertEquals(order, []);
       assertEquals(await reader.release(), true);
       const held = await served(writer);
@@ -161,14 +161,14 @@ export function permitsContract(
   testCase(
     "a writer that gives up lets in the readers behind it",
     async (it) => {
-      const { attempt, wait, served, inLine, here, there, key } = it;
+      const { attempt, wait, served, untilQueued, here, there, key } = it;
       const reader = await granted(attempt(here, READER));
       const abort = new AbortController();
       const writer = wait(there, { signal: abort.signal, waitMs: Infinity });
       const ended = writer.catch((error) => error);
-      await inLine(key, 1);
+      await untilQueued(key, 1);
       const later = wait(here, READER);
-      await inLine(key, 2);
+      await untilQueued(key, 2);
       abort.abort("enough");
       assertEquals(await ended, "enough");
       await releaseAll([await served(later), reader]);
@@ -178,17 +178,17 @@ export function permitsContract(
   testCase(
     "a reader keeps waiting when a writer gets the lock, or another waiter leaves",
     async (it) => {
-      const { attempt, wait, served, inLine, here, there, key } = it;
+      const { attempt, wait, served, untilQueued, here, there, key } = it;
       const holder = await granted(attempt(here, WRITER));
       // With fencing, the release can't take its fast path.
       const writing = wait(there, { fencing: true });
-      await inLine(key, 1);
+      await untilQueued(key, 1);
       const reading = wait(here, READER);
-      await inLine(key, 2);
+      await untilQueued(key, 2);
       const abort = new AbortController();
       const leaving = wait(there, { ...READER, signal: abort.signal })
         .catch((error) => error);
-      await inLine(key, 3);
+      await untilQueued(key, 3);
       const assertWriterIsAlone = async (waiting: number) => {
         const info = await inspectLock(here.on, key);
         assertEquals([info.kind, info.waiting], ["exclusive", waiting]);
@@ -229,14 +229,14 @@ export function permitsContract(
   testCase(
     "waiters get released permits in order",
     async (it) => {
-      const { attempt, wait, served, inLine, here, there, key } = it;
+      const { attempt, wait, served, untilQueued, here, there, key } = it;
       const held = await Promise.all(
         [here, there].map((side) => granted(attempt(side, ONE_OF_TWO))),
       );
       const waiting: Promise<DistributedLock>[] = [];
       for (const side of [there, here, there]) {
         waiting.push(wait(side, ONE_OF_TWO));
-        await inLine(key, waiting.length);
+        await untilQueued(key, waiting.length);
       }
       for (const next of waiting) {
         assertEquals(await held.shift()!.release(), true);
@@ -347,17 +347,17 @@ export function permitsContract(
   });
 
   testCase("forceRelease() releases all holders", async (it) => {
-    const { attempt, wait, served, inLine, here, there, key } = it;
+    const { attempt, wait, served, untilQueued, here, there, key } = it;
     const writer = await granted(attempt(here, WRITER));
     const waiting = [here, there].map((side) => wait(side, READER));
-    await inLine(key, 2);
+    await untilQueued(key, 2);
     assertEquals(await writer.release(), true);
     const readers = await served(Promise.all(waiting));
     const signals = readers.map(({ signal }) => signal);
     assertEquals(await forceRelease(here.on, key), true);
     assertFalse((await inspectLock(there.on, key)).held);
     // Holders that waited with a subscription are notified.
-    if (way === "called") {
+    if (way === "notified") {
       await eventually(it, "all are notified", () => signals.every(isAborted));
     }
     for (const reader of readers) {

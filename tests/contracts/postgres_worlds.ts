@@ -74,7 +74,7 @@ export function twoOnPostgres(
     pass,
     stall,
     served: (waiting) => waiting,
-    inLine: (key, size) =>
+    untilQueued: (key, size) =>
       until(`${size} in the queue`, async () => {
         const sql = `FROM dreamer_lock.queue WHERE id = '${key}'`;
         return await countOf(admin, sql) === size;

@@ -94,11 +94,11 @@ export function useStores(
     await timersEnd();
   });
 
-  function redisStore({ name, isCalled, open }: ClientKind): Store {
+  function redisStore({ name, isNotified, open }: ClientKind): Store {
     return {
       name,
       isPostgres: false,
-      way: isCalled ? "called" : "asking",
+      way: isNotified ? "notified" : "polling",
       get url() {
         return redisServer.url;
       },
@@ -145,7 +145,7 @@ export function useStores(
     return {
       name,
       isPostgres: true,
-      way: isNotified ? "called" : "asking",
+      way: isNotified ? "notified" : "polling",
       get url() {
         return postgresServer.url;
       },

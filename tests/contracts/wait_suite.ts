@@ -34,13 +34,13 @@ export interface WaitWorld {
   /** Returns the result of `waiting`, and advances a fake clock until there is one. */
   served<T>(waiting: Promise<T>): Promise<T>;
   /** Resolves once the queue of `key` has `count` entries. */
-  inLine(key: string, count: number): Promise<void>;
+  untilQueued(key: string, count: number): Promise<void>;
   /** Counts the keys that are left for `key`. A fencing counter that expires doesn't count. */
   keysLeft(key: string): Promise<number>;
 }
 
 /** Whether waiters are notified, poll for their turn, or have no queue at all. */
-export type Way = "called" | "asking" | "no line";
+export type Way = "notified" | "polling" | "no queue";
 
 /** Shorter than the lease of a grant that no waiter claims. */
 const SOON_MS = 1_800;
@@ -126,7 +126,7 @@ export function waitSuite(
     }
   }
 
-  return { way, hasQueue: way !== "no line", test: register, soon };
+  return { way, hasQueue: way !== "no queue", test: register, soon };
 }
 
 /** Checks on the backend, rather than on a handle, that the key has no holder. */

@@ -30,7 +30,7 @@ export async function twoClients(
     pass: (ms) => new Promise((done) => setTimeout(done, ms)),
     stall,
     served: (waiting) => waiting,
-    inLine: (key, count) =>
+    untilQueued: (key, count) =>
       until(
         `${count} in the queue`,
         async () => await command(key, "ZCARD", `{${key}}:line`) === count,
@@ -77,7 +77,7 @@ export function inMemory(): Promise<WaitWorld & AsyncDisposable> {
     pass,
     stall,
     served: (waiting) => waiting,
-    inLine: () => settle(),
+    untilQueued: () => settle(),
     [Symbol.asyncDispose]: () => Promise.resolve(),
   });
 }
@@ -101,7 +101,7 @@ export function inFakeMemory(): Promise<WaitWorld & AsyncDisposable> {
       }
       return await waiting;
     },
-    inLine: () => settle(),
+    untilQueued: () => settle(),
     async [Symbol.asyncDispose]() {
       // A subscription outlives its last waiter by a second.
       await clock.advance(3_000);

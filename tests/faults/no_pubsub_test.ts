@@ -30,8 +30,8 @@ let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
 
-for (const { name, open, isCalled } of clients) {
-  if (isCalled) continue;
+for (const { name, open, isNotified } of clients) {
+  if (isNotified) continue;
   test(`${name}: push-failed reports that the client cannot subscribe`, async () => {
     await using it = await open(server.url);
     const events: LockEvent[] = [];

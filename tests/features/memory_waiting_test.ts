@@ -2,4 +2,4 @@
 import { waitContract } from "../contracts/wait.ts";
 import { inFakeMemory } from "../contracts/wait_worlds.ts";
 
-waitContract("memory, fake clock", "called", inFakeMemory);
+waitContract("memory, fake clock", "notified", inFakeMemory);

@@ -23,10 +23,10 @@ after(async () => {
   await timersEnd();
 });
 
-permitsContract("memory", "called", inFakeMemory);
+permitsContract("memory", "notified", inFakeMemory);
 
 for (const kind of runtimeClients) {
-  const way = kind.isCalled ? "called" : "asking";
+  const way = kind.isNotified ? "notified" : "polling";
   permitsContract(kind.name, way, () => twoOnRedis(kind, server));
 }
 

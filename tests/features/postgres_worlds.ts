@@ -41,7 +41,7 @@ export function postgresWorlds(): PostgresWorld[] {
   });
   return runtimePostgresClients.map(({ name, isNotified }, index) => ({
     name,
-    way: isNotified ? "called" : "asking",
+    way: isNotified ? "notified" : "polling",
     open: () => Promise.resolve(twoOnPostgres(...pairs[index], admin)),
   }));
 }

@@ -67,7 +67,7 @@ for (const { name, connect, connectPolling, expire, waitWorld } of stores) {
     const key = `polled:${name}`;
     const holder = await acquireLock(world.here.on, key, { ttl: 60 });
     const waiting = acquireLock(polling.on, key, PATIENT);
-    await world.inLine(key, 1);
+    await world.untilQueued(key, 1);
     await holder.release();
     await using lock = await waiting;
     await assertClaimsNoMore(lock, world.here.on);

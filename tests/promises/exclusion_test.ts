@@ -32,7 +32,7 @@ for (const { name, spawn, waitWorld } of stores) {
       const workers = [1, 2, 3].map(() =>
         all.use(spawn("compete", key, join(folder, "inside")))
       );
-      await world.inLine(key, workers.length);
+      await world.untilQueued(key, workers.length);
       await gate.release();
       for (const worker of workers) {
         await worker.next("done");
@@ -61,7 +61,7 @@ for (const { name, waitWorld, expire } of stores) {
       const holder = await acquireLock(on, key, { ttl: 60 });
       const abort = new AbortController();
       const first = acquireLock(on, key, { ...PATIENT, signal: abort.signal });
-      await world.inLine(key, 1);
+      await world.untilQueued(key, 1);
       // The second waiter has a different ttl, so it has to replace the request that both share.
       const second = acquireLock(on, key, {
         ttl: 30,
@@ -86,7 +86,7 @@ for (const { name, waitWorld, expire } of stores) {
       const keys = [`expired:${name}`, `free:${name}`];
       await acquireLock(world.here.on, keys[0], { ttl: 60 });
       const waiting = acquireLock(world.there.on, keys[0], PATIENT);
-      await world.inLine(keys[0], 1);
+      await world.untilQueued(keys[0], 1);
       await expire(keys[0]);
       assertEquals(await acquireLock(world.here.on, keys, OR_NULL), null);
       assertEquals(await (await waiting).release(), true);

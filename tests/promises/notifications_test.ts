@@ -25,7 +25,7 @@ const STAYS_SUBSCRIBED = {
 };
 
 for (const { name, way, connect, waitWorld } of stores) {
-  if (way !== "called") continue;
+  if (way !== "notified") continue;
   test(`${name}: a waiter gets a released lock without polling`, async () => {
     await using world = await waitWorld();
     await using it = await connect();
@@ -36,7 +36,7 @@ for (const { name, way, connect, waitWorld } of stores) {
       key,
       PATIENT,
     );
-    await world.inLine(key, 1);
+    await world.untilQueued(key, 1);
     await holder.release();
     assertEquals(await (await waiting).release(), true);
   }, STAYS_SUBSCRIBED);

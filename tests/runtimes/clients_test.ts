@@ -62,7 +62,7 @@ after(async () => {
 /** A kind of client, together with the servers that it connects to. */
 interface Kind {
   readonly name: string;
-  readonly isCalled: boolean;
+  readonly isNotified: boolean;
   open(): Promise<OpenClient>;
   /** Sends a command to the server that has `key`, on the test's own connection. */
   send(key: string, ...command: (string | number)[]): Promise<unknown>;
@@ -76,21 +76,21 @@ const clients = isFull || runtime === "node"
   : allClients.filter(({ name }) => !/\d$/.test(name));
 
 const kinds: readonly Kind[] = [
-  ...clients.map(({ name, isCalled = false, open }): Kind => ({
+  ...clients.map(({ name, isNotified = false, open }): Kind => ({
     name,
-    isCalled,
+    isNotified,
     open: () => open(server.url),
     send: (_, ...command) => server.command(...command),
   })),
-  ...allClusterClients.map(({ name, isCalled, open }): Kind => ({
+  ...allClusterClients.map(({ name, isNotified, open }): Kind => ({
     name,
-    isCalled,
+    isNotified,
     open: () => open(cluster.urls),
     send: (...command) => cluster.commandFor(...command),
   })),
   ...allSentinelClients.map(({ name, open }): Kind => ({
     name,
-    isCalled: true,
+    isNotified: true,
     open: () => open(group),
     send: (_, ...command) => group.primary.command(...command),
   })),
@@ -126,7 +126,7 @@ test("redis sentinel: the first lock of a new client is released once", async ()
   client.destroy();
 });
 
-for (const { name, isCalled, open, send } of kinds) {
+for (const { name, isNotified, open, send } of kinds) {
   /**
    * Two clients stand in for two processes. All tests share them, because some are slow to open.
    */
@@ -233,7 +233,7 @@ for (const { name, isCalled, open, send } of kinds) {
   }
 
   does(
-    `waiters ${isCalled ? "are notified" : "poll"}, and are served in order`,
+    `waiters ${isNotified ? "are notified" : "poll"}, and are served in order`,
     async (here, there, key) => {
       const events: LockEvent[] = [];
       const on = redis(there as IoredisClient, {
@@ -260,13 +260,13 @@ for (const { name, isCalled, open, send } of kinds) {
       await Promise.all(all);
       assertEquals(order, [0, 1, 2]);
       const hasPushFailed = events.some(({ type }) => type === "push-failed");
-      assertEquals(hasPushFailed, !isCalled);
+      assertEquals(hasPushFailed, !isNotified);
     },
   );
 }
 
 for (
-  const { name, isCalled, resends, hidesEnd, givesUp, open } of clients
+  const { name, isNotified, resends, hidesEnd, givesUp, open } of clients
 ) {
   test(
     resends
@@ -332,7 +332,7 @@ for (
     await worksAgain(it.client, "free");
   });
 
-  if (isCalled) {
+  if (isNotified) {
     test(
       `${name}: a subscription is restored after its connection breaks`,
       async () => {

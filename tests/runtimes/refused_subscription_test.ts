@@ -58,8 +58,8 @@ async function openCluster([{ url }]: readonly RedisServer[]) {
   return { client, close, [Symbol.asyncDispose]: close };
 }
 
-const latest = allClients.filter(({ name, isCalled }) =>
-  isCalled && !/\d$/.test(name)
+const latest = allClients.filter(({ name, isNotified }) =>
+  isNotified && !/\d$/.test(name)
 );
 
 for (const [cause, [refusal, words]] of Object.entries(REFUSALS)) {

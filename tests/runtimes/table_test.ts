@@ -41,7 +41,7 @@ test("docs/clients.md lists each tested client, and whether its waiters are noti
 
   const actual = [...allClients, ...allClusterClients]
     .map((
-      { name, isCalled },
-    ) => [TITLES[name], isCalled ? "notified" : "poll"]);
+      { name, isNotified },
+    ) => [TITLES[name], isNotified ? "notified" : "poll"]);
   assertEquals(documented.sort(), actual.sort());
 });

@@ -68,7 +68,7 @@ export interface ClientKind {
   /** The client's name in the names of tests. */
   readonly name: string;
   /** Whether its waiters can be notified. Otherwise they poll. */
-  readonly isCalled?: boolean;
+  readonly isNotified?: boolean;
   /**
    * Set if the client automatically resends a command that got no reply. The value says whether the
    * library can detect that.
@@ -92,7 +92,7 @@ const RETRY_MS = 20;
 export const allClients: readonly ClientKind[] = [
   {
     name: "ioredis",
-    isCalled: true,
+    isNotified: true,
     resends: "seen",
     async open(url, options) {
       const { Redis } = await import("ioredis");
@@ -101,7 +101,7 @@ export const allClients: readonly ClientKind[] = [
   },
   {
     name: "ioredis5",
-    isCalled: true,
+    isNotified: true,
     resends: "seen",
     async open(url, options) {
       const { Redis } = await import("ioredis5");
@@ -110,7 +110,7 @@ export const allClients: readonly ClientKind[] = [
   },
   {
     name: "redis",
-    isCalled: true,
+    isNotified: true,
     async open(url, options) {
       const { createClient } = await import("redis");
       return openNodeRedis(
@@ -121,7 +121,7 @@ export const allClients: readonly ClientKind[] = [
   },
   {
     name: "redis5",
-    isCalled: true,
+    isNotified: true,
     async open(url, options) {
       const { createClient } = await import("redis5");
       return openNodeRedis(
@@ -132,7 +132,7 @@ export const allClients: readonly ClientKind[] = [
   },
   {
     name: "redis4",
-    isCalled: true,
+    isNotified: true,
     async open(url, options) {
       const { createClient } = await import("redis4");
       return openNodeRedis(
@@ -253,7 +253,7 @@ export const allClients: readonly ClientKind[] = [
   // Only Bun has this client.
   ...process.versions.bun === undefined ? [] : [{
     name: "bun",
-    isCalled: true,
+    isNotified: true,
     async open(url: string, { offline, connect = true }: OpenOptions = {}) {
       const { RedisClient } = await import("bun" as string);
       const client: BunClient & {

@@ -11,7 +11,7 @@ import { isFull } from "./test.ts";
 export interface ClusterClientKind {
   readonly name: string;
   /** Whether its waiters can be notified. Otherwise they poll. */
-  readonly isCalled: boolean;
+  readonly isNotified: boolean;
   open(urls: readonly string[]): Promise<OpenClient>;
 }
 
@@ -19,7 +19,7 @@ export interface ClusterClientKind {
 export const allClusterClients: readonly ClusterClientKind[] = [
   {
     name: "ioredis Cluster",
-    isCalled: true,
+    isNotified: true,
     async open([url]) {
       const { Cluster } = await import("ioredis");
       const client = new Cluster([url], { slotsRefreshTimeout: 30_000 });
@@ -30,7 +30,7 @@ export const allClusterClients: readonly ClusterClientKind[] = [
   },
   {
     name: "glide cluster",
-    isCalled: false,
+    isNotified: false,
     async open(urls) {
       const { GlideClusterClient, Logger } = await import(
         "@valkey/valkey-glide"
@@ -49,7 +49,7 @@ export const allClusterClients: readonly ClusterClientKind[] = [
   },
   {
     name: "redis cluster",
-    isCalled: true,
+    isNotified: true,
     async open(urls) {
       const { createCluster } = await import("redis");
       const settings = {
@@ -66,7 +66,7 @@ export const allClusterClients: readonly ClusterClientKind[] = [
   ...process.versions.deno === undefined ? [] : [
     {
       name: "deno-redis cluster",
-      isCalled: false,
+      isNotified: false,
       async open(urls: readonly string[]) {
         const client = await connectToCluster({
           nodes: urls.map((url) => {
@@ -83,7 +83,7 @@ export const allClusterClients: readonly ClusterClientKind[] = [
 /** The clients for all other suites. The full tier uses every client. */
 export const clusterClients: readonly ClusterClientKind[] = isFull
   ? allClusterClients
-  : allClusterClients.filter(({ isCalled }) => isCalled);
+  : allClusterClients.filter(({ isNotified }) => isNotified);
 
 function opened(client: LockTarget, end: () => unknown): OpenClient {
   const close = async () => void await end();

@@ -5,4 +5,4 @@ import { inMemory } from "../contracts/wait_worlds.ts";
 import * as cases from "../contracts/cases/timing.ts";
 
 runCases(useStores(), cases);
-waitContract("memory", "called", inMemory);
+waitContract("memory", "notified", inMemory);

@@ -208,7 +208,7 @@ export function waitCases({ way, test }: WaitSuite): void {
   );
 
   test("withLock() waits, and then settles like fn", async (it) => {
-    const { hold, here, there, served, inLine, key } = it;
+    const { hold, here, there, served, untilQueued, key } = it;
     const holder = await hold();
     const second = withLock(there.on, key, (lock) => {
       lock.assertHeld();
@@ -218,14 +218,14 @@ export function waitCases({ way, test }: WaitSuite): void {
       throw new Error("of fn");
     }, { ...PATIENT, ...here.options });
     third.catch(() => {});
-    await inLine(key, 2);
+    await untilQueued(key, 2);
     await holder.release();
     assertEquals(await served(second), "done");
     await assertRejects(() => served(third), Error, "of fn");
   });
 
   test("each waiter keeps its own label", async (it) => {
-    const { wait, hold, here, served, inLine, key } = it;
+    const { wait, hold, here, served, untilQueued, key } = it;
     const holder = await hold({ label: "first" });
     const labels = ["x", "y", undefined, "x", "y", undefined];
     const all = labels.map(async (label) => {
@@ -234,10 +234,10 @@ export function waitCases({ way, test }: WaitSuite): void {
       await lock.release();
       return [info.held, info.label];
     });
-    await inLine(key, 3);
+    await untilQueued(key, 3);
     const info = await inspectLock(here.on, key);
     assertEquals(info.label, "first");
-    if (way !== "no line") {
+    if (way !== "no queue") {
       assertEquals(info.waiting, 3);
       const queued = info.line!.map(({ label }) => label);
       assertEquals(queued.sort(), ["x", "y", undefined]);

@@ -186,12 +186,12 @@ export function waitCases({ way, hasQueue, test, soon }: WaitSuite): void {
   );
 
   test("a waiter gets the lock only after its release", async (it) => {
-    const { wait, hold, here, there, served, inLine, key } = it;
+    const { wait, hold, here, there, served, untilQueued, key } = it;
     const holder = await hold();
     let isServed = false;
     const waiting = wait(there);
     waiting.then(() => isServed = true, () => {});
-    await inLine(key, 1);
+    await untilQueued(key, 1);
     assertFalse(isServed, "served while it was held");
     assertEquals(await holder.release(), true);
     const lock = await served(waiting);
@@ -209,7 +209,7 @@ export function waitCases({ way, hasQueue, test, soon }: WaitSuite): void {
     "waiters of two clients are all served, one at a time",
     async (it) => {
       const { here, there, served, key } = it;
-      const rounds = { called: 20, asking: 4, "no line": 2 }[way];
+      const rounds = { notified: 20, polling: 4, "no queue": 2 }[way];
       let inside = 0;
       let done = 0;
       let overlaps = 0;

@@ -114,7 +114,7 @@ export function waitCases({ hasQueue, test, soon }: WaitSuite): void {
   test(
     "an abort at the moment of the grant leaves the key free",
     async (it) => {
-      const { wait, here, there, served, inLine, key, pass } = it;
+      const { wait, here, there, served, untilQueued, key, pass } = it;
       const outcomes = { held: 0, aborted: 0 };
       for (let round = 0; round < (hasQueue ? 40 : 8); round++) {
         const side = round % 2 === 0 ? here : there;
@@ -132,7 +132,7 @@ export function waitCases({ hasQueue, test, soon }: WaitSuite): void {
           outcomes.aborted++;
           assertStrictEquals(error, abort.signal.reason);
         });
-        if (round % 8 < 4) await inLine(key, 1);
+        if (round % 8 < 4) await untilQueued(key, 1);
         const released = holder.release();
         // Vary the moment of the abort, from before the release is sent until after its reply.
         if (round % 5 === 1) await Promise.resolve();

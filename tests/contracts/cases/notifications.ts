@@ -10,23 +10,23 @@ export function waitCases({ way, test, soon }: WaitSuite): void {
     test(
       `forceRelease()${how} passes the lock to the next waiter`,
       async (it) => {
-        const { wait, hold, here, there, served, inLine, key } = it;
+        const { wait, hold, here, there, served, untilQueued, key } = it;
         const first = await hold();
         const second = wait(here, { localTurns: 0 });
-        await inLine(key, 1);
+        await untilQueued(key, 1);
         await first.release();
         // This holder got the lock through the queue, so it can be notified of its loss.
         const holder = await served(second);
         const { signal } = holder;
         const waiting = wait(there);
-        await inLine(key, 1);
+        await untilQueued(key, 1);
         const { id } = how === ""
           ? { id: undefined }
           : await inspectLock(there.on, key);
         assertEquals(await forceRelease(there.on, key, { id }), true);
         const lock = await served(waiting);
         assert(lock.isAcquired());
-        if (way === "called") {
+        if (way === "notified") {
           await soon(
             it,
             "it is notified",
@@ -46,11 +46,11 @@ export function waitCases({ way, test, soon }: WaitSuite): void {
   test(
     "onEvent reports the wait, and whether the waiter has to poll",
     async (it) => {
-      const { wait, hold, observed, served, inLine, pass, key } = it;
+      const { wait, hold, observed, served, untilQueued, pass, key } = it;
       const { events } = observed;
       const holder = await hold();
       const waiting = wait(observed, { label: "patient" });
-      await inLine(key, 1);
+      await untilQueued(key, 1);
       await pass(20);
       await holder.release();
       await (await served(waiting)).release();
@@ -64,11 +64,11 @@ export function waitCases({ way, test, soon }: WaitSuite): void {
       const positions = events.flatMap((event) =>
         event.type === "waiting" ? [[event.key, event.label, event.place]] : []
       );
-      assertEquals(positions, way === "no line" ? [] : [[key, "patient", 1]]);
+      assertEquals(positions, way === "no queue" ? [] : [[key, "patient", 1]]);
       const [acquired] = transitions;
       assert(acquired.type === "acquired" && acquired.tookMs >= 19);
       const failed = events.filter(({ type }) => type === "push-failed");
-      assertEquals(failed.length, way === "asking" ? 1 : 0);
+      assertEquals(failed.length, way === "polling" ? 1 : 0);
       for (const event of failed) {
         assertEquals([event.key, event.label], [key, "patient"]);
         assert(event.type === "push-failed" && event.error instanceof Error);

@@ -11,7 +11,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
     test(
       `waiters are served in order, with localTurns: ${localTurns}`,
       async (it) => {
-        const { wait, hold, here, served, inLine, key } = it;
+        const { wait, hold, here, served, untilQueued, key } = it;
         const holder = await hold();
         const order: string[] = [];
         const all: Promise<void>[] = [];
@@ -19,7 +19,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
           all.push(
             wait(here, { localTurns }).then(recordAndRelease(order, who)),
           );
-          await inLine(key, localTurns === 0 ? all.length : 1);
+          await untilQueued(key, localTurns === 0 ? all.length : 1);
         }
         await holder.release();
         await served(Promise.all(all));
@@ -31,7 +31,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
   test(
     "two clients are served in order of arrival, with localTurns: 0",
     async (it) => {
-      const { wait, hold, here, there, served, inLine, key } = it;
+      const { wait, hold, here, there, served, untilQueued, key } = it;
       const holder = await hold();
       const order: string[] = [];
       const all: Promise<void>[] = [];
@@ -40,7 +40,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
         all.push(
           wait(side, { localTurns: 0 }).then(recordAndRelease(order, who)),
         );
-        await inLine(key, all.length);
+        await untilQueued(key, all.length);
       }
       await holder.release();
       await served(Promise.all(all));
@@ -51,18 +51,18 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
   test(
     "a client serves at most localTurns of its waiters while another client waits",
     async (it) => {
-      const { wait, hold, here, there, served, inLine, key } = it;
+      const { wait, hold, here, there, served, untilQueued, key } = it;
       const holder = await hold();
       const order: string[] = [];
       const few = Array.from(
         { length: 9 },
         () => wait(here, { localTurns: 3 }).then(recordAndRelease(order, "h")),
       );
-      await inLine(key, 1);
+      await untilQueued(key, 1);
       const other = wait(there, { localTurns: 3 }).then(
         recordAndRelease(order, "t"),
       );
-      await inLine(key, 2);
+      await untilQueued(key, 2);
       await holder.release();
       await served(Promise.all([...few, other]));
       const at = order.indexOf("t");
@@ -74,13 +74,13 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
     test(
       `after a long hold, the lock goes to the other client (${how})`,
       async (it) => {
-        const { wait, hold, here, there, served, inLine, key } = it;
+        const { wait, hold, here, there, served, untilQueued, key } = it;
         const holder = await hold();
         const order: string[] = [];
         const ours = [wait(here), wait(here), wait(here)];
-        await inLine(key, 1);
+        await untilQueued(key, 1);
         const theirs = wait(there);
-        await inLine(key, 2);
+        await untilQueued(key, 2);
         for (const waiting of [...ours, theirs]) {
           waiting.then(() => order.push(waiting === theirs ? "t" : "h"));
         }
@@ -102,7 +102,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
   test(
     "a waiter that leaves the queue does not change the order of the others",
     async (it) => {
-      const { wait, hold, here, served, inLine, key } = it;
+      const { wait, hold, here, served, untilQueued, key } = it;
       for (const localTurns of [16, 0]) {
         const holder = await hold();
         const order: string[] = [];
@@ -116,10 +116,10 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
               .then(recordAndRelease(order, who)),
         );
         const gone = all.splice(2, 1)[0].catch((error) => error);
-        await inLine(key, localTurns === 0 ? 5 : 1);
+        await untilQueued(key, localTurns === 0 ? 5 : 1);
         abort.abort(reason);
         assertStrictEquals(await gone, reason);
-        await inLine(key, localTurns === 0 ? 4 : 1);
+        await untilQueued(key, localTurns === 0 ? 4 : 1);
         await holder.release();
         await served(Promise.all(all));
         assertEquals(order.join(""), "abde");

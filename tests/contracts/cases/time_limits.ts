@@ -15,13 +15,14 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
   test(
     "a waiter gives up after waitMs, and leaves the queue",
     async (it) => {
-      const { hold, here, observed, served, inLine, key, hasFakeClock } = it;
+      const { hold, here, observed, served, untilQueued, key, hasFakeClock } =
+        it;
       const holder = await hold();
       const options = { waitMs: 400, localTurns: 0, ttl: TTL };
       const errorMessage = "busy";
       const first = acquireLock(here.on, key, { ...options, errorMessage });
       // On a busy machine, the waiter may give up before the test sees it in the queue.
-      await Promise.race([inLine(key, 1), first.catch(() => {})]);
+      await Promise.race([untilQueued(key, 1), first.catch(() => {})]);
       const second = acquireLock(observed.on, key, {
         ...options,
         throwOnFail: false,
@@ -45,7 +46,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
       if (hasPosition) assert([1, 2, undefined].includes(refusal.place));
       // A real timer can fire up to a millisecond early.
       assert(refusal.tookMs >= 399, `${refusal.tookMs} ms`);
-      await inLine(key, 0);
+      await untilQueued(key, 0);
       holder.assertHeld();
       assertEquals(await holder.release(), true);
       assert(await isFree(it), "granted to a waiter that had left");
@@ -53,7 +54,7 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
   );
 
   test("an abort ends the wait with the signal's reason", async (it) => {
-    const { wait, hold, here, there, inLine, key } = it;
+    const { wait, hold, here, there, untilQueued, key } = it;
     const holder = await hold();
     const abort = new AbortController();
     const reason = { why: "enough" };
@@ -62,22 +63,22 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
       wait(side, { waitMs: Infinity, signal })
         .then(() => "served", (error) => error)
     );
-    await inLine(key, 2);
+    await untilQueued(key, 2);
     abort.abort(reason);
     for (const outcome of all) assertStrictEquals(await outcome, reason);
-    await inLine(key, 0);
+    await untilQueued(key, 0);
     assertEquals(await holder.release(), true);
     assert(await isFree(it), "granted to a waiter that had left");
   });
 
   test("a call with an aborted signal does not wait", async (it) => {
-    const { wait, hold, here, inLine, key } = it;
+    const { wait, hold, here, untilQueued, key } = it;
     const holder = await hold();
     const reason = new Error("before");
     const signal = AbortSignal.abort(reason);
     const outcome = await wait(here, { signal }).catch((error) => error);
     assertStrictEquals(outcome, reason);
-    await inLine(key, 0);
+    await untilQueued(key, 0);
     assertEquals(await holder.release(), true);
     assertStrictEquals(
       await wait(here, { signal }).catch((error) => error),
@@ -88,12 +89,12 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
   });
 
   test("waitMs: Infinity waits for as long as it takes", async (it) => {
-    const { wait, hold, there, pass, inLine, served, key } = it;
+    const { wait, hold, there, pass, untilQueued, served, key } = it;
     const holder = await hold();
     let isServed = false;
     const waiting = wait(there, { waitMs: Infinity });
     waiting.then(() => isServed = true, () => {});
-    await inLine(key, 1);
+    await untilQueued(key, 1);
     await pass(100);
     assertFalse(isServed);
     await holder.release();

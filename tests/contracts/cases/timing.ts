@@ -74,13 +74,13 @@ export function waitCases({ hasQueue, test }: WaitSuite): void {
   test(
     "a lock that is passed on within the process has one valid handle at a time",
     async (it) => {
-      const { wait, hold, here, served, inLine, key } = it;
+      const { wait, hold, here, served, untilQueued, key } = it;
       let passed = 0;
       // A hand-off happens only if the machine is fast enough, so try many rounds.
       for (let round = 0; round < 200 && passed < 3; round++) {
         const holder = await hold();
         const waiting = Array.from({ length: 4 }, () => wait(here));
-        await inLine(key, 1);
+        await untilQueued(key, 1);
         await holder.release();
         let last: DistributedLock | undefined;
         for (const each of waiting) {

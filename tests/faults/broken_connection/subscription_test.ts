@@ -13,7 +13,7 @@ import { startRedis } from "../../support/redis_server.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
-subscriptionFaults(clients.filter(({ isCalled }) => isCalled));
+subscriptionFaults(clients.filter(({ isNotified }) => isNotified));
 
 /** Longer than a subscription can be down before its waiters start to poll. */
 const AWAY_MS = 500;

@@ -38,7 +38,7 @@ const PATIENT = {
 
 const pass = (ms: number) => new Promise<void>((go) => setTimeout(go, ms));
 
-for (const { name, isCalled, open } of clusterClients) {
+for (const { name, isNotified, open } of clusterClients) {
   lockContract(name, async () => {
     const { client, close } = await open(cluster.urls);
     return {
@@ -51,7 +51,7 @@ for (const { name, isCalled, open } of clusterClients) {
 
   waitContract(
     name,
-    isCalled ? "called" : "asking",
+    isNotified ? "notified" : "polling",
     () => twoClients(() => open(cluster.urls), cluster.commandFor),
   );
 

@@ -25,9 +25,9 @@ before(async () => void (cluster = await startCluster()));
 after(() => cluster.stop());
 
 /** Leave out clients that poll, because their killed waiters can hold up the queue for a lease. */
-const called = clusterClients.filter(({ isCalled }) => isCalled);
+const notified = clusterClients.filter(({ isNotified }) => isNotified);
 
-const runs = called.map(({ name, open }) =>
+const runs = notified.map(({ name, open }) =>
   [
     `${name}: a waiter gets the lock after those ahead of it are killed`,
     async () => {

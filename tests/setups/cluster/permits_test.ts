@@ -16,10 +16,10 @@ after(async () => {
   await timersEnd();
 });
 
-for (const { name, isCalled, open } of clusterClients) {
+for (const { name, isNotified, open } of clusterClients) {
   permitsContract(
     `${name} in a Cluster`,
-    isCalled ? "called" : "asking",
+    isNotified ? "notified" : "polling",
     () => twoClients(() => open(cluster.urls), cluster.commandFor),
   );
 }

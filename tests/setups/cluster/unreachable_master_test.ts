@@ -149,7 +149,7 @@ test(
       "the new node is a replica",
       () => replica.command("CLUSTER", "REPLICATE", id).catch(() => false),
     );
-    const kinds = clusterClients.filter(({ isCalled }) => isCalled);
+    const kinds = clusterClients.filter(({ isNotified }) => isNotified);
     const all = await Promise.all(kinds.map(({ open }) => open(own.urls)));
     try {
       const locks = await Promise.all(
