@@ -173,6 +173,11 @@ export function findPgBouncer() {
   return which("pgbouncer") ?? ["/usr/sbin/pgbouncer"].find(existsSync);
 }
 
+/** Installs zsh if apt is available, for the test of its completion. macOS comes with it. */
+export async function installZsh() {
+  if (!which("zsh") && which("apt-get")) await installByApt("zsh");
+}
+
 /** Packages are installed one at a time, because apt-get fails while another one is running. */
 let installing = Promise.resolve();
 const installByApt = (name) => installing = installing.then(() => apt(name));

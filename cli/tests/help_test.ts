@@ -5,13 +5,14 @@ import {
   assertMatch,
   assertStringIncludes,
 } from "@std/assert";
-import { chmodSync, existsSync, readFileSync, writeFileSync } from "node:fs";
+import { chmodSync, readFileSync, writeFileSync } from "node:fs";
 
 import {
   type RedisServer,
   startRedis,
 } from "../../tests/support/redis_server.ts";
 import { after, before, test } from "../../tests/support/test.ts";
+import { which } from "../../tools/install.mjs";
 import { SUBCOMMANDS } from "../src/arguments/subcommands.ts";
 import {
   columnsOf,
@@ -205,8 +206,8 @@ testFew([
       [["run", "--ttl", "30000"], "--ttl is in seconds, so 30000 means 8h 20m"],
       [["run", "--wait", "5000"], "--wait is in seconds, so 5000 means 1h 23m"],
       [
-        ["once", "--keep", "86400000"],
-        "--keep is in seconds, so 86400000 means 1000d",
+        ["once", "--keep", "60000"],
+        "--keep is in seconds, so 60000 means 16h 40m",
       ],
     ];
     for (const [args, start] of calls) {
@@ -220,6 +221,10 @@ testFew([
       option: "limit",
       ms: 1_000_000,
     });
+    assertEquals(
+      await cli("once", "--keep", "2592000", "monthly", "--", "true"),
+      { code: 0, stdout: "", stderr: "" },
+    );
     for (const time of ["30000s", "30000ms", "3600", "0"]) {
       const outcome = await cli("run", "--wait", time, "clear", "--", "true");
       assertEquals(outcome, { code: 0, stdout: "", stderr: "" }, time);
@@ -479,9 +484,17 @@ testFew([
     const common = /^_lock_cli_choose\(\) \{[\s\S]*?^\}$/m;
     assertEquals(common.exec(zsh.stdout)?.[0], common.exec(bash.stdout)?.[0]);
     assertMatch(zsh.stdout, /^#compdef lock-cli\n/);
-    const shell = ["/bin/zsh", "/usr/bin/zsh"].find(existsSync);
-    if (shell === undefined) return;
-    const parsed = launch(shell, ["-fnc", zsh.stdout]);
-    assertEquals(await parsed.exited, 0, parsed.stderr);
   }],
 ]);
+
+const ZSH_TEST = "zsh can parse its completion";
+const zsh = which("zsh");
+if (zsh === undefined) test.unavailable(ZSH_TEST, "zsh is not on PATH");
+else {
+  test(ZSH_TEST, async () => {
+    const { stdout } = await runToExit(["completion", "zsh"]);
+    assertMatch(stdout, /^#compdef/);
+    const parsed = launch(zsh, ["-fnc", stdout]);
+    assertEquals(await parsed.exited, 0, parsed.stderr);
+  });
+}

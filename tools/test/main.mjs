@@ -38,6 +38,7 @@ const EXTRAS = {
   browser: install.installBrowser,
   workerd: install.installWorkerd,
   pgbouncer: install.installPgBouncer,
+  zsh: install.installZsh,
   cliBinary: buildCliBinary,
   templates: () => prepare("bun", "tools/test/templates.ts"),
   pglite: () => prepare("bun", "tools/test/pglite_template.ts"),

@@ -14,8 +14,6 @@ import {
 
 /** Ten years. Longer times are probably typing errors. */
 const LONGEST_MS = 3_652 * 86_400_000;
-/** A bare multiple of 1,000 was probably meant as milliseconds. The library has the same rule. */
-const LIKE_MS = /^[1-9]\d*000$/;
 const USE_FREE = ". To release someone else's lock, use `lock-cli free KEY`.";
 
 /** The operands, command and options that follow the name of a subcommand. */
@@ -190,10 +188,21 @@ export function readArguments(
         }"`,
       );
       if (ms > LONGEST_MS) failUsage(`--${option} must be at most ten years`);
-      if (LIKE_MS.test(text)) warnAboutUnit(option, ms, values.json === true);
+      if (isLikeMs(option, text)) {
+        warnAboutUnit(option, ms, values.json === true);
+      }
       return ms;
     },
   };
+}
+
+/**
+ * Whether a duration was probably meant as milliseconds: it is a bare multiple of 1,000, and not a
+ * `--keep` of whole hours. The library has the same rule.
+ */
+function isLikeMs(option: string, text: string): boolean {
+  if (option === "keep" && Number(text) % 3_600 === 0) return false;
+  return /^[1-9]\d*000$/.test(text);
 }
 
 /** Warns that a bare number means seconds, because the mistake may show only after a crash. */
