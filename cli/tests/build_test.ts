@@ -110,6 +110,20 @@ test("npm pack --silent prints only the name of the tarball", async () => {
   assertMatch(npm.stdout, /^dreamer-lock-cli-\S+\.tgz\n$/);
 });
 
+test("the bundle runs when a launcher imports it, as PM2 does", async () => {
+  await using server = await startRedis();
+  const [bundle, launcher] = ["imported.mjs", "launcher.mjs"].map(scratchFile);
+  await using builder = launch("node", ["tools/build_cli.mjs", bundle]);
+  assertEquals(await builder.exited, 0, builder.stderr);
+  writeFileSync(launcher, 'await import("./imported.mjs");');
+  await using cli = launch(
+    process.execPath,
+    [...START.slice(0, -1), launcher, "run", "k", "--", "echo", "ran"],
+    { env: { REDIS_URL: server.url } },
+  );
+  assertEquals([await cli.exited, cli.stdout], [0, "ran\n"], cli.stderr);
+});
+
 if (runtime === "deno") {
   test("the package runs by its name, as it does from JSR", async () => {
     await using server = await startRedis();
