@@ -412,8 +412,18 @@ testFew([
       assertEquals(
         await refusal(at(url)),
         `cannot connect to localhost:${port}: ` +
-          "the server's certificate is not trusted (see --cacert)",
+          "the server's certificate is not trusted (see --cacert); " +
+          "to skip the verification, add ?sslmode=no-verify to the URL",
       );
+      for (const start of [url, url.replace("rediss", "redis")]) {
+        assertEquals(await at(`${start}?sslmode=no-verify`), free);
+      }
+      assertStringIncludes(
+        await refusal(at(`${url}?sslmode=require`)),
+        "not trusted",
+      );
+      const both = await at(`${url}?sslmode=no-verify`, "--cacert", cacert);
+      assertEquals(both.code, 64);
       for (
         const parameter of [
           "tls=true",

@@ -80,7 +80,8 @@ test("a certificate for another host isn't reported as untrusted", () => {
   const code = "ERR_TLS_CERT_ALTNAME_INVALID";
   assertEquals(
     reasonOf(errorWith("Hostname/IP does not match", { code })),
-    `the certificate is for another host name (${code})`,
+    "the certificate is for another host name; " +
+      `to skip the verification, add ?sslmode=no-verify to the URL (${code})`,
   );
 });
 

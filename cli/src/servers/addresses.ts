@@ -28,6 +28,8 @@ export interface RedisAddress {
   readonly password?: string;
   readonly db: number;
   readonly isSecure: boolean;
+  /** Whether the URL says to accept any certificate. */
+  readonly isUnverified?: boolean;
   /** The prefix that ioredis would add to each key for this URL. lock-cli doesn't add it. */
   readonly keyPrefix?: string | null;
 }
@@ -147,6 +149,7 @@ function readRedis(url: string): RedisAddress {
     db,
     isSecure: /(?:redis|valkey)s:/.test(protocol) ||
       [...searchParams].some(requiresTls),
+    isUnverified: searchParams.getAll("sslmode").at(-1) === "no-verify",
     keyPrefix: searchParams.get("keyPrefix"),
     ...readLogin(username, password, searchParams),
   };

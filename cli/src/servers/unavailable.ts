@@ -16,6 +16,7 @@ export const TIMED_OUT = "the server did not reply in time";
 export const CLOSED = "the connection was closed";
 const WRONG_LOGIN = "the server rejected the user name or password";
 const NO_PASSWORD = "the server requires a password";
+const NO_VERIFY = "to skip the verification, add ?sslmode=no-verify to the URL";
 
 /** Explanations for the code of a system error, or the first word of a Redis error reply. */
 const BY_CODE: Record<string, string> = {
@@ -29,7 +30,8 @@ const BY_CODE: Record<string, string> = {
   EACCES: "permission denied",
   EHOSTUNREACH: "no route to host",
   ENETUNREACH: "no route to host",
-  ERR_TLS_CERT_ALTNAME_INVALID: "the certificate is for another host name",
+  ERR_TLS_CERT_ALTNAME_INVALID:
+    `the certificate is for another host name; ${NO_VERIFY}`,
   NOAUTH: NO_PASSWORD,
   WRONGPASS: WRONG_LOGIN,
   LOADING: "the server is still loading its data",
@@ -57,7 +59,7 @@ const BY_TEXT: readonly (readonly [RegExp, string])[] = [
   ],
   [
     /certificate|CERT_|_CERT|self.signed|issuer/i,
-    "the server's certificate is not trusted (see --cacert)",
+    `the server's certificate is not trusted (see --cacert); ${NO_VERIFY}`,
   ],
   [/timed? ?out/i, TIMED_OUT],
   [/terminated unexpectedly/, CLOSED],
