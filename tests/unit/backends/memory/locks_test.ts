@@ -1,7 +1,7 @@
 /** The locks of `memory()` have increasing tokens, and stay cheap with many holders and waiters. */
 import { assert, assertEquals } from "@std/assert";
 
-import { acquireLock } from "@dreamer/utils/lock";
+import { acquireLock, inspectLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Holders } from "../../../../src/backends/memory/holders.ts";
 import { Requests } from "../../../../src/backends/memory/requests.ts";
@@ -55,4 +55,13 @@ test("memory() finds a request without scanning the queue", () => {
   const reads = countReads(requests.all[0], "owner");
   assertEquals(keys.map((owner) => requests.indexOf(owner)), [...keys.keys()]);
   assertFew(reads);
+});
+
+test("memory() never reports more time than the lease has, despite floating-point errors", async () => {
+  const clock = new FakeClock();
+  await clock.advance(12_768.3);
+  assert(clock.now() + 20_000 - clock.now() > 20_000, "the sum is exact");
+  const on = memory({ clock });
+  await acquireLock(on, "k", { ttl: 20 });
+  assertEquals((await inspectLock(on, "k")).remainingMs, 20_000);
 });
