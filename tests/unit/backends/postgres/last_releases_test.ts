@@ -185,3 +185,23 @@ test("a release uses at most two connections while the server waits for its stan
   await clock.tickAsync(60_000);
   assertEquals(flushes, 2);
 });
+
+test("a slow flush at shutdown leaves no timer, although the regular flush has started meanwhile", async () => {
+  const replies: ((undone: string) => void)[] = [];
+  const port: PostgresAdapter = {
+    call: (sql) =>
+      /emit_message/.test(sql)
+        ? new Promise((reply) => replies.push(reply))
+        : Promise.resolve('{"verdict": "done", "isHurried": true}'),
+    run: () => Promise.resolve(undefined),
+  };
+  using clock = installFakeTime();
+  const backend = new PostgresBackend(port);
+  await backend.release({ key: "k", owner });
+  const ending = backend.discarded();
+  await clock.tickAsync(100);
+  assertEquals(replies.length, 2);
+  replies[0]("[]");
+  await ending;
+  assertEquals(clock.countTimers(), 0);
+});
