@@ -1,8 +1,13 @@
 /** Passes tests and hooks to `node:test`, or collects them for `batch.ts`. */
 import nodeTest, { after as nodeAfter, before as nodeBefore } from "node:test";
 import process from "node:process";
+import { pathToFileURL } from "node:url";
 
-import { assertAllCaught, rejectionsReported } from "./uncaught.ts";
+import {
+  assertAllCaught,
+  recordUncaught,
+  rejectionsReported,
+} from "./uncaught.ts";
 
 /** What a test file registers. */
 export interface TestFile {
@@ -24,8 +29,12 @@ export async function collect(load: () => Promise<unknown>): Promise<TestFile> {
 
 /** Runs `fn` before the tests of the file. */
 export function before(fn: () => unknown): void {
-  if (collected) collected.before.push(fn);
-  else nodeBefore(async () => void await fn());
+  const hook = async () => {
+    recordUncaught();
+    await fn();
+  };
+  if (collected) collected.before.push(hook);
+  else nodeBefore(hook);
 }
 
 /** Runs `fn` after the tests of the file, and then fails for any error that nobody caught. */
@@ -58,7 +67,16 @@ export function register(
   if (collected) return void collected.tests.push({ name, timeout, fn });
   if (!hasLastCheck) after(() => {});
   hasLastCheck = true;
-  nodeTest(name, { timeout }, fn);
+  nodeTest(name, { timeout }, () => untilLoaded().then(fn));
+}
+
+/**
+ * Waits until the test file has loaded. Node starts tests during a top-level `await`, and would exit
+ * after those, without the later tests or the file's error.
+ */
+async function untilLoaded(): Promise<void> {
+  if ("Deno" in globalThis || "Bun" in globalThis) return;
+  await import(pathToFileURL(process.argv[1]).href);
 }
 
 /** Registers a test that does not run. */

@@ -2,12 +2,25 @@
 import process from "node:process";
 import { setImmediate } from "node:timers";
 
-// The list is on globalThis, because Bun can load this module again for each file of one process.
+// The state is on globalThis, because Bun can load this module again for each file of one process.
 const SLOT = Symbol.for("dreamer.tests.uncaught");
-const globals = globalThis as unknown as { [SLOT]?: unknown[] };
+const globals = globalThis as unknown as {
+  [SLOT]?: { errors: unknown[]; isRecording: boolean };
+};
+const state = globals[SLOT] ??= { errors: [], isRecording: false };
 
 /** The errors that no test has reported yet. */
-export const uncaught: unknown[] = globals[SLOT] ??= listen();
+export const uncaught: unknown[] = state.errors;
+
+// Deno reports an error of loading as an unhandled rejection, which its `node:test` drops once a
+// test has been registered. This listener comes first, and leaves such an error to `deno test`.
+if ("Deno" in globalThis) {
+  for (const type of ["unhandledrejection", "error"]) {
+    addEventListener(type, (event) => {
+      if (!state.isRecording) event.stopImmediatePropagation();
+    });
+  }
+}
 
 /**
  * Waits until the runtime has reported unhandled rejections, which it does after all microtasks.
@@ -26,8 +39,14 @@ export async function assertAllCaught(start = 0): Promise<void> {
   }
 }
 
-function listen(): unknown[] {
-  const errors: unknown[] = [];
+/**
+ * Starts recording errors. Call it when a test or hook starts. Any earlier, the listeners would
+ * swallow the error of a file that fails to load.
+ */
+export function recordUncaught(): void {
+  if (state.isRecording) return;
+  state.isRecording = true;
+  const { errors } = state;
   const record = (reason: unknown) => void errors.push(reason);
   process.on("unhandledRejection", record);
   process.on("uncaughtException", record);
@@ -37,7 +56,6 @@ function listen(): unknown[] {
     process.stderr.write(`${describe(errors)}\n`);
     process.exitCode ||= 1;
   });
-  return errors;
 }
 
 function describe(errors: unknown[]): string {

@@ -42,7 +42,7 @@ export const FOLDERS = {
     runtimes: ["bun"],
     needs: ["pgbouncer", "pglite"],
   },
-  "cli/tests": { tier: "slow", runtimes: ["bun"], needs: ["cliBinary"] },
+  "cli/tests": { tier: "slow", runtimes: ["bun"], needs: ["cliBinary", "zsh"] },
   "tests/timing": { tier: "slow", runtimes: ["bun"], needs: ["pglite"] },
   "tests/stress": { tier: "slow", runtimes: ["bun"] },
   "tests/compat": { tier: "slow", runtimes: ["deno"] },
@@ -88,6 +88,7 @@ export const CHECKS = [
     ...inPackages("tests"),
   ),
   check("slow", "doc-types", "deno check -q --doc", ...sources),
+  check("slow", "broken-files", "node tools/test/broken_files.mjs"),
   check("slow", "install", "deno run -A tools/release/try_install.ts"),
   check(
     "slow",
