@@ -1,4 +1,4 @@
-/** Installs Redis and PostgreSQL if they are missing, for `deno task test`. */
+/** Installs Redis and PostgreSQL if they are missing, for `deno task test` and `bun test`. */
 import { installPostgres, installRedis } from "../install.mjs";
 
 await installRedis();
