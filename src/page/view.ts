@@ -28,12 +28,6 @@ export interface Row extends LockInfo {
   readonly waitsFor?: string | undefined;
 }
 
-/** The body of an error response. */
-export interface Failure {
-  /** A sentence for the user. */
-  readonly error: string;
-}
-
 /** Returns the holders of any kind of lock as a list. */
 export function holdersOf(lock: LockInfo): readonly Partial<LockHolder>[] {
   return lock.holders ?? (lock.held ? [lock] : []);

@@ -7,7 +7,7 @@
 
 import type { Backend, Claim } from "../../core/backend/backend.ts";
 import { hasNoReply, LockBackendError } from "../../core/common/errors.ts";
-import { mapKeyOf } from "../../core/common/map_key.ts";
+import { mapKeyOf } from "../../core/backend/map_key.ts";
 import type { ExtensionOutcome } from "../../core/hold/renewal.ts";
 
 /** For each server, the extensions that may shorten a lease and have no reply yet. */
@@ -34,16 +34,14 @@ export async function extendAt(
   }
   const pending = shortening.get(server) ?? new Set();
   shortening.set(server, pending);
-  const earlier = new Set(
-    [...pending].map(({ key, owner }) => mapKeyOf(owner, key)),
-  );
+  const earlier = new Set([...pending].map(mapKeyOf));
   if (!atLeast) claims.forEach((claim) => pending.add(claim));
   const [oldest] = pending;
   if (pending.size > MOST) pending.delete(oldest);
   return (await server.extend(claims, atLeast)).map((outcome, i) => {
-    const { key, owner } = claims[i];
+    const { key } = claims[i];
     if (!hasNoReply(outcome)) pending.delete(claims[i]);
-    const mayBeShortened = earlier.has(mapKeyOf(owner, key));
+    const mayBeShortened = earlier.has(mapKeyOf(claims[i]));
     if (outcome !== "done" || !mayBeShortened) return outcome;
     const why = "an earlier request to shorten the lease has no reply yet";
     return new LockBackendError(key, `Cannot extend "${key}": ${why}`);

@@ -10,7 +10,7 @@ import {
   type Hold,
 } from "../../core/backend/backend.ts";
 import { timeoutError } from "../../core/backend/timeout.ts";
-import { isSafeToRetry, LockBackendError } from "../../core/common/errors.ts";
+import { hasNoReply, isSafeToRetry } from "../../core/common/errors.ts";
 import { onAbort, reasonOf, type Signal } from "../../core/util/aborts.ts";
 import { whenLate } from "../../core/util/clock.ts";
 import { perObject } from "../../core/util/per_object.ts";
@@ -48,8 +48,7 @@ export function avoid(server: Backend): void {
  */
 export function noteFailure(server: Backend, error: unknown): boolean {
   // Any other kind of error is the reason of an aborted signal.
-  const isUnresponsive = error instanceof LockBackendError &&
-    (error.reply === undefined || isSafeToRetry(error));
+  const isUnresponsive = hasNoReply(error) || isSafeToRetry(error);
   if (isUnresponsive) avoid(server);
   return isUnresponsive;
 }

@@ -71,17 +71,15 @@ export type HoldEffect =
     readonly lateMs: number;
   }
   /** Inform observers of the outcome of an extension. */
-  | {
-    readonly type: "report";
-    readonly extension: Extension;
-    readonly error?: LockBackendError;
-  }
+  | { readonly type: "report" } & EndedExtension
   /** Settle the promise of the caller. Without an error, the lock's state decides the outcome. */
-  | {
-    readonly type: "settle";
-    readonly extension: Extension;
-    readonly error?: LockBackendError;
-  };
+  | { readonly type: "settle" } & EndedExtension;
+
+/** An extension that has ended, with its error if it failed. */
+interface EndedExtension {
+  readonly extension: Extension;
+  readonly error?: LockBackendError;
+}
 
 /** Creates an extension to `ms` that has not been sent yet. */
 export function newExtension(ms: number, isAwaited: boolean): Extension {

@@ -1,8 +1,6 @@
 /// <reference lib="dom" />
 /** Sends requests to the handler of the status page, and explains why one failed. */
 
-import type { Failure } from "../view.ts";
-
 const TIMEOUT_MS = 10_000;
 const LOG_IN = "Reload this page and log in again.";
 
@@ -45,7 +43,7 @@ export async function request<Body>(
 }
 
 /** A proxy or a login form may send something other than JSON. */
-function parse(text: string): Partial<Failure> | undefined {
+function parse(text: string): { readonly error?: unknown } | undefined {
   try {
     return JSON.parse(text);
   } catch {

@@ -98,19 +98,20 @@ const SLOW_MS = 500;
 /** Creates the adapter for a `Pool` of `pg`. */
 export function pgPool(client: PgPool): PostgresAdapter {
   const pool = client as unknown as Internals;
+  const isClosed = () => Boolean(pool.ending || pool.ended);
   return {
     call: async (sql, argument) => valueOf(await query(pool, sql, [argument])),
     run: async (sql) => lastOf(await query(pool, sql)),
     poolSize: poolSizeOf(client),
     isAfterLogin: (error) => afterLogin.has(Object(error)),
-    isClosed: () => isClosed(pool),
+    isClosed,
     describeTimeout: (when) =>
       isExhausted(pool) ? noFreeConnection(when) : undefined,
     // A wrapper around a pool may not expose the class that opens a connection.
     ..."Client" in client && {
       listen: (channel, listener) =>
         keepListening({
-          isClosed: () => isClosed(pool),
+          isClosed,
           nodes: () => [pool],
           connect: (pool, listener) => listenAt(pool, channel, listener),
         }, listener),
@@ -180,10 +181,6 @@ function isExhausted({ waitingCount = 0, _clients }: Internals): boolean {
     client.processID && now - (sentAt.get(client) ?? now) < SLOW_MS;
   return waitingCount > 0 && _clients !== undefined &&
     _clients.every(isWorking);
-}
-
-function isClosed({ ending, ended }: Internals): boolean {
-  return Boolean(ending || ended);
 }
 
 /** Returns the number of a channel's advisory lock, from the last 16 hex digits of its name. */

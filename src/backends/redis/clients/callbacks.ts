@@ -4,7 +4,7 @@
  */
 
 import type { RedisAdapter } from "./adapter.ts";
-import { command, type CommandFunction, scan } from "./command.ts";
+import { command, type CommandFunction } from "./command.ts";
 
 /** The members of a node-redis client with callbacks that the library uses. */
 export interface CallbackClient {
@@ -42,9 +42,8 @@ export function callbacks(client: CallbackClient): RedisAdapter {
     });
   const keyPrefix = String(extras.options?.prefix ?? "");
   return {
-    ...command(send),
+    ...command(send, keyPrefix),
     keyPrefix,
-    scan: (pattern) => scan(send, pattern, keyPrefix),
     isClosed: () => extras.closing === true,
     ...extras.options?.retry_unfulfilled_commands &&
       { resends: socketCounter(extras) },

@@ -40,8 +40,11 @@ import { inText } from "./text.ts";
  */
 export type CommandFunction = (args: string[]) => Promise<unknown>;
 
-/** Creates the adapter for a client's method that sends commands. */
-export function command(send: CommandFunction): RedisAdapter {
+/**
+ * Creates the adapter for a client's method that sends commands. `keyPrefix` is the prefix that the
+ * client adds to keys, but not to the pattern of a scan.
+ */
+export function command(send: CommandFunction, keyPrefix = ""): RedisAdapter {
   return {
     setIfAbsent: (key, value, unit, amount) =>
       send(["SET", key, value, unit, String(amount), "NX"]),
@@ -49,7 +52,7 @@ export function command(send: CommandFunction): RedisAdapter {
       send(["EVAL", lua, String(keys.length), ...keys, ...args]),
     evalSha: (sha, keys, args) =>
       send(["EVALSHA", sha, String(keys.length), ...keys, ...args]),
-    scan: (pattern) => scan(send, pattern),
+    scan: (pattern) => scan(send, pattern, keyPrefix),
   };
 }
 

@@ -3,6 +3,7 @@
 import type { Verdict } from "../../../core/backend/backend.ts";
 import { callAsync } from "../../../core/common/errors.ts";
 import { systemClock, within } from "../../../core/util/clock.ts";
+import { hash } from "../../../core/util/hash.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
 import { noteProgress } from "./progress.ts";
@@ -20,7 +21,7 @@ export interface Source {
   /** The hash under which servers cache the script. It is computed on first use. */
   sha: string | undefined;
   /** The computation of the hash, once it has started. */
-  digest?: Promise<string>;
+  digest?: Promise<string | null>;
 }
 
 /** A script with named keys and arguments, and a function that decodes its reply. */
@@ -219,21 +220,11 @@ function load(
 export async function prepare(script: Source): Promise<void> {
   // All calls await the same promise. Separate promises could resolve out of order, and so reorder
   // the commands.
-  script.digest ??= sha1(script.lua);
-  script.sha = await script.digest;
+  script.digest ??= hash("SHA-1", script.lua);
+  script.sha = await script.digest ?? NO_HASH;
 }
 
 /**
  * The hash to use if we can't compute one. No server knows it, so the full text is sent every time.
  */
 const NO_HASH = "0".repeat(40);
-
-async function sha1(text: string): Promise<string> {
-  // Both are missing in Jest's jsdom environment.
-  if (globalThis.TextEncoder === undefined || crypto.subtle === undefined) {
-    return NO_HASH;
-  }
-  const bytes = new TextEncoder().encode(text);
-  const digest = new Uint8Array(await crypto.subtle.digest("SHA-1", bytes));
-  return [...digest].map((byte) => byte.toString(16).padStart(2, "0")).join("");
-}

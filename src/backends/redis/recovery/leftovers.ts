@@ -13,7 +13,7 @@
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
 import { CLEAN_UP_WAIT_MS } from "../../../core/backend/clean_ups.ts";
-import { mapKeyOf } from "../../../core/common/map_key.ts";
+import { mapKeyOf } from "../../../core/backend/map_key.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import {
   hasFencingToken,
@@ -97,8 +97,8 @@ export class Leftovers {
     this.#follow(holds[0].key);
     for (const hold of holds) if (hold.isChosen) this.#missed.reuse(hold);
     if (this.#cleanUps.isEmpty) return undefined;
-    const inFlight = holds.flatMap(({ key, owner }) =>
-      this.#cleanUps.cancel(mapKeyOf(owner, key)) ?? []
+    const inFlight = holds.flatMap((hold) =>
+      this.#cleanUps.cancel(mapKeyOf(hold)) ?? []
     );
     return inFlight.length > 0 ? Promise.all(inFlight) : undefined;
   }
@@ -209,10 +209,10 @@ export class Leftovers {
     member: string,
     pending?: Promise<unknown>,
   ): Promise<void> {
-    const { key, owner, ttlMs } = claim;
+    const { ttlMs } = claim;
     // A request can still be granted as long as its queue exists.
     const forMs = member === "" ? ttlMs : ttlMs + QUEUE_MS;
-    return this.#cleanUps.add(mapKeyOf(owner, key), forMs, async () => {
+    return this.#cleanUps.add(mapKeyOf(claim), forMs, async () => {
       await this.#send(claim, member);
       if (pending === undefined) return;
       // If the reply takes longer than this, its arrival triggers another clean-up.

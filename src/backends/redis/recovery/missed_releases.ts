@@ -7,7 +7,7 @@
  */
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
-import { mapKeyOf } from "../../../core/common/map_key.ts";
+import { mapKeyOf } from "../../../core/backend/map_key.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 
@@ -44,9 +44,9 @@ export class MissedReleases {
     const at = systemClock.now();
     this.#last[this.#count++ % MOST] = { key, owner, ttlMs, at };
     if (this.#former.size === 0) return undefined;
-    const former = this.#former.get(mapKeyOf(owner, key));
+    const former = this.#former.get(mapKeyOf({ key, owner }));
     if (former === undefined) return undefined;
-    this.#former.delete(mapKeyOf(owner, key));
+    this.#former.delete(mapKeyOf({ key, owner }));
     const claim = { key, owner: former, ttlMs };
     this.add(claim);
     return claim;
@@ -60,7 +60,7 @@ export class MissedReleases {
   rename(hold: Hold, owner: string): void {
     const [oldest] = this.#former.keys();
     if (this.#former.size >= MOST) this.#former.delete(oldest);
-    this.#former.set(mapKeyOf(owner, hold.key), hold.owner);
+    this.#former.set(mapKeyOf({ key: hold.key, owner }), hold.owner);
   }
 
   /**
@@ -69,7 +69,7 @@ export class MissedReleases {
    */
   reuse({ key, owner }: Hold): void {
     if (leaseIn(owner) === undefined || this.#reused.size >= MOST) return;
-    this.#reused.add(mapKeyOf(owner, key));
+    this.#reused.add(mapKeyOf({ key, owner }));
   }
 
   /**
@@ -80,7 +80,7 @@ export class MissedReleases {
   toRepeat({ key, owner, ttlMs = 0 }: Ended): Claim | undefined {
     const lease = leaseIn(owner);
     const mayBeReused = this.#reused.size >= MOST ||
-      this.#reused.has(mapKeyOf(owner, key));
+      this.#reused.has(mapKeyOf({ key, owner }));
     if (lease === undefined || mayBeReused) return undefined;
     return { key, owner, ttlMs: Math.max(ttlMs, lease.leaseMs) };
   }

@@ -7,7 +7,7 @@
  */
 
 import type { Hold } from "../../../core/backend/backend.ts";
-import { mapKeyOf } from "../../../core/common/map_key.ts";
+import { mapKeyOf } from "../../../core/backend/map_key.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { APART_MS } from "../scripts/leases.ts";
 
@@ -57,20 +57,17 @@ const all = new WeakMap<RedisAdapter, Map<string, Shortenings>>();
 /** Returns the shortenings of `hold`, if it has had any. */
 export function findShortenings(
   redis: RedisAdapter,
-  { key, owner }: Hold,
+  hold: Hold,
 ): Shortenings | undefined {
-  return all.get(redis)?.get(mapKeyOf(owner, key));
+  return all.get(redis)?.get(mapKeyOf(hold));
 }
 
 /** Returns the shortenings of `hold`, and starts to track them if necessary. */
-export function shorteningsOf(
-  redis: RedisAdapter,
-  { key, owner }: Hold,
-): Shortenings {
+export function shorteningsOf(redis: RedisAdapter, hold: Hold): Shortenings {
   const holds = all.get(redis) ?? new Map<string, Shortenings>();
-  const shortenings = holds.get(mapKeyOf(owner, key)) ?? new Shortenings();
-  holds.delete(mapKeyOf(owner, key));
-  all.set(redis, holds.set(mapKeyOf(owner, key), shortenings));
+  const shortenings = holds.get(mapKeyOf(hold)) ?? new Shortenings();
+  holds.delete(mapKeyOf(hold));
+  all.set(redis, holds.set(mapKeyOf(hold), shortenings));
   const [oldest] = holds.keys();
   if (holds.size > MOST_HOLDS) holds.delete(oldest);
   return shortenings;

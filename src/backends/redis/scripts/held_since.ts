@@ -6,7 +6,7 @@
  */
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
-import { mapKeyOf } from "../../../core/common/map_key.ts";
+import { mapKeyOf } from "../../../core/backend/map_key.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 import { perObject } from "../../../core/util/per_object.ts";
@@ -62,7 +62,7 @@ export class HoldNotes {
   add(claims: readonly (Hold & Partial<Claim>)[]): void {
     const now = systemClock.now();
     const missing = claims.filter((claim) => {
-      const notedAt = this.#noted.get(nameOf(claim)) ?? -Infinity;
+      const notedAt = this.#noted.get(mapKeyOf(claim)) ?? -Infinity;
       const { heldMs = 0, owner, ttlMs } = claim;
       const leaseMs = leaseIn(owner)?.leaseMs;
       const isOther = leaseMs !== undefined && ttlMs !== leaseMs;
@@ -75,15 +75,15 @@ export class HoldNotes {
       this.#noted.delete(name);
     }
     for (const claim of missing) {
-      this.#noted.delete(nameOf(claim));
-      this.#noted.set(nameOf(claim), now);
+      this.#noted.delete(mapKeyOf(claim));
+      this.#noted.set(mapKeyOf(claim), now);
     }
     this.#send(missing.map((claim) => [claim, claim.heldMs!.toFixed()]));
   }
 
   /** Removes the note of a hold that is about to be released. */
   remove(hold: Hold): void {
-    if (this.#noted.size > 0 && this.#noted.delete(nameOf(hold))) {
+    if (this.#noted.size > 0 && this.#noted.delete(mapKeyOf(hold))) {
       this.#send([[hold, ""]]);
     }
   }
@@ -108,7 +108,3 @@ export class HoldNotes {
 export const notesOf = perObject((redis: RedisAdapter) =>
   mayBeTestDouble(redis) ? undefined : new HoldNotes(redis)
 );
-
-function nameOf({ key, owner }: Hold): string {
-  return mapKeyOf(owner, key);
-}

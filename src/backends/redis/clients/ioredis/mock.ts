@@ -3,6 +3,7 @@
 import type { RedisAdapter } from "../adapter.ts";
 import { scan } from "../command.ts";
 import type { MinimalClient } from "../minimal.ts";
+import type { Commands } from "./members.ts";
 
 /** The members of an `ioredis-mock` client that the library uses. */
 export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
@@ -10,18 +11,13 @@ export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
   customCommand: unknown;
 }
 
-/** Members whose types in ioredis-mock don't match ours. */
-interface Commands {
-  scan(...args: (string | number)[]): Promise<[string, string[]]>;
-  readonly options?: { keyPrefix?: string };
-}
-
 /**
  * Creates the adapter for an `ioredis-mock` client. Its waiters poll, because the mock's clock can
  * run backwards and it does not delete empty queues.
  */
 export function ioredisMock(client: IoredisMockClient): RedisAdapter {
-  const commands = client as unknown as Commands;
+  // The types of these members in ioredis-mock don't match ours.
+  const commands = client as unknown as Pick<Commands, "scan" | "options">;
   const prefix = String(commands.options?.keyPrefix ?? "");
   return {
     unverified: { isMock: true, get: (key) => client.get(key) },
