@@ -2,7 +2,12 @@
 import assert from "node:assert/strict";
 import process from "node:process";
 
-import { acquireLock, LockNotAcquiredError } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  LockNotAcquiredError,
+  redis as backendOf,
+} from "@dreamer/utils/lock";
+import { checkSetup } from "@dreamer/utils/lock/check";
 import { Redis } from "ioredis";
 
 // Several installations are tried at the same time, on one server.
@@ -15,4 +20,8 @@ const waiting = acquireLock(redis, key, { waitMs: 10_000 });
 assert.equal(await first.release(), true);
 const second = await waiting;
 assert.equal(await second.release(), true);
+
+// The check finds the client of a backend only if both entry points share their state.
+const { findings } = await checkSetup(backendOf(redis));
+assert.equal(findings.find(({ code }) => code === "primary")?.level, "ok");
 redis.disconnect();

@@ -13,6 +13,10 @@ export interface PostgresAdapter {
   run(sql: string): Promise<string | null | undefined>;
   /** How many statements the client can run concurrently. Without it, no calls are combined. */
   readonly poolSize?: number | undefined;
+  /** The client itself, if it is a pool of `pg`. */
+  readonly pool?: object;
+  /** Whether the database runs inside this process. */
+  readonly isLocal?: boolean;
   /** Listens on a channel, on a separate connection. Absent if the client can't listen. */
   listen?(channel: string, listener: Listener): () => void;
   /**

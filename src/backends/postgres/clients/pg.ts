@@ -102,6 +102,7 @@ export function pgPool(client: PgPool): PostgresAdapter {
   return {
     call: async (sql, argument) => valueOf(await query(pool, sql, [argument])),
     run: async (sql) => lastOf(await query(pool, sql)),
+    pool,
     poolSize: poolSizeOf(client),
     isAfterLogin: (error) => afterLogin.has(Object(error)),
     isClosed,

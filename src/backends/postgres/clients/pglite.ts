@@ -23,6 +23,7 @@ export function pgLite(client: PgLite): PostgresAdapter {
     call: async (sql, argument) => valueOf(await client.query(sql, [argument])),
     run: async (sql) => lastOf(await client.exec(sql)),
     isClosed: () => client.closed,
+    isLocal: true,
     hasCoarseClock: true,
     // PGlite has only one session, and an advisory lock never blocks its own session.
     isUnseen: true,

@@ -1,0 +1,59 @@
+/** Defines findings, and the helpers with which the checks create them. */
+
+/** The result of one check on one server or client. It contains no password, address or owner. */
+export interface Finding {
+  /** The name of the check, such as `redis-eviction`. A later release may add more. */
+  readonly code: string;
+  /**
+   * - `danger`: two callers can hold a lock without any fault, or locks can't work.
+   * - `warning`: one ordinary fault can cause two holders or a long outage, or the risk depends on
+   *   something that the check can't see.
+   * - `unknown`: the check could not read what it needs.
+   * - `ok`: the check found nothing.
+   */
+  readonly level: "danger" | "warning" | "unknown" | "ok";
+  /** What the check found. If there are several servers, it starts with one, as in "Server 2". */
+  readonly message: string;
+  /** What to do about it. It is empty if the level is `ok`. */
+  readonly remedy: string;
+}
+
+/** The levels, starting with the worst. */
+export const LEVELS = ["danger", "warning", "unknown", "ok"] as const;
+
+/** A finding without its code. */
+export type Outcome = Omit<Finding, "code">;
+
+/** The outcome of each check that applies, by its code. */
+export type Outcomes = Record<string, Outcome>;
+
+/** The findings about a backend. */
+export interface Checked {
+  readonly findings: Finding[];
+  /** What distinguishes its server from others, if the server shows that. */
+  readonly id?: string | undefined;
+}
+
+function outcomeAt(level: Finding["level"]) {
+  return (message: string, remedy: string) => ({ level, message, remedy });
+}
+
+export const danger = outcomeAt("danger");
+export const warning = outcomeAt("warning");
+export const unknown = outcomeAt("unknown");
+export const ok = (message: string): Outcome => outcomeAt("ok")(message, "");
+
+/** Lists `outcomes` as findings. */
+export function toFindings(outcomes: Outcomes): Finding[] {
+  return Object.entries(outcomes).map(([code, it]) => ({ code, ...it }));
+}
+
+/** Starts the message of each finding with the name of its server. */
+export function about(server: string, findings: Finding[]): Finding[] {
+  return findings.map((it) => ({ ...it, message: `${server}: ${it.message}` }));
+}
+
+/** Formats a number with its noun, as in "1 replica" or "1,204 keys". */
+export function counted(count: number, noun: string): string {
+  return `${count.toLocaleString("en-US")} ${noun}${count === 1 ? "" : "s"}`;
+}

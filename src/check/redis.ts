@@ -1,0 +1,91 @@
+/** Runs the checks on a Redis server, or on each master of a Cluster. */
+
+import type { RedisAdapter } from "../backends/redis/clients/adapter.ts";
+import { tagOf } from "../backends/redis/clients/slots.ts";
+import { failure } from "../backends/redis/commands/failure.ts";
+import { systemClock } from "../core/util/clock.ts";
+import { CONNECTED, notConnected } from "./connection.ts";
+import { about, type Checked, toFindings, unknown } from "./finding.ts";
+import { checkCommands } from "./redis_commands.ts";
+import { checkInfo } from "./redis_info.ts";
+import { fieldOf, type Reading, readServer } from "./redis_script.ts";
+
+const SLOTS = 16_384;
+
+/** Matches the errors of a server that is ready, but doesn't run our script. */
+const REFUSED =
+  /NOPERM|READONLY|MASTERDOWN|unknown command|script|\blua\b|\beval\b/i;
+
+const UNLISTED = unknown(
+  "The masters of the Cluster could not be listed, so only one was checked.",
+  "Grant the Redis user +cluster|nodes.",
+);
+
+/** @param database The database that the client's options name. */
+export async function checkRedis(
+  redis: RedisAdapter,
+  database: number,
+): Promise<Checked> {
+  const checkAll = (slots: number[]) =>
+    Promise.all(slots.map((slot) => checkServer(redis, slot, database)));
+  const { keyPrefix = "" } = redis;
+  // A hash tag in the prefix puts all locks on one master.
+  if (tagOf(keyPrefix) !== keyPrefix) return checkServer(redis, 0, database);
+  // We identify each master by its first slot. A client may not know all masters yet.
+  const first = [...new Set([0, ...mastersKnownTo(redis)])];
+  const servers = await checkAll(first);
+  const nodes = servers.find((it) => it.nodes)?.nodes;
+  const all = nodes ? mastersIn(nodes) : mastersKnownTo(redis);
+  servers.push(...await checkAll(all.filter((slot) => !first.includes(slot))));
+  if (redis.isCluster && all.length === 0) {
+    servers[0].findings.push(...toFindings({ connection: UNLISTED }));
+  }
+  if (servers.length === 1) return servers[0];
+  servers.sort((a, b) => a.slot - b.slot);
+  const findings = servers.flatMap(({ slot, findings }, i) =>
+    about(`Server ${i + 1} (the master of slot ${slot})`, findings)
+  );
+  return { findings, id: servers[0].id };
+}
+
+/** Returns the first slot of each master in the client's map of the Cluster. */
+function mastersKnownTo(redis: RedisAdapter): number[] {
+  const slots = new Map<string, number>();
+  for (let slot = 0; slot < SLOTS; slot++) {
+    const master = redis.masterOf?.(slot);
+    if (master !== undefined && !slots.has(master)) slots.set(master, slot);
+  }
+  return [...slots.values()];
+}
+
+/** Returns the first slot of each master in the reply to `CLUSTER NODES`. */
+function mastersIn(nodes: string): number[] {
+  return [...nodes.matchAll(/connected (\d+)/g)].map(([, at]) => Number(at));
+}
+
+async function checkServer(
+  redis: RedisAdapter,
+  slot: number,
+  database: number,
+): Promise<Checked & { slot: number; nodes?: string | undefined }> {
+  const sentAt = systemClock.wall();
+  let reading: Reading;
+  try {
+    reading = await readServer(redis, slot, database);
+  } catch (error) {
+    // `failure()` throws if the error means that the caller passed no client.
+    const { reply } = failure("check", "", error, redis);
+    if (reply === undefined || reply === "BUSY" || !REFUSED.test(`${error}`)) {
+      const connection = notConnected(error, redis.disconnected?.());
+      return { slot, findings: toFindings({ connection }) };
+    }
+    reading = { replies: {}, errors: { EVAL: `${error}` } };
+  }
+  const findings = toFindings({
+    connection: CONNECTED,
+    ...checkCommands(reading, database, [sentAt, systemClock.wall()]),
+    ...checkInfo(reading),
+  });
+  const id = fieldOf(reading, "run_id");
+  return { slot, findings, id, nodes: reading.replies.NODES };
+}
