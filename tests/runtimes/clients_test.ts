@@ -39,7 +39,9 @@ import {
 import { until } from "../support/until.ts";
 import { worksAgain } from "../support/works_again.ts";
 
-const LISTENS_ON = { allowTimers: "who waited listens on for a second" };
+const STAYS_SUBSCRIBED = {
+  allowTimers: "a subscription outlives its last waiter by a second",
+};
 
 let server: RedisServer;
 let cluster: RedisCluster;
@@ -149,7 +151,7 @@ for (const { name, isNotified, open, send } of kinds) {
         "nothing is left",
         async () => await send(key, "EXISTS", key, `{${key}}:line`) === 0,
       );
-    }, LISTENS_ON);
+    }, STAYS_SUBSCRIBED);
 
   does("a lock is granted, refused, extended and released", async (
     here,
@@ -192,7 +194,7 @@ for (const { name, isNotified, open, send } of kinds) {
     },
   );
 
-  does("an error of the server is told by its word", async (here, _, key) => {
+  does("a server error has its code in `reply`", async (here, _, key) => {
     await send(key, "RPUSH", key, "a list");
     const error = await assertRejects(
       () => acquireLock(here, key, { throwOnFail: false }),
@@ -202,7 +204,7 @@ for (const { name, isNotified, open, send } of kinds) {
     await send(key, "DEL", key);
   });
 
-  does("several keys are taken all, or none", async (here, there, key) => {
+  does("a call acquires all its keys or none", async (here, there, key) => {
     const keys = ["a", "b", "c"].map((it) => `${key}: ${it}`);
     const lock = await acquireLock(here, keys);
     assertEquals(lock.keys, keys);
@@ -220,7 +222,7 @@ for (const { name, isNotified, open, send } of kinds) {
 
   // The minimal client has no method for SCAN.
   if (name !== "minimal") {
-    does("locks are listed, of every master", async (here, there, key) => {
+    does("listLocks() covers every master", async (here, there, key) => {
       const keys = Array.from({ length: 9 }, (_, i) => `${key} ${i}`);
       const locks = await Promise.all(keys.map((it) => acquireLock(here, it)));
       const found: string[] = [];
@@ -270,8 +272,8 @@ for (
 ) {
   test(
     resends
-      ? `${name}: an acquire that is sent again finds its own lock`
-      : `${name}: an acquire whose reply is lost leaves no orphan`,
+      ? `${name}: a resent attempt finds its own lock`
+      : `${name}: an attempt whose reply is lost leaves no lock behind`,
     async () => {
       await using wire = await startProxy(server.port);
       await using it = await open(wire.url);
@@ -344,17 +346,17 @@ for (
             .match(/(?<=^id=)\d+/gm)?.join() ?? "";
         const holder = await acquireLock(here.client, "k");
         const waiting = acquireLock(there.client, "k", { waitMs: Infinity });
-        await until("it listens", listeners);
+        await until("the waiter has subscribed", listeners);
         const before = await listeners();
         await own.command("CLIENT", "KILL", "TYPE", "pubsub");
-        await until("it listens again, by another", async () => {
+        await until("a new connection has subscribed", async () => {
           const now = await listeners();
           return now !== "" && now !== before;
         });
         assertEquals(await holder.release(), true);
         assertEquals(await (await waiting).release(), true);
       },
-      LISTENS_ON,
+      STAYS_SUBSCRIBED,
     );
   }
 
@@ -373,7 +375,7 @@ for (
       await (await second)!.release();
       await (await fourth)!.release();
     },
-    LISTENS_ON,
+    STAYS_SUBSCRIBED,
   );
 
   // The library can't see that the client behind a wrapper was closed.
@@ -397,5 +399,5 @@ for (
       "the client is closed",
     );
     assertEquals(await holder.release(), true);
-  }, LISTENS_ON);
+  }, STAYS_SUBSCRIBED);
 }

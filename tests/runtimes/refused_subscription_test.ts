@@ -11,7 +11,9 @@ import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
-const LATE = { allowTimers: "who waited listens on for a second" };
+const STAYS_SUBSCRIBED = {
+  allowTimers: "a subscription outlives its last waiter by a second",
+};
 const USER = ["ACL", "SETUSER", "app", "on", ">secret", "+@all", "~*", "&*"];
 
 /** The commands that make a server refuse new connections, each with the error that results. */
@@ -71,7 +73,7 @@ for (const [cause, [refusal, words]] of Object.entries(REFUSALS)) {
       const report = await reportOf(it, server, refusal);
       // Bun's client does not say why a connection has ended.
       assertMatch(report, name === "bun" ? /too many clients.*login/ : words);
-    }, LATE);
+    }, STAYS_SUBSCRIBED);
   }
 
   test(`ioredis Cluster: push-failed names ${cause}`, async () => {
@@ -79,5 +81,5 @@ for (const [cause, [refusal, words]] of Object.entries(REFUSALS)) {
     await cluster.command(...USER);
     await using it = await openCluster(cluster.masters);
     assertMatch(await reportOf(it, cluster, refusal), words);
-  }, LATE);
+  }, STAYS_SUBSCRIBED);
 }
