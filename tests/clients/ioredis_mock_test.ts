@@ -11,6 +11,7 @@ import {
   redis,
   withLock,
 } from "@dreamer/utils/lock";
+import { sleep } from "../support/sleep.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/until.ts";
 import { lockContract } from "../contracts/lock.ts";
@@ -26,7 +27,7 @@ lockContract("ioredis-mock", () => {
   const on = open(`contract-${++serial}`);
   return Promise.resolve({
     on,
-    pass: (ms: number) => new Promise<void>((done) => setTimeout(done, ms)),
+    pass: sleep,
     keysLeft: async () =>
       (await on.keys("*")).filter((key) => !/:(fence|seen)$/.test(key)).length,
     [Symbol.asyncDispose]: () => Promise.resolve(),

@@ -59,11 +59,6 @@ export const worlds: readonly WorldKind[] = [
   },
 ];
 
-/** Resolves after `ms` milliseconds. */
-export function sleep(ms: number): Promise<void> {
-  return new Promise((done) => setTimeout(done, ms));
-}
-
 /** Returns a view of `on` whose leases and timeouts follow `clock`. The server keeps real time. */
 export function onClock(on: LockTarget, clock: FakeClock): Backend {
   return withClock(connect(on, everything), clock);

@@ -4,6 +4,7 @@ import { type Backend, type LockEvent, redis } from "@dreamer/utils/lock";
 import type { ClientKind } from "../support/clients.ts";
 import { startProxy } from "../support/proxy.ts";
 import type { RedisServer } from "../support/redis_server.ts";
+import { sleep } from "../support/sleep.ts";
 import { until } from "../support/until.ts";
 import type { World as EventWorld } from "./event.ts";
 import type { WaitWorld } from "./wait.ts";
@@ -33,7 +34,7 @@ export async function cutFromRedis(
     on.inquire({ key: "k", owner: "o" }).then(() => true, () => false);
   return {
     on,
-    pass: (ms: number) => new Promise<void>((done) => setTimeout(done, ms)),
+    pass: sleep,
     async fail(isDown: boolean) {
       proxy.refuse(isDown);
       if (isDown) proxy.cut();

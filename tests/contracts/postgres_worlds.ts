@@ -7,13 +7,12 @@ import type {
 } from "../support/postgres_clients.ts";
 import { startProxy } from "../support/proxy.ts";
 import { freePort } from "../support/ports.ts";
+import { sleep } from "../support/sleep.ts";
 import { stall } from "../support/stall.ts";
 import { until } from "../support/until.ts";
 import type { World as EventWorld } from "./event.ts";
 import type { World as LockWorld } from "./lock.ts";
 import type { WaitWorld } from "./wait.ts";
-
-const pass = (ms: number) => new Promise<void>((done) => setTimeout(done, ms));
 
 /**
  * Returns the FROM and WHERE clauses for the locks that are still in use at `time`. Fencing tokens
@@ -37,7 +36,7 @@ export function onPostgres(
   const on = postgres(client);
   return {
     on,
-    pass,
+    pass: sleep,
     async keysLeft() {
       // Abandoned attempts are released in the background. The time stays fixed, so that a lease
       // that expires meanwhile is not mistaken for one that was released.
@@ -71,7 +70,7 @@ export function twoOnPostgres(
     here: { on: all[0] },
     there: { on: all[1] },
     observed: { on: all[2], events },
-    pass,
+    pass: sleep,
     stall,
     served: (waiting) => waiting,
     untilQueued: (key, size) =>
@@ -102,7 +101,7 @@ export async function cutFromPostgres(
     on.inquire({ key: "k", owner: "o" }).then(() => true, () => false);
   return {
     on,
-    pass,
+    pass: sleep,
     async fail(isDown: boolean) {
       // Stop listening altogether, because postgres.js waits forever if a server accepts its
       // connection and then closes it.

@@ -6,6 +6,7 @@ import {
   redis,
 } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
+import { sleep } from "../support/sleep.ts";
 import { type LockSuite, lockSuite, type World } from "./lock_suite.ts";
 import { onPostgres, twoOnPostgres } from "./postgres_worlds.ts";
 import {
@@ -124,7 +125,7 @@ export function useStores(
         const { client, close } = await open(redisServer.url);
         return {
           on: client,
-          pass: (ms) => new Promise((done) => setTimeout(done, ms)),
+          pass: sleep,
           keysLeft: () => keysLeft(redisServer),
           [Symbol.asyncDispose]: close,
         };

@@ -5,6 +5,7 @@ import { type IoredisClient, type LockEvent, redis } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import type { OpenClient } from "../support/clients.ts";
 import { FakeClock, settle } from "../support/fake_clock.ts";
+import { sleep } from "../support/sleep.ts";
 import { stall } from "../support/stall.ts";
 import { until } from "../support/until.ts";
 import type { WaitWorld } from "./wait.ts";
@@ -27,7 +28,7 @@ export async function twoClients(
     here: { on: here.client },
     there: { on: there.client },
     observed: { on, events },
-    pass: (ms) => new Promise((done) => setTimeout(done, ms)),
+    pass: sleep,
     stall,
     served: (waiting) => waiting,
     untilQueued: (key, count) =>
@@ -48,7 +49,6 @@ export async function twoClients(
   };
 }
 
-const pass = (ms: number) => new Promise<void>((done) => setTimeout(done, ms));
 const noKeys = () => Promise.resolve(0);
 
 /** Both sides share one backend, so only their labels tell them apart. */
@@ -74,7 +74,7 @@ function sidesInMemory(clock?: FakeClock) {
 export function inMemory(): Promise<WaitWorld & AsyncDisposable> {
   return Promise.resolve({
     ...sidesInMemory(),
-    pass,
+    pass: sleep,
     stall,
     served: (waiting) => waiting,
     untilQueued: () => settle(),

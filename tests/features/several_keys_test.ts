@@ -18,6 +18,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { severalKeysContract } from "../contracts/several_keys.ts";
 import { runtimeClients } from "../support/clients.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { sleep } from "../support/sleep.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { postgresWorlds } from "./postgres_worlds.ts";
 
@@ -84,7 +85,7 @@ test("of two concurrent resume() calls, one gets all keys", async () => {
   let calls = 0;
   // Let a later request overtake the second one, as can happen in a pool.
   on.rename = async (...args) => {
-    if (++calls === 2) await new Promise((done) => setTimeout(done));
+    if (++calls === 2) await sleep(0);
     return await rename(...args);
   };
   const resume = () => DistributedLock.resume(on, json).catch(() => {});

@@ -7,6 +7,7 @@
  */
 import { systemClock } from "../../src/core/util/clock.ts";
 import type { RedisServer } from "./redis_server.ts";
+import { sleep } from "./sleep.ts";
 
 /** Keeps the library's clock steady until it is disposed. */
 export interface SteadyTime extends AsyncDisposable {
@@ -25,7 +26,6 @@ let lagMs = 0;
 /** The time at which the library's clock stops, unless another round trip finishes first. */
 let stopsAt = Infinity;
 
-const pause = (ms: number) => new Promise((done) => setTimeout(done, ms));
 const steadyNow = () => Math.min(now() - lagMs, stopsAt);
 
 function setSteadyTimer(callback: () => void, ms: number, isAwaited?: boolean) {
@@ -50,7 +50,7 @@ async function pace(stepMs: number): Promise<void> {
     const time = now();
     lagMs = Math.max(lagMs, time - stopsAt);
     stopsAt = time - lagMs + stepMs;
-    await pause(stepMs / 2);
+    await sleep(stepMs / 2);
     await Promise.allSettled([...servers].map((it) => it.command("PING")));
   }
   Object.assign(systemClock, { now, wall, setTimer });
@@ -77,7 +77,7 @@ export function steadyTime(
     async [Symbol.asyncDispose]() {
       for (const server of own) servers.delete(server);
       users--;
-      while (users === 0 && isPacing) await pause(1);
+      while (users === 0 && isPacing) await sleep(1);
     },
   };
 }

@@ -4,6 +4,7 @@ import { assert, assertEquals } from "@std/assert";
 import { acquireLock, type DistributedLock } from "@dreamer/utils/lock";
 import { runtimeClients } from "../support/clients.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { sleep } from "../support/sleep.ts";
 import { after, before, test, timersLeft } from "../support/test.ts";
 import { until } from "../support/until.ts";
 
@@ -16,8 +17,6 @@ const MOST_PER_PERIOD = 10;
 let server: RedisServer;
 before(async () => void (server = await startRedis()));
 after(() => server.stop());
-
-const pause = (ms: number) => new Promise((done) => setTimeout(done, ms));
 
 /** How many scripts clients have run since the last `CONFIG RESETSTAT`. */
 async function scriptsRun(): Promise<number> {
@@ -46,14 +45,14 @@ for (const kind of runtimeClients) {
       locks.push(
         ...await Promise.all(keys.map((key) => acquireLock(on, key, options))),
       );
-      await pause(PERIOD_MS / waves);
+      await sleep(PERIOD_MS / waves);
     }
     const signals = locks.map(({ signal }) => signal);
 
     await server.command("CONFIG", "RESETSTAT");
     const startedAt = performance.now();
     // Wait for more than a lease, so that every lock needs a renewal.
-    await pause(4 * PERIOD_MS);
+    await sleep(4 * PERIOD_MS);
     const run = await scriptsRun();
     const periods = (performance.now() - startedAt) / PERIOD_MS;
     assert(run / periods <= MOST_PER_PERIOD, `${run} in ${periods} periods`);

@@ -28,7 +28,8 @@ import {
 } from "@dreamer/utils/lock/redis-mutex";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { freePort } from "../../support/ports.ts";
-import { assertLease, sleep } from "../worlds.ts";
+import { sleep } from "../../support/sleep.ts";
+import { assertLease } from "../worlds.ts";
 import {
   both,
   NO_RETRIES,

@@ -21,7 +21,8 @@ import { aborted } from "../../support/aborted.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { startProxy } from "../../support/proxy.ts";
 import { startRedis } from "../../support/redis_server.ts";
-import { assertLease, onClock, sleep } from "../worlds.ts";
+import { sleep } from "../../support/sleep.ts";
+import { assertLease, onClock } from "../worlds.ts";
 import {
   both,
   newName,

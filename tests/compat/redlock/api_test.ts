@@ -30,9 +30,10 @@ import {
 import { clients } from "../../support/clients.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { sleep } from "../../support/sleep.ts";
 import { after, before, test } from "../../support/test.ts";
 import { type SteadyTime, steadyTime } from "../../support/steady_time.ts";
-import { onClock, sleep, worlds } from "../worlds.ts";
+import { onClock, worlds } from "../worlds.ts";
 
 const LISTENS_ON = "a waiter stays subscribed for a second";
 /** Options for a single attempt. */

@@ -16,9 +16,10 @@ import { clients } from "../../support/clients.ts";
 import { FakeClock } from "../../support/fake_clock.ts";
 import { type Script, spawnScript } from "../../support/process.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { sleep } from "../../support/sleep.ts";
 import { after, before, test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
-import { onClock, sleep, type World, worlds } from "../worlds.ts";
+import { onClock, type World, worlds } from "../worlds.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

@@ -16,6 +16,7 @@ import { connect, everything } from "../../../src/connect.ts";
 import { clients } from "../../support/clients.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { sleep } from "../../support/sleep.ts";
 import {
   after,
   before,
@@ -24,7 +25,7 @@ import {
   timersLeft,
 } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
-import { assertLease, onClock, sleep, type World, worlds } from "../worlds.ts";
+import { assertLease, onClock, type World, worlds } from "../worlds.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

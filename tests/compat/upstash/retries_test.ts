@@ -5,10 +5,10 @@ import { acquireLock, redlock, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { sleep } from "../../support/sleep.ts";
 import { test, timersEnd } from "../../support/test.ts";
 import { steadyTime } from "../../support/steady_time.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
-import { sleep } from "../worlds.ts";
 
 /** Retry options for a single attempt. */
 const ONCE = { attempts: 1 };

@@ -17,6 +17,7 @@ import {
   type RedisCluster,
   startCluster,
 } from "../../support/redis_cluster.ts";
+import { sleep } from "../../support/sleep.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 import { lockContract } from "../../contracts/lock.ts";
@@ -36,14 +37,12 @@ const PATIENT = {
   allowTimers: "a subscription outlives its last waiter by a second",
 };
 
-const pass = (ms: number) => new Promise<void>((go) => setTimeout(go, ms));
-
 for (const { name, isNotified, open } of clusterClients) {
   lockContract(name, async () => {
     const { client, close } = await open(cluster.urls);
     return {
       on: client,
-      pass,
+      pass: sleep,
       keysLeft: () => keysLeft(cluster),
       [Symbol.asyncDispose]: close,
     };

@@ -30,6 +30,7 @@ import {
   type RedisCluster,
   startCluster,
 } from "../../support/redis_cluster.ts";
+import { sleep } from "../../support/sleep.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 
@@ -108,7 +109,6 @@ function scenario(sentence: string, fn: (scene: Scene) => Promise<void>): void {
 
 /** How long a slot stays open, so that the calls in progress are refused. */
 const REFUSED_MS = 150;
-const pass = (ms: number) => new Promise<void>((go) => setTimeout(go, ms));
 
 function untilQueueHas(queueKey: string, count: number): Promise<void> {
   return until(
@@ -139,10 +139,10 @@ scenario("a lock moves together with its waiters", async (scene) => {
   const move = await cluster.move(key);
   await move.keys(key);
   const released = holder.release();
-  await pass(REFUSED_MS);
+  await sleep(REFUSED_MS);
   await move.keys(queueKey);
   await move.keys(fence);
-  await pass(REFUSED_MS);
+  await sleep(REFUSED_MS);
   assertEquals(order, [], "a waiter was served during the migration");
   await move.finish();
   assertEquals(await released, true);
@@ -167,7 +167,7 @@ scenario(
     let isServed = false;
     const waiting = wait(on[1], key);
     waiting.then(() => isServed = true, () => {});
-    await pass(REFUSED_MS);
+    await sleep(REFUSED_MS);
     await move.finish();
     await untilQueueHas(queueKey, 1);
     assert(!isServed, "two holders");
@@ -283,7 +283,7 @@ scenario(
     await untilQueueHas(queueKey, 1);
     const move = await cluster.move(key);
     const releasing = last.release().catch(() => {});
-    await pass(REFUSED_MS);
+    await sleep(REFUSED_MS);
     await move.finish();
     await releasing;
     assertEquals(await (await next).release(), true);
@@ -310,7 +310,7 @@ scenario(
     const freeing = forceRelease(on[1], key);
     const both = Promise.all([inspecting.then(({ held }) => held), freeing]);
     both.catch(() => {});
-    await pass(REFUSED_MS);
+    await sleep(REFUSED_MS);
     await move.finish();
     assertEquals(await both, [false, true]);
   },
@@ -326,7 +326,7 @@ scenario(
       forgetResult(on[1], key),
     ]);
     both.catch(() => {});
-    await pass(REFUSED_MS);
+    await sleep(REFUSED_MS);
     await move.finish();
     assertEquals(await both, [true, true]);
   },
@@ -343,7 +343,7 @@ scenario(
       while (isMoving) {
         await withLock(on[nth % 2], key, async (lock) => {
           assertEquals(++inside, 1, "two holders");
-          await pass(nth % 3);
+          await sleep(nth % 3);
           lock.assertHeld();
           inside--;
           done++;
@@ -367,10 +367,10 @@ scenario(
         const before = done;
         await until("another worker has held the lock", () => done > before);
         const move = await cluster.move(key);
-        await pass(times * 10);
+        await sleep(times * 10);
         if (times % 2 === 0) await move.keys(queueKey);
         else await move.keys(key);
-        await pass(30);
+        await sleep(30);
         await move.finish();
       }
     } finally {
@@ -412,7 +412,7 @@ scenario(
     assert(/^(CLUSTERDOWN|MOVED|ASK)$/.test(error.reply!), error.reply);
     const later = wait(on[0], key);
     const released = holder.release();
-    await pass(200);
+    await sleep(200);
     await home.command("CLUSTER", "ADDSLOTS", slot);
     assertEquals(await released, true);
     const order: string[] = [];

@@ -145,11 +145,6 @@ function reasonOf(error: unknown): string {
   return output.find((line) => /^\w*Error: /.test(line)) ?? first;
 }
 
-/** Resolves after `ms` milliseconds. */
-export function sleep(ms: number): Promise<void> {
-  return new Promise((done) => setTimeout(done, ms));
-}
-
 /** Waits for `promise`, but for no longer than `ms`. */
 async function atMost(ms: number, promise: Promise<void>): Promise<void> {
   let timer: ReturnType<typeof setTimeout>;

@@ -5,6 +5,7 @@
 import process from "node:process";
 
 import { args, lines, say } from "../../support/child.ts";
+import { sleep } from "../../support/sleep.ts";
 import { stall } from "../../support/stall.ts";
 import { libraryNamed } from "./libraries/all.ts";
 import { openRegister } from "./register.ts";
@@ -31,7 +32,6 @@ const WRITE_EVERY_MS = 10;
 const [name, registerUrl, ...urls] = args;
 const register = await openRegister(registerUrl);
 const withLock = await libraryNamed(name).connect(urls);
-const sleep = (ms: number) => new Promise((done) => setTimeout(done, ms));
 let isToRelease = false;
 let canceller = new AbortController();
 

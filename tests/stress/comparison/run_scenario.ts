@@ -1,11 +1,11 @@
 /** Runs one scenario with one library. */
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { sleep } from "../../support/sleep.ts";
 import { check, type Findings } from "./checker.ts";
 import {
   type Client,
   type ClientSettings,
   type Outcome,
-  sleep,
   startClient,
 } from "./client.ts";
 import { type Group, groups } from "./group.ts";

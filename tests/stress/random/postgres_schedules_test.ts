@@ -11,6 +11,7 @@ import process from "node:process";
 import { SETUP } from "@dreamer/utils/lock/postgres";
 import { audit, faultsIn, mayShare } from "../../support/postgres_audit.ts";
 import { startPostgres } from "../../support/postgres_server.ts";
+import { sleep } from "../../support/sleep.ts";
 import { test } from "../../support/test.ts";
 import { seededRandom } from "../../support/random.ts";
 
@@ -28,7 +29,6 @@ const chance = (share: number) => random() < share;
 const pick = <T>(all: readonly T[]) => all[Math.floor(random() * all.length)];
 const hex = (length: number) =>
   Array.from({ length }, () => Math.floor(random() * 16).toString(16)).join("");
-const sleep = (ms: number) => new Promise<void>((done) => setTimeout(done, ms));
 
 interface Request {
   readonly key: string;

@@ -1,4 +1,5 @@
 /** The network and process faults of a soak. A fault is over when its promise resolves. */
+import { sleep } from "../../support/sleep.ts";
 import { pick, type Random } from "./kinds.ts";
 import type { Fault } from "./site.ts";
 import type { Worker } from "./worker.ts";
@@ -12,11 +13,6 @@ export interface FaultRecord {
 
 /** The maximum duration of a fault, which is longer than any lease in a soak. */
 export const LONGEST_MS = 2_500;
-
-/** Resolves after `ms` milliseconds. */
-export function sleep(ms: number): Promise<void> {
-  return new Promise((done) => setTimeout(done, ms));
-}
 
 /** Returns the faults of the network between the workers and the servers. */
 export function networkFaults(workers: readonly Worker[]): readonly Fault[] {

@@ -3,6 +3,7 @@ import process from "node:process";
 
 import { startPostgres } from "../../support/postgres_server.ts";
 import { startProxy } from "../../support/proxy.ts";
+import { sleep } from "../../support/sleep.ts";
 import { until } from "../../support/until.ts";
 import {
   adminQuery,
@@ -10,7 +11,7 @@ import {
   REPLICATING,
   startDatabase,
 } from "../servers/postgres.ts";
-import { LONGEST_MS, sleep } from "./faults.ts";
+import { LONGEST_MS } from "./faults.ts";
 import type { Site } from "./site.ts";
 
 /** How long to wait for all leases to end after a round. */

@@ -1,10 +1,11 @@
 /** The servers of a soak on Redis: a primary with a replica, and three more for a quorum. */
 import { startProxy } from "../../support/proxy.ts";
 import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { sleep } from "../../support/sleep.ts";
 import { until } from "../../support/until.ts";
 import { follow, handOver, isReady } from "../comparison/group.ts";
 import { DURABLE } from "../servers/redis.ts";
-import { LONGEST_MS, sleep } from "./faults.ts";
+import { LONGEST_MS } from "./faults.ts";
 import { pick } from "./kinds.ts";
 import type { Site } from "./site.ts";
 

@@ -1,9 +1,9 @@
 /** Runs a holder's work in a transaction that its lock guards. */
-import { setTimeout as sleep } from "node:timers/promises";
 import type { Pool, PoolClient } from "pg";
 
 import { type DistributedLock, LockLostError } from "../../../mod.ts";
 import { guard } from "../../../src/postgres.ts";
+import { sleep } from "../../support/sleep.ts";
 
 /** Matches the errors of a connection that the server or the network has closed. */
 const LOST =

@@ -10,6 +10,7 @@ import {
   withLock,
 } from "../../../mod.ts";
 import { args, lines, say } from "../../support/child.ts";
+import { sleep } from "../../support/sleep.ts";
 import { stall } from "../../support/stall.ts";
 import { postgres } from "../../../src/postgres.ts";
 import {
@@ -39,7 +40,6 @@ const protocol = new URL(serverUrl).protocol.slice(0, -1) as Protocol;
 const pool = protocol === "postgres" ? openPool(serverUrl) : undefined;
 const server = pool ? postgres(pool) : openIoredis(serverUrl);
 const quorum = pool ? undefined : redlock(quorumUrls.map(openIoredis));
-const sleep = (ms: number) => new Promise((done) => setTimeout(done, ms));
 let isStopping = false;
 
 /** Acquires one random lock, and works under it for a random time. */

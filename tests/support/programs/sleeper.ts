@@ -12,13 +12,13 @@ import {
 } from "@dreamer/utils/lock";
 import { args, say } from "../child.ts";
 import { allClients } from "../clients.ts";
+import { sleep } from "../sleep.ts";
 import { stall } from "../stall.ts";
 import { until } from "../until.ts";
 
 const [mode, name, url, key, ttl, checkList] = args;
 const kind = allClients.find((kind) => kind.name === name)!;
 const opened = await kind.open(url);
-const pause = (ms: number) => new Promise((done) => setTimeout(done, ms));
 let renewals = 0;
 const observed = redis(opened.client as IoredisClient, {
   onEvent: ({ type }) => {
@@ -56,7 +56,7 @@ async function watch(lock: DistributedLock, check: string): Promise<void> {
   let lastHeld = 0;
   for (let at = Date.now(); isHeld(); at = Date.now()) {
     lastHeld = at;
-    await pause(1);
+    await sleep(1);
   }
   reportLoss(lock, check, checks, lastHeld);
 }
@@ -68,7 +68,7 @@ async function block(lock: DistributedLock, check: string): Promise<void> {
   await until("the lease has been renewed four times", () => renewals >= 4);
   say({ type: "blocked", isAcquired: lock.isAcquired() });
   // Let the message leave. The next renewal is due much later.
-  await pause(20);
+  await sleep(20);
   for (const byte = Buffer.alloc(1);;) {
     try {
       if (readSync(0, byte) > 0) break;
