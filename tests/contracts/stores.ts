@@ -50,6 +50,8 @@ export interface Store {
   readonly way: Way;
   /** The URL of the test file's server. It is available once the server has started. */
   readonly url: string;
+  /** The test file's server, if it is Redis. It is available once it has started. */
+  readonly redisServer?: RedisServer;
   /** Opens a client, by default to the test file's server. */
   connect(url?: string): Promise<Connection>;
   /** Opens a client that can't subscribe, so that its waiters poll. */
@@ -102,6 +104,9 @@ export function useStores(
       way: isNotified ? "notified" : "polling",
       get url() {
         return redisServer.url;
+      },
+      get redisServer() {
+        return redisServer;
       },
       async connect(url = redisServer.url) {
         const { client, close } = await open(url);
@@ -172,6 +177,11 @@ function toConnection({ client, close }: OpenPostgres): Connection {
 /** Returns the URL of the PostgreSQL server that `stores` share. */
 export function postgresUrl(stores: readonly Store[]): string {
   return stores.find(({ isPostgres }) => isPostgres)!.url;
+}
+
+/** Returns the Redis server that `stores` share. */
+export function redisServerOf(stores: readonly Store[]): RedisServer {
+  return stores.find(({ isPostgres }) => !isPostgres)!.redisServer!;
 }
 
 /** Registers the cases on each store. */

@@ -1,21 +1,24 @@
-/** The results and options of `acquireLock()` and `withLock()`, on real servers. */
-import { assert, assertEquals, assertFalse } from "@std/assert";
+/** The results and options of `acquireLock()` and `withLock()`, on each backend. */
+import { assert, assertEquals, assertFalse, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
   DistributedLock,
   inspectLock,
+  LockNotAcquiredError,
   type LockOptions,
 } from "@dreamer/utils/lock";
-import { runCases, useStores } from "../contracts/stores.ts";
-import { test } from "../support/test.ts";
+import { runCases } from "../contracts/stores.ts";
+import { useBackends } from "../support/backends.ts";
 import * as cases from "../contracts/cases/api.ts";
 
-const stores = useStores();
+const { onEachBackend, stores } = useBackends();
 runCases(stores, cases);
 
-let serial = 0;
-const newKey = () => `options:${++serial}`;
+onEachBackend("a second caller is refused", async (here, there, key) => {
+  await using _ = await acquireLock(here, key);
+  await assertRejects(() => acquireLock(there, key), LockNotAcquiredError);
+});
 
 const goodOptions: [
   what: string,
@@ -43,29 +46,27 @@ const goodOptions: [
   ["an unlimited wait for a free key", { waitMs: Infinity, localTurns: 0 }],
 ];
 
-for (const { name, lockWorld } of stores) {
-  for (const [what, options] of goodOptions) {
-    test(`${name}: acquireLock() accepts ${what}`, async () => {
-      await using world = await lockWorld();
-      const key = newKey();
-      const lock = await acquireLock(world.on, key, options);
-      const { remainingMs = 0, label } = await inspectLock(world.on, key);
-      assert(
-        remainingMs > 0 && remainingMs <= (options.ttl ?? 30) * 1000,
-        `${remainingMs}`,
-      );
-      assertEquals(label, options.label);
-      assertEquals(await lock.release(), true);
-      assertFalse((await inspectLock(world.on, key)).held);
-    });
-  }
-
-  test(`${name}: a lock on several keys has no token without fencing, and can be resumed`, async () => {
-    await using world = await lockWorld();
-    const lock = await acquireLock(world.on, [`${name}:1`, `${name}:2`]);
-    assertEquals(lock.fencingToken, undefined, name);
-    const json = JSON.stringify(lock);
-    const again = await DistributedLock.resume(world.on, json);
-    assertEquals(await again.release(), true, name);
+for (const [what, options] of goodOptions) {
+  onEachBackend(`acquireLock() accepts ${what}`, async (on, _, key) => {
+    const lock = await acquireLock(on, key, options);
+    const { remainingMs = 0, label } = await inspectLock(on, key);
+    assert(
+      remainingMs > 0 && remainingMs <= (options.ttl ?? 30) * 1000,
+      `${remainingMs}`,
+    );
+    assertEquals(label, options.label);
+    assertEquals(await lock.release(), true);
+    assertFalse((await inspectLock(on, key)).held);
   });
 }
+
+onEachBackend(
+  "a lock on several keys has no token without fencing, and can be resumed",
+  async (on, _, key) => {
+    const lock = await acquireLock(on, [`${key}:1`, `${key}:2`]);
+    assertEquals(lock.fencingToken, undefined);
+    const json = JSON.stringify(lock);
+    const again = await DistributedLock.resume(on, json);
+    assertEquals(await again.release(), true);
+  },
+);

@@ -8,30 +8,15 @@ import {
   redlock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { twoOnRedis } from "../contracts/feature_worlds.ts";
 import { permitsContract } from "../contracts/permits.ts";
+import { useStores } from "../contracts/stores.ts";
 import { inFakeMemory } from "../contracts/wait_worlds.ts";
-import { runtimeClients } from "../support/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
-import { postgresWorlds } from "./postgres_worlds.ts";
-
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(async () => {
-  await server.stop();
-  await timersEnd();
-});
+import { test } from "../support/test.ts";
 
 permitsContract("memory", "notified", inFakeMemory);
 
-for (const kind of runtimeClients) {
-  const way = kind.isNotified ? "notified" : "polling";
-  permitsContract(kind.name, way, () => twoOnRedis(kind, server));
-}
-
-for (const { name, way, open } of postgresWorlds()) {
-  permitsContract(name, way, open);
+for (const { name, way, waitWorld } of useStores()) {
+  permitsContract(name, way, waitWorld);
 }
 
 test("invalid `permits` and `shared` options are refused with the reason", async () => {

@@ -16,18 +16,13 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { severalKeysContract } from "../contracts/several_keys.ts";
+import { redisServerOf, useStores } from "../contracts/stores.ts";
 import { runtimeClients } from "../support/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { sleep } from "../support/sleep.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
-import { postgresWorlds } from "./postgres_worlds.ts";
+import { test } from "../support/test.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(async () => {
-  await server.stop();
-  await timersEnd();
-});
+const stores = useStores();
+const server = () => redisServerOf(stores);
 
 severalKeysContract("memory", () =>
   Promise.resolve({
@@ -36,12 +31,12 @@ severalKeysContract("memory", () =>
   }));
 
 for (const { name, open } of runtimeClients) {
-  severalKeysContract(name, () => open(server.url), () => server);
+  severalKeysContract(name, () => open(server().url), server);
 }
 
-for (const { name, open } of postgresWorlds()) {
+for (const { name, waitWorld } of stores.filter((it) => it.isPostgres)) {
   severalKeysContract(name, async () => {
-    const world = await open();
+    const world = await waitWorld();
     return { ...world, client: world.here.on };
   });
 }
@@ -112,7 +107,7 @@ test("acquire() after a release gets all keys or none", async () => {
 });
 
 test("one command acquires all keys", async () => {
-  await using opened = await runtimeClients[0].open(server.url);
+  await using opened = await runtimeClients[0].open(server().url);
   const keys = Array.from({ length: 7 }, (_, i) => `counted:${i}`);
   const hold = () => withLock(opened.client, keys, () => {});
   const twice = async () => {
@@ -120,18 +115,18 @@ test("one command acquires all keys", async () => {
     await hold();
   };
   await twice();
-  await server.command("CONFIG", "RESETSTAT");
+  await server().command("CONFIG", "RESETSTAT");
   await twice();
-  const stats = String(await server.command("INFO", "commandstats"));
+  const stats = String(await server().command("INFO", "commandstats"));
   assertStringIncludes(stats, "cmdstat_evalsha:calls=16,");
   assertFalse(/cmdstat_eval:/.test(stats));
   // If someone else has one key, release() returns false, and still releases the other keys.
   const lock = await acquireLock(opened.client, keys);
-  await server.command("SET", keys[3], "another's");
+  await server().command("SET", keys[3], "another's");
   assertEquals(await lock.release(), false);
   assertEquals(
-    await server.command("EXISTS", ...keys),
+    await server().command("EXISTS", ...keys),
     1,
   );
-  await server.command("DEL", keys[3]);
+  await server().command("DEL", keys[3]);
 });

@@ -9,44 +9,26 @@ import {
   type OnceOptions,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { twoOnRedis } from "../contracts/feature_worlds.ts";
-import { runtimeClients } from "../support/clients.ts";
+import { useBackends } from "../support/backends.ts";
 import { wrong } from "../support/errors.ts";
 import { FakeClock, settle } from "../support/fake_clock.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
-import { postgresWorlds } from "./postgres_worlds.ts";
+import { test } from "../support/test.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-const worlds = [
-  ...runtimeClients.map((kind) => ({
-    name: kind.name,
-    open: () => twoOnRedis(kind, server),
-  })),
-  ...postgresWorlds(),
-];
-after(async () => {
-  await server.stop();
-  await timersEnd();
-});
+const { onEachBackend } = useBackends();
 
 /** With these options, a result is stale as soon as it is stored. */
 const ALWAYS_STALE = { keepMs: 0, staleMs: 600_000 };
 
-for (const { name, open } of worlds) {
-  test(`${name}: keepMs and staleMs are in milliseconds`, async () => {
-    await using world = await open();
-    const [{ on }, key] = [world.here, `${name} units`];
-    await once(on, key, () => 1, { keepMs: 300_000, staleMs: 300_000 });
-    const { resultMs = 0 } = await inspectLock(on, key);
-    assert(resultMs > 300_000 && resultMs <= 600_000, `${resultMs} ms`);
-    assertEquals(await once(on, key, () => 2), 1);
-  });
+onEachBackend("keepMs and staleMs are in milliseconds", async (on, _, key) => {
+  await once(on, key, () => 1, { keepMs: 300_000, staleMs: 300_000 });
+  const { resultMs = 0 } = await inspectLock(on, key);
+  assert(resultMs > 300_000 && resultMs <= 600_000, `${resultMs} ms`);
+  assertEquals(await once(on, key, () => 2), 1);
+});
 
-  test(`${name}: waitUntil gets a promise that resolves when the refresh is stored`, async () => {
-    await using world = await open();
-    const [{ on }, key] = [world.here, `${name} waitUntil`];
+onEachBackend(
+  "waitUntil gets a promise that resolves when the refresh is stored",
+  async (on, _, key) => {
     const refreshes: Promise<void>[] = [];
     const waitUntil = (refresh: Promise<void>) => refreshes.push(refresh);
     const get = (fn: () => string) =>
@@ -59,11 +41,12 @@ for (const { name, open } of worlds) {
     };
     assertEquals(await get(fail), "new");
     assertEquals(await refreshes[1], undefined);
-  });
+  },
+);
 
-  test(`${name}: after a refresh has lost its lock, one call waits for the new result`, async () => {
-    await using world = await open();
-    const [{ on }, key] = [world.here, `${name} lost`];
+onEachBackend(
+  "after a refresh has lost its lock, one call waits for the new result",
+  async (on, _, key) => {
     let refresh: Promise<void> | undefined;
     const waitUntil = (it: Promise<void>) => refresh = it;
     const options = { ...ALWAYS_STALE, waitUntil };
@@ -77,8 +60,8 @@ for (const { name, open } of worlds) {
     assertEquals(await once(on, key, () => "new", options), "new");
     assertEquals(await once(on, key, () => "newer", options), "new");
     await refresh;
-  });
-}
+  },
+);
 
 test("a process that is frozen before its refresh gets the lock refreshes in its next call", async () => {
   const clock = new FakeClock();
