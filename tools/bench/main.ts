@@ -12,7 +12,6 @@ import { parseArgs } from "node:util";
 import { runtime } from "../../tests/support/process.ts";
 import { startRedis } from "../../tests/support/redis_server.ts";
 import { cold } from "./cold.ts";
-import { compat } from "./compat.ts";
 import { contended } from "./contended.ts";
 import { succession } from "./succession.ts";
 import { type Report, type Settings, tableOf } from "./harness.ts";
@@ -24,9 +23,7 @@ import { permits } from "./permits.ts";
 import { postgresLocks } from "./postgres.ts";
 import { postgresKeys } from "./postgres_keys.ts";
 import { quorum } from "./quorum.ts";
-import { quorumWaiting } from "./quorum_waiting.ts";
 import type { Results } from "./results.ts";
-import { several } from "./several.ts";
 import { size } from "./size.ts";
 import { uncontended } from "./uncontended.ts";
 import { web } from "./web.ts";
@@ -34,8 +31,8 @@ import { young } from "./young.ts";
 
 type Suite = (settings: Settings) => Promise<Report | readonly Report[]>;
 
-/** These suites run by default, because docs/benchmarks.md shows them. */
-const DOCUMENTED: Record<string, Suite> = {
+/** Each suite feeds a table in docs/benchmarks.md. */
+const SUITES: Record<string, Suite> = {
   cold,
   uncontended,
   many_keys: manyKeys,
@@ -51,12 +48,6 @@ const DOCUMENTED: Record<string, Suite> = {
   size,
   young,
 };
-const SUITES: Record<string, Suite> = {
-  ...DOCUMENTED,
-  several,
-  quorum_waiting: quorumWaiting,
-  compat,
-};
 
 const RESULTS = new URL("./results.json", import.meta.url);
 
@@ -67,7 +58,7 @@ const { suite, quick } = parseArgs({
     quick: { type: "boolean", default: false },
   },
 }).values;
-const chosen = suite?.split(",") ?? Object.keys(DOCUMENTED);
+const chosen = suite?.split(",") ?? Object.keys(SUITES);
 const unknown = chosen.find((name) => !(name in SUITES));
 if (unknown !== undefined) {
   const names = Object.keys(SUITES).join(", ");

@@ -190,7 +190,7 @@ function postgresKeysBlock(measured: RuntimeResults): string {
 function machineLine(measured: RuntimeResults): string {
   const { version, machine, packages } = measured;
   const versions = Object.entries(packages)
-    .filter(([name]) => !["esbuild", "@upstash/lock"].includes(name))
+    .filter(([name]) => name !== "esbuild")
     .map(([name, version]) => `${name} ${version.replace(/^v/, "")}`);
   return wrap(`Node ${version}, ${machine}; ${versions.join(", ")}.`);
 }
