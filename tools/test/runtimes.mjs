@@ -3,7 +3,7 @@ import process from "node:process";
 
 import { capture, installBun, installDeno, which } from "../install.mjs";
 import { compile } from "../compile.mjs";
-import { filesIn } from "./files.mjs";
+import { filesIn, isIn } from "./files.mjs";
 
 /** How many files a command runs concurrently. Most tests wait more than they compute. */
 const CONCURRENT_FILES = 3;
@@ -30,6 +30,11 @@ const SPAWNED = [
   "tools/demo/worker.ts",
 ];
 
+/** The examples are started as processes too. OpenTelemetry's has to patch the modules that it loads. */
+const EXAMPLES = filesIn("examples").filter((file) =>
+  !file.includes("opentelemetry")
+);
+
 /** For each runtime, the command that runs `files`, which may load `imported` at run time. */
 const COMMANDS = {
   deno: (files) => ({
@@ -54,7 +59,13 @@ const COMMANDS = {
     ],
   }),
   async node(files, imported = []) {
-    const compiled = await compile([...files, ...imported, ...SPAWNED]);
+    const examples = isIn(files[0], "tests/examples") ? EXAMPLES : [];
+    const compiled = await compile([
+      ...files,
+      ...imported,
+      ...SPAWNED,
+      ...examples,
+    ]);
     return {
       args: [
         "--enable-source-maps",

@@ -49,7 +49,7 @@ export const FOLDERS = {
   "tests/clients": { tier: "slow", runtimes: ["deno"] },
   "tests/runtimes": { tier: "slow", runtimes: RUNTIMES },
   "nest/tests": { tier: "slow", runtimes: ["node"] },
-  "tests/examples": { tier: "slow", runtimes: ["bun"] },
+  "tests/examples": { tier: "slow", runtimes: RUNTIMES },
   "tests/clients/bun": { tier: "slow", runtimes: ["bun"], isPinned: true },
   "tests/stress/simulation": {
     tier: "slow",
