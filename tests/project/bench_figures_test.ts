@@ -41,9 +41,9 @@ test("the caption calls the throughput about the same only if it is", () => {
       .map(([lock, rate]) => ({ lock, "acquisitions/s": rate }));
     const setup = { processes: 4, holdMs: 5, windowMs: 3_000 };
     const reports = {
-      succession: { name: "succession", title: "", setup, rows },
+      succession: { name: "succession", title: "", machine: "", setup, rows },
     };
-    return summaryOf({ version: "", machine: "", packages: {}, reports })
+    return summaryOf({ version: "", packages: {}, reports })
       .caption.replaceAll("\n", " ");
   };
   assertStringIncludes(captionFor(95), "Throughput is about the same");

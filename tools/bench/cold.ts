@@ -7,7 +7,6 @@ import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
-import { runtime } from "../../tests/support/process.ts";
 import { startProxy } from "../../tests/support/proxy.ts";
 import {
   type Cell,
@@ -17,6 +16,7 @@ import {
   type Settings,
 } from "./harness.ts";
 import { type IoredisPackage, load } from "./packages.ts";
+import { RUN_ARGS } from "./worker_pool.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const WORKER = fileURLToPath(new URL("./cold_worker.mjs", import.meta.url));
@@ -89,7 +89,7 @@ export async function cold({ url, quick }: Settings): Promise<Report> {
 }
 
 async function run(subject: string, url: string, key: string): Promise<Cost> {
-  const args = [...runtime === "deno" ? ["run", "-A"] : [], WORKER];
+  const args = [...RUN_ARGS, WORKER];
   const options = { cwd: ROOT };
   const { stdout } = await promisify(execFile)(
     process.execPath,

@@ -12,9 +12,10 @@ const TTL_MS = 10_000;
 /** Each imports a library, and returns a function that acquires the lock or rejects. */
 const subjects = {
   async ours() {
-    const isNode = process.versions.bun === undefined &&
-      !("Deno" in globalThis);
-    const path = isNode ? "../../dist/esm/mod.js" : "../../mod.ts";
+    // Deno loads the sources, and the npm package gives Node and Bun the build.
+    const path = "Deno" in globalThis
+      ? "../../mod.ts"
+      : "../../dist/esm/mod.js";
     const { acquireLock } = await import(path);
     return (client) => acquireLock(client, key, { ttl: TTL_MS / 1000 });
   },

@@ -22,7 +22,6 @@ import {
 import { WorkerPool } from "./worker_pool.ts";
 
 export const WAITERS = 64;
-const HOLDS_MS = [0, 5];
 /** The idle waiters wait for a lock that another process holds for `IDLE_MS`. */
 const IDLE_WAITERS = 100;
 const IDLE_MS = 5_000;
@@ -32,52 +31,62 @@ const SUBJECTS = ["bare queue", "ours", "ours, localTurns: 0", ...PEERS];
 /** The runtime needs about this long to optimize a library. After that, its rate is stable. */
 const WARM_UP_MS = 5_000;
 
-export async function contended(
+/** Each holder releases the lock immediately. */
+export function contended(settings: Settings): Promise<Report> {
+  return compete("contended", 0, settings);
+}
+
+/** Each holder keeps the lock for 5 ms. */
+export function contendedHeld(settings: Settings): Promise<Report> {
+  return compete("contended_held", 5, settings);
+}
+
+async function compete(
+  name: string,
+  holdMs: number,
   { url, quick }: Settings,
-): Promise<readonly Report[]> {
+): Promise<Report> {
   // The peers leave waiters behind, which restarts their processes. The queues have their
   // own processes, so that they stay warm.
   await using queues = await WorkerPool.create(url);
   await using peers = await WorkerPool.create(url);
   const rounds = quick ? 1 : 3;
   const rows: Record<string, Cell>[] = [];
-  for (const holdMs of HOLDS_MS) {
-    // The shares mean little until each waiter could have had the lock several times.
-    const cycleMs = WAITERS * holdMs;
-    const windowMs = quick
-      ? Math.max(300, 2 * cycleMs)
-      : Math.max(1_000, 7 * cycleMs);
-    const failures = new Map<string, string>();
-    const measure = async (subject: string, isWarmUp: boolean) => {
-      if (failures.has(subject)) return [];
-      const isPeer = PEERS.includes(subject);
-      try {
-        const history = await runTurn(isPeer ? peers : queues, {
-          subject,
-          waiters: WAITERS,
-          holdMs,
-          leadMs: 500 + cycleMs,
-          windowMs: isWarmUp && !quick ? WARM_UP_MS : windowMs,
-          // A queue soon serves every waiter, but polling can take much longer.
-          drainMs: isPeer ? 300 : 10_000,
-        });
-        return [figuresOf(history)];
-      } catch (error) {
-        failures.set(subject, String(error).split("\n")[0]);
-        return [];
-      }
-    };
-    const measured = await takeTurns(SUBJECTS, rounds, measure);
-    for (const [i, lock] of SUBJECTS.entries()) {
-      const cells = failures.has(lock)
-        ? { "acquisitions/s": `failed: ${failures.get(lock)}` }
-        : cellsOf(measured[i].flat());
-      rows.push({ "hold ms": holdMs, lock, ...cells });
+  // The shares mean little until each waiter could have had the lock several times.
+  const cycleMs = WAITERS * holdMs;
+  const windowMs = quick
+    ? Math.max(300, 2 * cycleMs)
+    : Math.max(1_000, 7 * cycleMs);
+  const failures = new Map<string, string>();
+  const measure = async (subject: string, isWarmUp: boolean) => {
+    if (failures.has(subject)) return [];
+    const isPeer = PEERS.includes(subject);
+    try {
+      const history = await runTurn(isPeer ? peers : queues, {
+        subject,
+        waiters: WAITERS,
+        holdMs,
+        leadMs: 500 + cycleMs,
+        windowMs: isWarmUp && !quick ? WARM_UP_MS : windowMs,
+        // A queue soon serves every waiter, but polling can take much longer.
+        drainMs: isPeer ? 300 : 10_000,
+      });
+      return [figuresOf(history)];
+    } catch (error) {
+      failures.set(subject, String(error).split("\n")[0]);
+      return [];
     }
+  };
+  const measured = await takeTurns(SUBJECTS, rounds, measure);
+  for (const [i, lock] of SUBJECTS.entries()) {
+    const cells = failures.has(lock)
+      ? { "acquisitions/s": `failed: ${failures.get(lock)}` }
+      : cellsOf(measured[i].flat());
+    rows.push({ "hold ms": holdMs, lock, ...cells });
   }
   const title = `${WAITERS} waiters in ${PROCESSES} processes acquire the ` +
     `same lock repeatedly; medians of ${rounds} rounds`;
-  return [{ name: "contended", title, rows }, await idle(peers)];
+  return { name, title, rows };
 }
 
 function cellsOf(turns: readonly Figures[]): Record<string, Cell> {
@@ -92,7 +101,8 @@ function cellsOf(turns: readonly Figures[]): Record<string, Cell> {
 }
 
 /** Counts the commands that waiters send while the lock stays taken. */
-async function idle(pool: WorkerPool): Promise<Report> {
+export async function contendedIdle({ url }: Settings): Promise<Report> {
+  await using pool = await WorkerPool.create(url);
   const rows: Record<string, Cell>[] = [];
   for (const lock of ["ours", ...PEERS]) {
     await pool.open(lock, [0, 1]);

@@ -264,7 +264,7 @@ interface Count {
 }
 
 function pause(ms: number): Promise<void> {
-  return new Promise((resolve) => setTimeout(resolve, ms));
+  return new Promise((resolve) => setTimeout(resolve, Math.max(0, ms)));
 }
 
 /** Stores its rows in a typed array, so that logging creates no garbage to collect. */

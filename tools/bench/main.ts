@@ -12,7 +12,7 @@ import { parseArgs } from "node:util";
 import { runtime } from "../../tests/support/process.ts";
 import { startRedis } from "../../tests/support/redis_server.ts";
 import { cold } from "./cold.ts";
-import { contended } from "./contended.ts";
+import { contended, contendedHeld, contendedIdle } from "./contended.ts";
 import { succession } from "./succession.ts";
 import { type Report, type Settings, tableOf } from "./harness.ts";
 import { held } from "./held.ts";
@@ -23,7 +23,7 @@ import { permits } from "./permits.ts";
 import { postgresLocks } from "./postgres.ts";
 import { postgresKeys } from "./postgres_keys.ts";
 import { quorum } from "./quorum.ts";
-import type { Results } from "./results.ts";
+import { ON_EACH_RUNTIME, type Results } from "./results.ts";
 import { size } from "./size.ts";
 import { uncontended } from "./uncontended.ts";
 import { web } from "./web.ts";
@@ -39,6 +39,8 @@ const SUITES: Record<string, Suite> = {
   web,
   succession,
   contended,
+  contended_held: contendedHeld,
+  contended_idle: contendedIdle,
   held,
   once: onceForAll,
   permits,
@@ -51,19 +53,25 @@ const SUITES: Record<string, Suite> = {
 
 const RESULTS = new URL("./results.json", import.meta.url);
 
-const { suite, quick } = parseArgs({
+const { suite, quick, documented } = parseArgs({
   args: process.argv.slice(2),
   options: {
     suite: { type: "string" },
     quick: { type: "boolean", default: false },
+    // Skips the suites that the documentation doesn't show for this runtime.
+    documented: { type: "boolean", default: false },
   },
 }).values;
-const chosen = suite?.split(",") ?? Object.keys(SUITES);
-const unknown = chosen.find((name) => !(name in SUITES));
+const requested = suite?.split(",") ?? Object.keys(SUITES);
+const unknown = requested.find((name) => !(name in SUITES));
 if (unknown !== undefined) {
   const names = Object.keys(SUITES).join(", ");
   throw new Error(`Unknown suite "${unknown}"; expected one of ${names}`);
 }
+const chosen = documented && runtime !== "node"
+  ? requested.filter((name) => ON_EACH_RUNTIME.includes(name))
+  : requested;
+if (chosen.length === 0) process.exit();
 
 const server = process.env.REDIS_URL ? undefined : await startRedis();
 const url = server?.url ?? process.env.REDIS_URL!;
@@ -97,11 +105,12 @@ function save(): void {
     : {};
   results[runtime] = {
     version,
-    machine,
     packages: packages(),
     reports: {
       ...results[runtime]?.reports,
-      ...Object.fromEntries(reports.map((report) => [report.name, report])),
+      ...Object.fromEntries(
+        reports.map((report) => [report.name, { ...report, machine }]),
+      ),
     },
   };
   writeFileSync(RESULTS, JSON.stringify(results, null, 2) + "\n");

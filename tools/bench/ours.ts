@@ -1,6 +1,6 @@
 /**
- * Loads this library as its users run it. Deno and Bun run the sources, and Node gets
- * JavaScript. Under tsx, every closure would be wrapped to preserve its name, which is slow
+ * Loads this library as its users run it. Deno runs the sources, and Node and Bun get
+ * a bundle. Under tsx, every closure would be wrapped to preserve its name, which is slow
  * enough to show in the figures.
  */
 import { rm, writeFile } from "node:fs/promises";
@@ -17,10 +17,10 @@ export const withLock: typeof library.withLock = library.withLock;
 export const redis: typeof library.redis = library.redis;
 export const redlock: typeof library.redlock = library.redlock;
 
-/** Imports `path`, relative to this file. Under Node, each call loads a separate copy. */
+/** Imports `path`, relative to this file. Except under Deno, each call loads a separate copy. */
 export async function load<Module>(path: string): Promise<Module> {
   const source = new URL(path, import.meta.url);
-  if ("Deno" in globalThis || "Bun" in globalThis) {
+  if ("Deno" in globalThis) {
     return await import(source.href);
   }
   const file = join(tmpdir(), `lock-bench-${crypto.randomUUID()}.mjs`);

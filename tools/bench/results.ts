@@ -1,14 +1,25 @@
 /** The format of results.json, which main.ts writes and document.ts reads. */
 import type { Report } from "./harness.ts";
 
-export interface RuntimeResults {
-  readonly version: string;
+/** The suites that the documentation shows for each runtime. It shows the others only for Node. */
+export const ON_EACH_RUNTIME: readonly string[] = [
+  "cold",
+  "uncontended",
+  "contended",
+];
+
+/** Each report names its machine, because a suite can be repeated on another one. */
+export interface SavedReport extends Report {
   /** A one-line description of the processors, the operating system and the Redis server. */
   readonly machine: string;
+}
+
+export interface RuntimeResults {
+  readonly version: string;
   /** The versions of the packages, by name. */
   readonly packages: Readonly<Record<string, string>>;
   /** The latest report of each name. */
-  readonly reports: Readonly<Record<string, Report>>;
+  readonly reports: Readonly<Record<string, SavedReport>>;
 }
 
 /** The results of each runtime: `node`, `deno` or `bun`. */

@@ -6,6 +6,7 @@
  *     node tools/bench/run.mjs --docs
  *     node tools/bench/run.mjs --runtime node,deno,bun --suite many_keys --quick
  *
+ * Without `--runtime`, each suite runs under the runtimes for which the documentation shows it.
  * The benchmark starts its own Redis server unless REDIS_URL is set.
  */
 import { spawn } from "node:child_process";
@@ -26,7 +27,7 @@ import {
 
 const { runtime, suite, quick, docs } = parseArgs({
   options: {
-    runtime: { type: "string", default: "node" },
+    runtime: { type: "string" },
     suite: { type: "string" },
     quick: { type: "boolean", default: false },
     docs: { type: "boolean", default: false },
@@ -48,7 +49,7 @@ const runners = {
   bun: async () => [await installBun(), "run"],
 };
 
-const chosen = runtime.split(",");
+const chosen = runtime?.split(",") ?? Object.keys(runners);
 const unknown = chosen.find((name) => !Object.hasOwn(runners, name));
 if (unknown !== undefined) {
   const known = Object.keys(runners).join(", ");
@@ -74,6 +75,7 @@ for (const name of chosen) {
     ...args,
     join("tools", "bench", "main.ts"),
     ...suite === undefined ? [] : ["--suite", suite],
+    ...runtime === undefined ? ["--documented"] : [],
     ...quick ? ["--quick"] : [],
   ]);
   if (code !== 0) process.exitCode = 1;

@@ -108,9 +108,9 @@ function contendedRows(measured: RuntimeResults): Row[] {
   const idle = new Map(
     rowsOf(measured, "contended_idle").map((row) => [row.lock, row]),
   );
-  return all.filter((row) => row["hold ms"] === 0).map((row) => {
-    const held = all.find((other) =>
-      other["hold ms"] === 5 && other.lock === row.lock
+  return all.map((row) => {
+    const held = rowsOf(measured, "contended_held").find((other) =>
+      other.lock === row.lock
     );
     return {
       lock: nameOf(row.lock),
@@ -188,7 +188,9 @@ function postgresKeysBlock(measured: RuntimeResults): string {
 
 /** Describes the hardware, and the versions of the runtime and the packages. */
 function machineLine(measured: RuntimeResults): string {
-  const { version, machine, packages } = measured;
+  const { version, reports, packages } = measured;
+  const machine = [...new Set(Object.values(reports).map((it) => it.machine))]
+    .join(" or ");
   const versions = Object.entries(packages)
     .filter(([name]) => name !== "esbuild")
     .map(([name, version]) => `${name} ${version.replace(/^v/, "")}`);

@@ -8,7 +8,7 @@ const KEY = "bench:uncontended";
 export async function uncontended(settings: Settings): Promise<Report> {
   // On a shared machine, a round trip can take 40 µs now and 110 µs a second later. The rounds are
   // short, so that all subjects of a round see the same conditions.
-  const rounds = settings.quick ? 5 : 121;
+  const rounds = settings.quick ? 5 : 61;
   const cycles = 100;
   const rows = await compare(settings, {
     rounds,

@@ -9,6 +9,17 @@ import { runtime } from "../../tests/support/process.ts";
 import type { Job, Reply } from "./contended_worker.ts";
 import { type Esbuild, load } from "./packages.ts";
 
+/** The arguments with which this runtime runs a JavaScript file with the benchmark's packages. */
+export const RUN_ARGS: readonly string[] = {
+  deno: [
+    ...["run", "-A", "--quiet", "--no-config", "--no-lock"],
+    "--node-modules-dir=manual",
+  ],
+  bun: ["run"],
+  // A worker runs without tsx, for the reason given in ours.ts.
+  node: [],
+}[runtime];
+
 /** A set of worker processes, each of which starts when it is first needed. */
 export class WorkerPool implements AsyncDisposable {
   readonly #file: string;
@@ -61,16 +72,7 @@ class Worker {
   #end: Error | undefined;
 
   constructor(args: readonly string[]) {
-    const options = {
-      deno: [
-        ...["run", "-A", "--quiet", "--no-config", "--no-lock"],
-        "--node-modules-dir=manual",
-      ],
-      bun: ["run"],
-      // The worker is bundled and runs without tsx, for the reason given in ours.ts.
-      node: [],
-    }[runtime];
-    const child = spawn(process.execPath, [...options, ...args], {
+    const child = spawn(process.execPath, [...RUN_ARGS, ...args], {
       stdio: ["pipe", "pipe", "inherit"],
     });
     this.#child = child;
