@@ -3,17 +3,42 @@
 import { hostname } from "node:os";
 import process from "node:process";
 
+import { Logger } from "@nestjs/common";
 import {
   RedisMutex,
   type RedisMutexLockOptions,
 } from "@dreamer/utils/lock/redis-mutex";
+
+const OPTIONS = Object.keys(
+  {
+    client: true,
+    lockPrefix: true,
+    lockTimeout: true,
+    retryOptions: true,
+    automaticExtensionThreshold: true,
+    fifo: true,
+    label: true,
+    Redis: true,
+  } satisfies Record<keyof RedisMutexLockOptions, true>,
+);
+
+/** What to use in place of the options that people know from `@dreamer/utils/lock`. */
+const ADVICE = new Map([
+  ["ttl", "Use lockTimeout, in milliseconds."],
+  ["ttlMs", "Use lockTimeout."],
+  ["waitMs", "Pass it to @WithLock, or use retryOptions."],
+  [
+    "onEvent",
+    "Pass redis(client, { onEvent }) or postgres(pool, { onEvent }) as the client.",
+  ],
+]);
 
 /**
  * Creates a {@linkcode RedisMutex}. Pass this function as the `adapter` of
  * `DistributedLockModule.register()`. By default, the `label` of its locks is the host name and
  * process ID, such as `web-3 pid 4711`, which `lock-cli ls` and `inspectLock()` show.
  *
- * @param options The options of {@linkcode RedisMutex}.
+ * @param options The options of {@linkcode RedisMutex}. Any other option is ignored with a warning.
  * @returns The mutex.
  * @throws {TypeError | RangeError} An option is invalid.
  *
@@ -34,5 +59,17 @@ export function redisMutexLockAdapter(
   options: RedisMutexLockOptions,
 ): RedisMutex {
   const label = `${hostname()} pid ${process.pid}`;
-  return new RedisMutex({ label, ...options });
+  const mutex = new RedisMutex({ label, ...options });
+  warnOfIgnored(options);
+  return mutex;
+}
+
+function warnOfIgnored(options: RedisMutexLockOptions): void {
+  for (const [name, value] of Object.entries(options)) {
+    if (value === undefined || OPTIONS.includes(name)) continue;
+    const advice = ADVICE.get(name) ?? `The options are ${OPTIONS.join(", ")}.`;
+    new Logger("DistributedLockModule").warn(
+      `The option "${name}" in the config of a lock is ignored. ${advice}`,
+    );
+  }
 }

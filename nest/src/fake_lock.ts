@@ -8,9 +8,9 @@ import { ROOT } from "./inject.ts";
 const fakes = new Map<string, RedisMutex>();
 
 /**
- * Replaces the lock `name` in unit tests that create their objects with `new`. From then on, their
- * {@linkcode WithLock} methods run under the returned lock. Without it, those methods refuse to
- * run, because NestJS has not injected a lock.
+ * Replaces the lock `name` in unit tests that create their objects with `new`, or mock the lock with
+ * `useMocker()`. From then on, their {@linkcode WithLock} methods run under the returned lock.
+ * Without it, those methods reject, because NestJS has not injected a working lock.
  *
  * The lock is in memory, and behaves like a real one. Each call creates a new lock on which nothing
  * is held.

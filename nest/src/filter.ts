@@ -1,6 +1,6 @@
 /** An exception filter that tells callers that their lock is taken, in any transport. */
 
-import { Catch } from "@nestjs/common";
+import { Catch, Logger } from "@nestjs/common";
 import {
   LockedError,
   LockNotAcquiredError,
@@ -56,6 +56,10 @@ interface Client {
  * | microservices | an error with `status`, `message`, `code` and `retryAfterMs` |
  * | gRPC | the status `ABORTED` |
  * | WebSockets | an `exception` event with the same fields, and a `cause` |
+ *
+ * In a microservice, the filter also logs a warning, because the sender of an event gets no reply.
+ * It does so for requests too, except over gRPC, because NestJS doesn't tell a filter which of the
+ * two it is handling.
  *
  * NestJS does not apply global filters to WebSocket gateways, so add `UseFilters()` to each
  * gateway.
@@ -136,6 +140,12 @@ export class LockNotAcquiredFilter {
     }
     if (type === "rpc") {
       const isGrpc = isMetadata(host.switchToRpc?.().getContext());
+      if (!isGrpc) {
+        new Logger("LockNotAcquiredFilter").warn(
+          `A message was not handled, because the lock "${error.key}" is taken. ` +
+            "If it was an event, its sender is not notified. To wait for the lock, set waitMs.",
+        );
+      }
       return throwError(() =>
         isGrpc ? { code: GRPC_ABORTED, message } : payload
       );

@@ -78,6 +78,13 @@ export function OncePerTick(
   descriptor: TypedPropertyDescriptor<Method>,
 ) => void {
   return (target, method) => {
+    if (typeof schedule !== "function") {
+      fail(
+        method,
+        "pass Cron() as the second argument instead of using it as a decorator, " +
+          `as in @OncePerTick("${lock}", Cron("0 3 * * *", { name: "report" }))`,
+      );
+    }
     const injected = Symbol(`lock ${lock}`);
     InjectLock(lock)(target, injected);
 
@@ -92,7 +99,7 @@ export function OncePerTick(
       if (typeof mutex.once !== "function") {
         fail(method, `the adapter of "${lock}" must return a RedisMutex`);
       }
-      const { cronTime, name, ...zone } = cronOptionsOf(run)!;
+      const { cronTime, name, ...zone } = cron!;
       const time = lastTick(cronTime, Date.now(), zone, lastTimes.get(this));
       lastTimes.set(this, time);
       const tick = new Date(time).toISOString();
@@ -127,12 +134,13 @@ export function OncePerTick(
     };
     // The schedule gets a separate method, so that direct calls don't wait for other instances.
     const descriptor = { value: run, writable: true, configurable: true };
-    schedule(target, method, descriptor);
-    const options = cronOptionsOf(run);
-    if (options === undefined) {
+    // A tracer may have instrumented Cron(), which then schedules a wrapper of `run`.
+    const scheduled = schedule(target, method, descriptor) ?? descriptor;
+    const cron = scheduled.value && cronOptionsOf(scheduled.value);
+    if (cron === undefined) {
       fail(method, "it must be scheduled with Cron()");
     }
-    const { name } = options;
+    const { name } = cron;
     if (typeof name !== "string" || name === "") {
       fail(
         method,
@@ -141,7 +149,7 @@ export function OncePerTick(
     }
     // NestJS shows this name in its warnings.
     const own = `${String(method)}, once per tick of ${name}`;
-    Object.defineProperty(target, own, descriptor);
+    Object.defineProperty(target, own, scheduled);
   };
 }
 

@@ -1,11 +1,12 @@
-/** The label that identifies an application as the holder of its locks. */
-import { assertEquals } from "@std/assert";
+/** The adapter labels the locks of an application, and checks its config. */
+import { assertEquals, assertMatch } from "@std/assert";
 import { hostname } from "node:os";
 import process from "node:process";
 
 import { inspectLock } from "@dreamer/utils/lock";
 import { after, test, timersEnd } from "../../tests/support/test.ts";
 import { memory, redisMutexLockAdapter } from "../mod.ts";
+import { warningsOf } from "./warnings.ts";
 
 after(timersEnd);
 
@@ -31,3 +32,23 @@ test("redisMutexLockAdapter() labels locks with host and process", async () => {
 test("redisMutexLockAdapter() keeps a custom label", async () => {
   assertEquals(await labelOf({ label: "reports" }), "reports");
 }, { allowTimers });
+
+test("redisMutexLockAdapter() warns of each option that it ignores, and names the right one", () => {
+  const warningsFor = (config: object) =>
+    warningsOf(() => redisMutexLockAdapter({ client: memory(), ...config }));
+  const [ttl, onEvent, typo] = warningsFor({
+    ttl: 60,
+    onEvent() {},
+    lockprefix: "app",
+  });
+  assertMatch(ttl, /"ttl" .* is ignored.* lockTimeout, in milliseconds/);
+  assertMatch(
+    onEvent,
+    /"onEvent" .* is ignored.* redis\(client, { onEvent }\)/,
+  );
+  assertMatch(typo, /"lockprefix" .* is ignored.* lockPrefix/);
+  assertEquals(
+    warningsFor({ lockTimeout: 500, fifo: true, ttl: undefined }),
+    [],
+  );
+});

@@ -19,6 +19,7 @@ import {
 } from "../mod.ts";
 import { decorate } from "./decorate.ts";
 import { startApp } from "./http_app.ts";
+import { warningsOf } from "./warnings.ts";
 
 after(timersEnd);
 
@@ -150,6 +151,17 @@ test("LockNotAcquiredFilter replies to a microservice call like an RpcException"
   // With gRPC, the context is a metadata object, and error codes are numbers.
   const metadata = { getMap: () => ({}) };
   assertEquals(await errorFor(metadata), { code: 10, message: MESSAGE });
+});
+
+test("LockNotAcquiredFilter logs a refusal in a microservice, because an event gets no reply", () => {
+  const filter = new LockNotAcquiredFilter();
+  const warningsFor = (context: unknown) =>
+    warningsOf(() => filter.catch(TAKEN, hostOf("rpc", context)));
+  const warnings = warningsFor({ getArgs: () => [] });
+  assertEquals(warnings.length, 1);
+  assert(warnings[0].includes('"app:lock-user:7" is taken'), warnings[0]);
+  // Every gRPC call gets a reply.
+  assertEquals(warningsFor({ getMap: () => ({}) }), []);
 });
 
 test("LockNotAcquiredFilter sends an exception to WebSockets and Socket.IO", () => {

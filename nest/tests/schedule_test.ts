@@ -476,6 +476,88 @@ test("WithLock() skips a scheduled call through a decorator, but rejects a call 
   assertEquals(errors, []);
 });
 
+/** Wraps a method as a tracer does, with more frames than a stack trace has by default. */
+function withTracing({ value }: PropertyDescriptor): PropertyDescriptor {
+  async function wrapper(this: object, ...args: unknown[]): Promise<unknown> {
+    const call = async (depth: number): Promise<unknown> =>
+      await (depth === 0 ? value.apply(this, args) : call(depth - 1));
+    return await call(15);
+  }
+  copyIdentity(value, wrapper);
+  return { value: wrapper };
+}
+
+const tracing: MethodDecorator = (_, __, descriptor) => {
+  Object.assign(descriptor, withTracing(descriptor));
+};
+
+/** An instrumented `Cron()`, which schedules a wrapper of the method. */
+const tracedLater = (name: string): MethodDecorator => (...site) => {
+  tracing(...site);
+  return later(name)(...site);
+};
+
+test("OncePerTick() accepts a Cron() that schedules a wrapper of the method", async () => {
+  const runs: string[] = [];
+  class Instrumented {
+    changed(): void {
+      runs.push("changed");
+    }
+    returned(): void {
+      runs.push("returned");
+    }
+  }
+  // A decorator can either change the descriptor or return a new one.
+  const returning: MethodDecorator = (target, name, descriptor) => {
+    const traced = withTracing(descriptor);
+    later("returned")(target, name, traced);
+    return traced;
+  };
+  decorate(
+    Instrumented,
+    "changed",
+    OncePerTick("redis", tracedLater("changed")),
+  );
+  decorate(Instrumented, "returned", OncePerTick("redis", returning));
+  const errors = await onTwo(Instrumented, async (_, due) => {
+    await due("changed");
+    await due("returned");
+  });
+  assertEquals([runs, errors], [["changed", "returned"], []]);
+});
+
+test("WithLock() skips a scheduled call without an error if a tracer wraps Cron() or the method", async () => {
+  const runs: string[] = [];
+  class Traced {
+    async cron(): Promise<void> {
+      await runs.push("cron");
+    }
+    async tick(): Promise<void> {
+      await runs.push("tick");
+    }
+    async hold(fn: () => Promise<void>): Promise<void> {
+      await fn();
+    }
+  }
+  decorate(Traced, "cron", tracedLater("cron"), WithLock("redis", "x"));
+  const oncePerTick = OncePerTick("redis", later("tick"));
+  decorate(Traced, "tick", tracing, oncePerTick, WithLock("redis", "x"));
+  decorate(Traced, "hold", WithLock("redis", "x"));
+  const { stackTraceLimit } = Error;
+  const errors = await onTwo(
+    Traced,
+    ([one, other], due) =>
+      one.hold(async () => {
+        for (const job of ["cron", "tick"] as const) {
+          await due(job, 1);
+          await assertRejects(() => other[job](), LockNotAcquiredError);
+        }
+      }),
+  );
+  assertEquals([runs, errors], [[], []]);
+  assertEquals(Error.stackTraceLimit, stackTraceLimit);
+});
+
 test("WithLock() skips a scheduled call after the application has closed", async () => {
   class Closing {
     runs = 0;
@@ -537,6 +619,13 @@ test("OncePerTick() needs a Cron() schedule that has a name", () => {
     "Cannot run nightly() once per tick: it must be scheduled with Cron()",
   );
   assertThrows(use(Cron("0 3 * * *")), TypeError, "Cron() must have a name");
+  for (const schedule of [undefined, "0 3 * * *"]) {
+    assertThrows(
+      use(schedule as never),
+      TypeError,
+      'as in @OncePerTick("redis", Cron("0 3 * * *", { name: "report" }))',
+    );
+  }
   // @ts-expect-error: the instances that do not run it have no result
   decorate(Reports, "count", OncePerTick("redis", later("count")));
   // @ts-expect-error: the scheduler has no arguments for it

@@ -314,6 +314,43 @@ test("useFakeLock() lets WithLock() work on objects that a test creates", async 
   await app.close();
 });
 
+/** Creates a service in a testing module that injects `mock` as the lock `name`. */
+async function mockedService(name: string, mock: object) {
+  class Service {
+    runs = 0;
+    work(): Promise<number> {
+      return Promise.resolve(++this.runs);
+    }
+  }
+  decorate(Service, "work", WithLock(name, "work"));
+  const module = Test.createTestingModule({ providers: [Service] });
+  return (await module.useMocker(() => mock).compile()).get(Service);
+}
+
+const MOCKS = {
+  "an empty mock": {},
+  "a mock that returns nothing": { withLock() {} },
+  "a mock that returns a result": { withLock: () => Promise.resolve(7) },
+};
+for (const [name, mock] of Object.entries(MOCKS)) {
+  test(`with ${name}, WithLock() uses the fake lock or rejects with advice`, async () => {
+    const service = await mockedService(name, mock);
+    const advice = `call useFakeLock("${name}")`;
+    await assertRejects(() => service.work(), TypeError, advice);
+    const lock = useFakeLock(name);
+    assertEquals(await service.work(), 1);
+    await lock.lock("work");
+    await assertRejects(() => service.work(), LockNotAcquiredError);
+  });
+}
+
+test("WithLock() prefers a stub that runs the method to the fake lock", async () => {
+  await useFakeLock("stub").lock("work");
+  const stub = { withLock: (_: string, fn: () => unknown) => fn() };
+  const service = await mockedService("stub", stub);
+  assertEquals(await service.work(), 1);
+});
+
 test("WithLock() checks the types of the resource, the result and the method", () => {
   class Service {
     work(_: string): Promise<number> {
