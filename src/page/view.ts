@@ -24,7 +24,7 @@ export interface Row extends LockInfo {
   readonly ageMs: number;
   /** Whether the holder is a leader, and the waiters are its standbys. */
   readonly isLeader?: boolean | undefined;
-  /** The key of another lock that its holder waits for. */
+  /** The key of another lock that has a waiter with the same label as this lock's holder. */
   readonly waitsFor?: string | undefined;
 }
 

@@ -198,13 +198,13 @@ test("HTML in a label is shown as text, and a user without permission sees no re
 });
 
 test("on a phone, nothing is wider than the screen", async () => {
-  await using world = await World.open({}, { width: 390 });
+  await using world = await World.open({}, { width: 320 });
   const { tab } = world;
   const width = () => tab.read("document.documentElement.scrollWidth");
-  assertEquals(await width(), 390);
+  assertEquals(await width(), 320);
   await tab.click(".key");
   await world.shows("Held by");
-  assertEquals(await width(), 390);
+  assertEquals(await width(), 320);
 });
 
 test("the page reports an unresponsive application, and keeps showing the last data", async () => {
@@ -338,5 +338,37 @@ test("a leader with a standby gets no warning until its renewal is overdue", asy
     await tab.close();
     server.close();
     await Promise.all([releaseAll(on), ...leaders]);
+  }
+});
+
+test("the headline and the release button stay with the longest wait if its holder's label waits elsewhere", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const hold = (key: string, label: string) =>
+    acquireLock(on, key, { label, autoExtend: true });
+  const wait = (key: string, label: string) =>
+    acquireLock(on, key, { label, waitMs: Infinity }).catch(() => {});
+  await hold("lock:export", "web-1");
+  await clock.advance(60_000);
+  const waits = [wait("lock:export", "web-3")];
+  await clock.advance(240_000);
+  await hold("lock:account", "web-2");
+  waits.push(wait("lock:account", "web-1"));
+  await clock.advance(2_000);
+  const server = await servePage(lockPage(on, { canRelease: () => true }));
+  const tab = await browser.open(server.url);
+  try {
+    await shows(tab, "2 locks");
+    assertEquals(
+      await tab.read("window.head.innerText"),
+      "1 waiter for lock:export",
+    );
+    await shows(tab, "The holder may be waiting for lock:account");
+    await tab.click("#free");
+    await shows(tab, "Release lock:export?");
+  } finally {
+    await tab.close();
+    server.close();
+    await Promise.all([releaseAll(on), ...waits]);
   }
 });

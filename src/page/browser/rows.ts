@@ -65,7 +65,7 @@ function summaryOf(
   ];
   if (waitsFor !== undefined) {
     const href = `#${new URLSearchParams({ lock: waitsFor })}`;
-    who.push(", also waiting for ", make("a", { href }, waitsFor));
+    who.push(", may be waiting for ", make("a", { href }, waitsFor));
   }
   return make(
     "div",

@@ -96,26 +96,18 @@ export function calmSummary(
 }
 
 /**
- * Finds the lock that is blocking others. It starts at the lock with the longest wait,
- * and follows holders that are themselves waiting for another lock. A cycle is a
- * deadlock.
+ * Finds the lock with the longest wait. It doesn't follow `waitsFor` to another lock, because
+ * a holder and a waiter with the same label can be unrelated calls of one process.
  */
 export function culpritOf(
   rows: readonly SeenRow[],
   now: number,
-): { row: SeenRow; isDeadlock: boolean } | undefined {
+): SeenRow | undefined {
   let row: SeenRow | undefined;
   for (const each of rows) {
     if (waitedMs(each, now) > (row ? waitedMs(row, now) : -1)) row = each;
   }
-  if (row === undefined) return undefined;
-  const path = [row];
-  for (;;) {
-    const next = rows.find(({ key }) => key === row!.waitsFor);
-    if (next === undefined) return { row: row!, isDeadlock: false };
-    if (path.includes(next)) return { row: path[0], isDeadlock: true };
-    path.push(row = next);
-  }
+  return row;
 }
 
 /** A hold that started within this time shows that the queue is moving. */
@@ -139,7 +131,6 @@ export function why(
   row: SeenRow,
   holds: readonly Hold[],
   now: number,
-  isDeadlock = false,
 ): [before: string, name: string, after: string] {
   const first = `The first ${waiterNoun(row)} has waited ${
     time(waitedMs(row, now))
@@ -147,7 +138,7 @@ export function why(
   const [hold, ...others] = holds;
   if (hold === undefined) return [`${first}Nobody holds the lock now.`, "", ""];
   const newest = newestOf(row, holds, now);
-  if (newest !== undefined && !isDeadlock) {
+  if (newest !== undefined) {
     const ago = time(now - newest.since);
     return [
       first,
@@ -157,13 +148,12 @@ export function why(
   }
   const have = others.length > 0 ? ` and ${others.length} more have` : " has";
   const since = `${have} held the lock for ${held(hold, now)}`;
-  return [first, hold.name, `${since}. ${outlook()}`];
+  const chain = row.waitsFor === undefined
+    ? ""
+    : `The holder may be waiting for ${row.waitsFor}, where a waiter has the same label. `;
+  return [first, hold.name, `${since}. ${chain}${outlook()}`];
 
   function outlook(): string {
-    if (isDeadlock) {
-      return `The holder is waiting for ${row.waitsFor}, whose holder is ` +
-        "waiting for this lock. This deadlock lasts until one of them gives up.";
-    }
     const guarded = holds.find(({ guard }) => guard !== undefined);
     if (guarded !== undefined) return guardAdvice(guarded).join("");
     if (hold.endsAt === Infinity) return "The lock never expires.";

@@ -1,4 +1,4 @@
-/** The status page keeps finding new locks after a stall or a clock change. */
+/** The status page keeps finding new locks, and links a holder only to other locks. */
 import FakeTimers from "@sinonjs/fake-timers";
 import { assertEquals } from "@std/assert";
 
@@ -56,4 +56,18 @@ test("the page searches again within a minute if its first search stalled", asyn
   } finally {
     clock.uninstall();
   }
+});
+
+test("a holder is not said to wait for its own lock if a waiter shares its label", async () => {
+  const clock = new FakeClock();
+  const here = memory({ clock });
+  const options = { label: "web-1", waitMs: 60_000 };
+  const lock = await acquireLock(here, "lock:a", options);
+  const next = acquireLock(here, "lock:a", options);
+  await clock.advance(1_000);
+  const request = new Request("http://locks.example/?part=data");
+  const { rows: [row] } = await (await lockPage(here)(request)).json();
+  await lock.release();
+  await (await next).release();
+  assertEquals([row.line[0].label, row.waitsFor], ["web-1", undefined]);
 });

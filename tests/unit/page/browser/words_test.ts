@@ -141,26 +141,23 @@ test("the page explains the effects of releasing a lock", () => {
   );
 });
 
-test("if a holder waits for another lock, the page points to that lock", () => {
+test("the page points to the longest wait, even if its holder may be waiting for another lock", () => {
   const first = row({ waitsFor: "lock:b" });
   const second = row({
     key: "lock:b",
     line: [{ label: "a", waitedMs: 3 * MIN }],
   });
   const calm = row({ key: "lock:c", waiting: 0, line: [] });
-  const culprit = culpritOf([calm, first, second], 0);
-  assertEquals(culprit, { row: second, isDeadlock: false });
+  assertEquals(culpritOf([calm, second, first], 0), first);
   assertEquals(culpritOf([calm], 0), undefined);
 });
 
-test("holders that wait for each other are reported as a deadlock", () => {
-  const first = row({ waitsFor: "lock:b" });
-  const second = row({ key: "lock:b", label: "b", waitsFor: "lock:a" });
-  assertEquals(culpritOf([first, second], 0)?.isDeadlock, true);
-  const { holds } = learn(undefined, first);
+test("the page mentions a chain of waits only as a possibility", () => {
   assertEquals(
-    why(first, holds, 0, true)[2].includes("waiting for lock:b, whose holder"),
-    true,
+    sentence(row({ waitsFor: "lock:b" })),
+    "The first waiter has waited 4 min. a has held the lock for 5 min. " +
+      "The holder may be waiting for lock:b, where a waiter has the same label. " +
+      "The lease expires in 30 s unless it is renewed.",
   );
 });
 
