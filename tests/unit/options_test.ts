@@ -582,6 +582,48 @@ test("a backend factory is refused in place of a backend", async () => {
   }
 });
 
+test("a function that returns a client is refused, with advice to pass the client", async () => {
+  for (const client of [{ set() {}, eval() {} }, { send() {} }, memory()]) {
+    for (const getter of [() => client, () => Promise.resolve(client)]) {
+      const on = getter as unknown as LockTarget;
+      const advice = "pass the client itself, got a function that returns it";
+      for (const options of [{}, { waitMs: 1_000 }, { fencing: true }]) {
+        await assertRejects(
+          () => acquireLock(on, "k", options),
+          TypeError,
+          advice,
+        );
+      }
+      await assertRejects(() => inspectLock(on, "k"), TypeError, advice);
+    }
+  }
+});
+
+test("extend() and the constructor accept { ttl }, but no option beside it", async () => {
+  const on = memory({ clock: new FakeClock() });
+  await using lock = new DistributedLock(on, "k", "owner", { ttl: 20 });
+  await lock.acquire();
+  assertEquals((await inspectLock(on, "k")).remainingMs, 20_000);
+  await lock.extend({ ttl: 40 });
+  assertEquals((await inspectLock(on, "k")).remainingMs, 40_000);
+  await assertRejects(() => lock.extend({ ttl: 0 }), RangeError, "ttl must be");
+  const renewed = { ttl: 20, autoExtend: true };
+  assertThrows(
+    () => new DistributedLock(on, "k", "owner", renewed),
+    TypeError,
+    'unknown option "autoExtend"',
+  );
+});
+
+test("a destructured method of a lock says to call it on the lock", async () => {
+  await using lock = await acquireLock(memory(), "k");
+  const { assertHeld, isAcquired, acquire, extend, release } = lock;
+  for (const method of [assertHeld, isAcquired, acquire, extend, release]) {
+    const advice = `call it on the lock, as in lock.${method.name}()`;
+    await assertRejects(async () => await method(), TypeError, advice);
+  }
+});
+
 test("lockKey() accepts a bigint", () => {
   assertEquals(lockKey("row", 2n ** 64n), "lock:row:18446744073709551616");
 });

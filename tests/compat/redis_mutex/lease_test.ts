@@ -9,7 +9,7 @@ import {
 } from "@std/assert";
 import { Redis } from "ioredis";
 
-import { forceRelease, inspectLock } from "@dreamer/utils/lock";
+import { forceRelease, inspectLock, withLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import {
   LockedError,
@@ -258,4 +258,31 @@ test("withLock() aborts its signal after a loss, and rejects", async () => {
     }), LockLostError);
   assertEquals(error.reason, "deleted");
   assertEquals(names, ["LockLostError"]);
+});
+
+test("the error for a lease that was too short names lockTimeout instead of ttl", async () => {
+  const clock = new FakeClock();
+  const client = memory({ clock });
+  const mutex = new RedisMutex({ client });
+  const block = () => clock.stall(60_000);
+  const blockAndCheck = (signal: AbortSignal) => {
+    block();
+    signal.throwIfAborted();
+  };
+  const calls = [
+    () => mutex.withLock(newName(), block),
+    () => mutex.withLock(newName(), blockAndCheck),
+    () => mutex.once(newName(), block),
+  ];
+  for (const call of calls) {
+    const error = await assertRejects(call, LockLostError, "raise lockTimeout");
+    assertFalse(error.stack!.includes("raise ttl"));
+  }
+  // A lock of the main API inside the function does have a ttl.
+  const inner = () => withLock(client, "inner", block, { ttl: 10 });
+  await assertRejects(
+    () => mutex.withLock(newName(), inner, { lockTimeout: 600_000 }),
+    LockLostError,
+    "raise ttl",
+  );
 });

@@ -59,16 +59,27 @@ export function command(send: CommandFunction, keyPrefix = ""): RedisAdapter {
 /** Creates the adapter for a user's function, which may throw instead of rejecting. */
 export function commandFunction(send: CommandFunction): RedisAdapter {
   const sendChecked = async (args: string[]) => {
+    let reply: unknown;
     try {
-      return await send(args);
+      reply = await send(args);
     } catch (error) {
       if (!isWrongType(error)) throw error;
       // The user has passed one of this library's functions, such as `memory`, without calling it.
       const rule = "the first argument must be a backend, such as memory()";
       wrongType("use this client", rule, send, "the function itself; call it");
     }
+    // A function that takes the command may return a transaction, which looks like a client.
+    if (send.length > 0 || !isClient(reply)) return reply;
+    const rule = "pass the client itself";
+    wrongType("use this client", rule, send, "a function that returns it");
   };
   return { ...command(sendChecked), unverified: { client: send } };
+}
+
+/** Whether `value` has a method of a client or a backend, which no reply has. */
+function isClient(value: unknown): boolean {
+  return ["eval", "send", "customCommand", "tryAcquire"]
+    .some((name) => typeof Object(value)[name] === "function");
 }
 
 /** How many keys one SCAN reads before other commands get their turn. */
