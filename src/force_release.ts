@@ -14,7 +14,7 @@ import { inspectable, INSPECTED } from "./inspect.ts";
 export interface ForceReleaseOptions {
   /**
    * Releases only the hold with this `id`, which {@linkcode inspectLock} returned. The call then
-   * can't affect the next holder, or others who share the lock. Default: all holders. That also
+   * can't affect a later hold, or others who share the lock. Default: all holders. That also
    * applies if you pass `undefined`, so check that `inspectLock` returned an id.
    *
    * Waiters in one process that use a grant in a row count as one hold: see `localTurns`. If a lock

@@ -9,6 +9,7 @@ import { FakeClock } from "../support/fake_clock.ts";
 import { pgKind } from "../support/postgres_clients.ts";
 import { startSmallPostgres } from "../support/postgres_server.ts";
 import { test } from "../support/test.ts";
+import { until } from "../support/until.ts";
 import { withClock } from "../support/with_clock.ts";
 import { definedIn } from "./page_code.ts";
 
@@ -33,6 +34,7 @@ async function startProcess(
     {
       lockKey,
       once,
+      console: { error() {} },
       process: { env: { DATABASE_URL: url } },
       Pool: function (options: pg.PoolConfig) {
         pools.push(new pg.Pool(options));
@@ -47,6 +49,7 @@ async function startProcess(
   );
   return {
     handle,
+    pools,
     async [Symbol.asyncDispose]() {
       await releaseAll(locks);
       await Promise.all(pools.map((pool) => pool.end()));
@@ -75,4 +78,18 @@ test("an event is handled once, although its first caller is paused past its lea
   assertEquals(await admin.query("SELECT event, cents FROM ledger"), [
     { event: EVENT.id, cents: EVENT.cents },
   ]);
+});
+
+test("the example survives the loss of all its connections", async () => {
+  await using server = await startSmallPostgres();
+  await using admin = await pgKind.open(server.url);
+  await using app = await startProcess(server.url, () => {});
+  await app.handle(EVENT);
+  const closed = new Set();
+  for (const pool of app.pools) pool.on("remove", () => closed.add(pool));
+  await admin.query(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+    WHERE usename = current_user AND pid <> pg_backend_pid()`);
+  await until("both pools have noticed", () => closed.size === 2);
+  await app.handle({ ...EVENT, id: "evt_8" });
+  assertEquals((await admin.query("SELECT FROM ledger")).length, 2);
 });

@@ -27,7 +27,9 @@ function statement(pattern: RegExp): string {
 }
 
 const CREATE = statement(/^CREATE TABLE/);
-const UPDATE = statement(/^UPDATE.*\sSET balance = /s);
+/** The statement of `setBalance()`, with named parameters like the others. */
+const UPDATE = /"(UPDATE .*)"/.exec(PAGE)![1]
+  .replace(/\$(\d)/g, (_, n) => [":balance", ":token", ":id"][n - 1]);
 const UPSERT = statement(/^INSERT.*\sON CONFLICT/s);
 const READ = statement(/^UPDATE.*\sRETURNING /s);
 

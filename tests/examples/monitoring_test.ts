@@ -80,3 +80,15 @@ test("the recipe reports an outage instead of failing the scrape", async () => {
   );
   assertEquals(valueOf(await down.scrape(), "lock_server_up"), 0);
 });
+
+test("the recipe shows a hanging holder although nobody waits", async () => {
+  const { locks, scrape } = await startRecipe();
+  await using _hanging = await acquireLock(locks, "lock:account:ann");
+  for (let i = 0; i < 3; i++) {
+    await acquireLock(locks, "lock:account:ann", { throwOnFail: false });
+  }
+  assertEquals(
+    valueOf(await scrape(), 'lock_refused_total{kind="account"}'),
+    3,
+  );
+});

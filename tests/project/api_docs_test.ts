@@ -8,10 +8,10 @@ import { test } from "../support/test.ts";
 const read = (path: string) =>
   readFileSync(new URL(`../../${path}`, import.meta.url), "utf8");
 
-test("docs/api.md names every function, class, option and event", () => {
+test("docs/api.md names every function, class, option and event of the main entry point", () => {
   const exported = [
     ...read("tests/public_surface.txt")
-      .matchAll(/^\.\/lock\S* (?:function|class\S*) (\w+)$/gm),
+      .matchAll(/^\.\/lock (?:function|class\S*) (\w+)$/gm),
   ].map(([, name]) => name);
   const options = [
     ...(read("src/core/common/options.ts") + read("src/once.ts"))

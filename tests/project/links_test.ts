@@ -1,20 +1,10 @@
 /** No link between the pages is broken. */
 import { assertEquals } from "@std/assert";
-import { existsSync, readdirSync, readFileSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { fileURLToPath } from "node:url";
 
 import { test } from "../support/test.ts";
-
-const ROOT = fileURLToPath(new URL("../../", import.meta.url));
-
-const pages = [
-  ...["README.md", "CONTRIBUTING.md", "CHANGELOG.md"],
-  ...["cli/README.md", "nest/README.md"],
-  ...readdirSync(join(ROOT, "docs"), { recursive: true })
-    .map((path) => join("docs", String(path)))
-    .filter((path) => path.endsWith(".md")),
-];
+import { pages, ROOT } from "./pages.ts";
 
 /** Returns the anchor of each heading of a page, as GitHub and JSR generate it. */
 function anchorsOf(path: string): string[] {

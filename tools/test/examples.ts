@@ -19,6 +19,17 @@ import { startUpstash } from "../../tests/support/upstash_server.ts";
 /** Matches a code block in Markdown or in a doc comment, unless it is marked `ignore`. */
 const BLOCK = /^( *\* |)```[jt]s\n([^]*?)^\1```$/gm;
 
+/** Matches a block that shows a migration. Its new side runs. */
+const DIFF = /^```diff\n([^]*?)^```$/gm;
+
+/** What the program around a migration already has. */
+const BEFORE_DIFF = `import { withLock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { createClient } from "redis";
+const redis = memory();
+const writeReport = () => {};
+`;
+
 const server = await startRedis();
 const postgres = await startPostgres();
 const rest = await startUpstash(server.url);
@@ -46,15 +57,25 @@ for (const path of Deno.args.flatMap(filesIn)) {
       allowTimers: "an example may end while it holds a lock",
     });
   }
+  for (const [, diff] of text.matchAll(DIFF)) {
+    const code = BEFORE_DIFF + diff.replace(/^(-.*|[+ ])/gm, "");
+    // TypeScript would drop the unused imports instead of checking them.
+    const url = moduleOf(code, importsOf(path), "javascript");
+    test(`${path}: the migration`, () => import(url));
+  }
 }
 
 /** Returns a data URL for a module with this code, whose imports are resolved by `imports`. */
-function moduleOf(code: string, imports: Record<string, string>): string {
+function moduleOf(
+  code: string,
+  imports: Record<string, string>,
+  language = "typescript",
+): string {
   const resolved = code.replace(
     /(?<= from ")[^"]+(?=";$)/gm,
     (name) => imports[name] ?? name,
   );
-  return `data:application/typescript,${encodeURIComponent(resolved)}`;
+  return `data:application/${language},${encodeURIComponent(resolved)}`;
 }
 
 /** Returns the import map of the nearest `deno.json`. */

@@ -1,6 +1,9 @@
 /**
  * Passes the caller's open file descriptors and ignored signals on to the command. The runtimes
  * would drop both when they start a process.
+ *
+ * On macOS, the command may not inherit file descriptors above 2, or ignored signals other than
+ * SIGHUP.
  */
 import type { StdioOptions } from "node:child_process";
 import { readdirSync, readlinkSync } from "node:fs";

@@ -5,6 +5,9 @@
  * (setsid(1) does), or outlive its parent. To find it anyway, lock-cli sets an environment
  * variable that every descendant inherits. On systems that hide the environment of other
  * processes, such as macOS, lock-cli has to rely on parents and process groups.
+ *
+ * An orphan can't be found on macOS, or if it has cleared `LOCK_JOB`, overwritten its title, ended
+ * its main thread or keeps forking.
  */
 import { randomUUID } from "node:crypto";
 

@@ -1,6 +1,10 @@
 /**
  * Translates the security settings of `psql` for the `pg` client. On its own, `pg` silently
  * ignores some of these settings, most of their environment variables, and misspelled values.
+ *
+ * A setting that we can't honor, such as `sslcrl`, is a usage error. The exception is
+ * `channel_binding=require`, which verifies the certificate but doesn't bind the login to the
+ * channel.
  */
 import { failUsage } from "../failure.ts";
 import type { PostgresAddress } from "./addresses.ts";

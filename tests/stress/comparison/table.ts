@@ -65,7 +65,8 @@ export function summary(results: Results): string {
   const fenced = [...results.keys()].filter((it) => it.needsFencing).length;
   const names = Object.keys([...results.values()][0] ?? {});
   return `We put each library through the same faults, such as a paused process, a server
-restart and a failover. A library passes if there is never a second holder and the next client gets the lock.
+restart and a failover. A library passes if there is never a second holder,
+no process crashes, the holder keeps its lock through a survivable fault, and the next client gets the lock.
 Faults that don't apply to a library are not counted.
 
 ${
