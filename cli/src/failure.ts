@@ -4,6 +4,8 @@
 export const EXIT = {
   /** Nobody holds the lock, or `forget` found no result. */
   notHeld: 1,
+  /** `check` found a danger. */
+  notSafe: 1,
   /** The command line is invalid. */
   usage: 64,
   /** The server can't be reached. */

@@ -1,11 +1,13 @@
 /** Parses the command line and dispatches to the subcommand. */
 import { basename } from "node:path";
 
+import { readCodes } from "./arguments/check_codes.ts";
 import { completionFor } from "./arguments/completion.ts";
 import { EXIT, Failure, failUsage } from "./failure.ts";
 import { helpOf } from "./arguments/help.ts";
 import { labelFor, type LockRequest, LONGEST_LABEL } from "./lock/hold.ts";
 import { passesDescriptors } from "./child/inherited.ts";
+import { check } from "./commands/check.ts";
 import { forget } from "./commands/forget.ts";
 import { free, ls, show } from "./commands/inspect.ts";
 import { after } from "./system/timers.ts";
@@ -103,6 +105,11 @@ async function dispatch(all: readonly string[]): Promise<number> {
   }
   if (takesCommand(subcommand)) return await run(readRunOptions(name, parsed));
   if (name === "acquire") return await acquire(readAcquire(parsed));
+  if (name === "check") {
+    const ignored = readCodes(parsed.all("ignore"));
+    const connecting = connectTo(addressesOf(parsed), parsed.text("cacert"));
+    return await check(connecting, ignored, parsed.has("json"));
+  }
   const ttlMs = name === "extend" ? readTtl(parsed, name) : 0;
   const everyMs = parsed.duration("every") ?? 1_000;
   if (everyMs < 100) failUsage("--every must be at least 100ms");

@@ -436,6 +436,9 @@ testFew([
     const offers = [
       [["o"], ["once"]],
       [["run", "--on"], ["--on-lost"]],
+      [["ch"], ["check"]],
+      [["check", "--i"], ["--ignore"]],
+      [["check", "--ignore", "redis-e"], ["redis-eviction"]],
       [["fo"], ["forget"]],
       [["forget", "--j"], ["--json"]],
       ...["run", "once"].map((name) => [[name, "--si"], ["--single-child"]]),

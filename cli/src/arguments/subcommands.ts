@@ -1,4 +1,5 @@
 /** The table of subcommands and their options. Parsing, help and completion all use it. */
+import { CHECK_CODES } from "./check_codes.ts";
 
 /** An option of a subcommand. */
 export interface Option {
@@ -240,6 +241,23 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     more: ["Exits with 1 if there is no result. The lock stays as it is."],
     options: COMMON,
     operands: ["KEY"],
+  },
+  check: {
+    usage: "[--ignore CODE]",
+    help: "find server settings that put locks at risk",
+    more: [
+      "Exits with 1 if it finds a danger. It changes nothing on the server.",
+    ],
+    options: {
+      ignore: {
+        value: "CODE",
+        help: "print this finding but don't fail on it, repeatable",
+        multiple: true,
+        choices: CHECK_CODES,
+      },
+      ...COMMON,
+    },
+    operands: [],
   },
   completion: {
     usage: "bash|zsh",

@@ -1,0 +1,37 @@
+/** The values of `check --ignore`. */
+import { failUsage } from "../failure.ts";
+import { isTypo, redact } from "../terminal/text.ts";
+
+/** The codes of `checkSetup()`. A test checks that they match docs/check.md. */
+export const CHECK_CODES: readonly string[] = [
+  "connection",
+  "local-backend",
+  "primary",
+  "redis-eviction",
+  "durability",
+  "failover",
+  "server-kind",
+  "clock",
+  "redis-permissions",
+  "redis-database",
+  "quorum-members",
+  "postgres-schema",
+  "postgres-subscriber",
+  "postgres-publication",
+  "postgres-access",
+  "client-timeouts",
+  "client-failover",
+  "client-errors",
+  "client-version",
+];
+
+/** Returns `codes`, or fails with a usage error if one of them is unknown. */
+export function readCodes(codes: readonly string[] = []): readonly string[] {
+  const wrong = codes.find((code) => !CHECK_CODES.includes(code));
+  if (wrong === undefined) return codes;
+  const similar = CHECK_CODES.find((code) => isTypo(wrong, code));
+  const advice = similar
+    ? `did you mean ${similar}?`
+    : `the codes are ${CHECK_CODES.join(", ")}`;
+  return failUsage(`--ignore: unknown code "${redact(wrong)}"; ${advice}`);
+}
