@@ -1,6 +1,6 @@
 /**
  * Names the oldest and the newest servers that we test, and installs them from conda-forge.
- * `docs/clients.md` and `docs/postgres.md` state the same versions to users.
+ * `docs/stability.md` states the same versions to users.
  */
 import { existsSync, mkdirSync, rmSync, writeFileSync } from "node:fs";
 import { homedir } from "node:os";
