@@ -2,6 +2,8 @@
 import { assertEquals, assertStringIncludes } from "@std/assert";
 
 import type { Acquisition } from "../../tools/bench/contention.ts";
+import type { Row } from "../../tools/bench/rows.ts";
+import { columnsOf } from "../../tools/bench/runtime_tables.ts";
 import { successionsOf } from "../../tools/bench/succession.ts";
 import { summaryOf } from "../../tools/bench/summary.ts";
 import { test } from "../support/test.ts";
@@ -49,4 +51,23 @@ test("the caption calls the throughput about the same only if it is", () => {
   assertStringIncludes(captionFor(95), "Throughput is about the same");
   assertStringIncludes(captionFor(80), "Throughput is lower");
   assertStringIncludes(captionFor(120), "Throughput is higher");
+});
+
+test("each runtime's column has its own figure for the subject, or a dash", () => {
+  const measured = (...rows: Row[]) => ({
+    version: "",
+    packages: {},
+    reports: { free: { name: "free", title: "", machine: "", rows } },
+  });
+  const ours = { client: "a", lock: "ours" };
+  const results = {
+    node: measured({ ...ours, ms: 1 }),
+    deno: measured({ ...ours, client: "b", ms: 2 }, { ...ours, ms: 3 }),
+    bun: measured({ ...ours, ms: "failed: no reply" }),
+  };
+  assertEquals(columnsOf(results, "free", ours, "ms"), {
+    Deno: 3,
+    Bun: "–",
+    Node: 1,
+  });
 });

@@ -70,7 +70,6 @@ export async function cold({ url, quick }: Settings): Promise<Report> {
       rows.push({
         lock,
         "import, CPU ms": imports[i].absolute.median,
-        "import, relative to redlock": imports[i].ratio,
         "first lock, round trips": await trips(false),
         "first refusal, round trips": await trips(true),
         "ms from start to lock": quantile(

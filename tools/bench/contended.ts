@@ -104,7 +104,8 @@ function cellsOf(turns: readonly Figures[]): Record<string, Cell> {
 export async function contendedIdle({ url }: Settings): Promise<Report> {
   await using pool = await WorkerPool.create(url);
   const rows: Record<string, Cell>[] = [];
-  for (const lock of ["ours", ...PEERS]) {
+  // The first turn is a warm-up, in which the server caches our scripts.
+  for (const lock of ["ours", "ours", ...PEERS]) {
     await pool.open(lock, [0, 1]);
     const startAt = now() + 50;
     const stopAt = startAt + IDLE_MS;
@@ -140,5 +141,5 @@ export async function contendedIdle({ url }: Settings): Promise<Report> {
   }
   const title = `${IDLE_WAITERS} waiters in one process, behind a lock that ` +
     `another process holds for ${IDLE_MS / 1000} s`;
-  return { name: "contended_idle", title, rows };
+  return { name: "contended_idle", title, rows: rows.slice(1) };
 }

@@ -10,21 +10,18 @@ import { pathToFileURL } from "node:url";
 
 import { bundle } from "./size.ts";
 
-const library = await load<typeof import("../../mod.ts")>("../../mod.ts");
+const library = await load();
 
 export const acquireLock: typeof library.acquireLock = library.acquireLock;
 export const withLock: typeof library.withLock = library.withLock;
 export const redis: typeof library.redis = library.redis;
 export const redlock: typeof library.redlock = library.redlock;
 
-/** Imports `path`, relative to this file. Except under Deno, each call loads a separate copy. */
-export async function load<Module>(path: string): Promise<Module> {
-  const source = new URL(path, import.meta.url);
-  if ("Deno" in globalThis) {
-    return await import(source.href);
-  }
+async function load(): Promise<typeof import("../../mod.ts")> {
+  if ("Deno" in globalThis) return await import("../../mod.ts");
+  const program = 'export * from "../../mod.ts"';
   const file = join(tmpdir(), `lock-bench-${crypto.randomUUID()}.mjs`);
-  await writeFile(file, (await bundle({ minify: false, file: source })).code);
+  await writeFile(file, await bundle(program, { minify: false }));
   try {
     return await import(pathToFileURL(file).href);
   } finally {

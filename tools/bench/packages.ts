@@ -130,7 +130,7 @@ export interface PgPackage {
 }
 
 export interface Esbuild {
-  build(options: object): Promise<unknown>;
+  build(options: object): Promise<{ outputFiles?: { contents: Uint8Array }[] }>;
   stop(): Promise<void>;
 }
 

@@ -20,6 +20,7 @@ const NAMES: Readonly<Record<string, string>> = {
   "ours, onEvent": "**@dreamer/utils**, with `onEvent`",
   "ours, withLock": "**@dreamer/utils**, `withLock`",
   "ours, withLock, waitMs": "**@dreamer/utils**, `withLock` with `waitMs`",
+  "ours, everything": "**@dreamer/utils**, all of `/lock`",
   "ours, fencing": "**@dreamer/utils**, with `fencing`",
   "ours, localTurns: 0": "**@dreamer/utils**, `localTurns: 0`",
   "ours, permits": "**@dreamer/utils**, `permits: 8`",

@@ -93,7 +93,12 @@ function headline(measured: RuntimeResults): Row[] {
       "contended_idle",
       "commands/s",
     ),
-    row("Commands per second to renew 1,000 locks", "held", "commands/s"),
+    row(
+      "Size in your bundle, in kB, minified and gzipped",
+      "size",
+      "gzipped, kB",
+      [({ lock }) => lock === "ours, withLock", isPeer],
+    ),
     row(
       "Time to acquire and release a free lock, where plain `SET` and delete are 1",
       "uncontended",

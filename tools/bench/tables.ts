@@ -1,4 +1,4 @@
-/** Generates the blocks of docs/benchmarks.md. */
+/** Generates the blocks of docs/benchmarks.md that cover only Node. */
 import { NOT_MEASURED, rowsToTable } from "./harness.ts";
 import type { RuntimeResults } from "./results.ts";
 import {
@@ -16,15 +16,6 @@ import {
 export function tablesOf(measured: RuntimeResults): Record<string, string> {
   const rows = (name: string) => rowsOf(measured, name);
   return {
-    machine: machineLine(measured),
-    uncontended: rowsToTable(
-      rows("uncontended").map((row) => ({
-        client: row.client,
-        lock: nameOf(row.lock),
-        "µs": row["µs"],
-        "relative to bare commands": row["relative to bare"],
-      })),
-    ),
     many_keys: rowsToTable(
       rows("many_keys").filter((row) => row.client === "ioredis 6").map((
         row,
@@ -43,7 +34,7 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
       })),
     ),
     succession: successionBlock(measured),
-    contended: rowsToTable(contendedRows(measured)),
+    contended_held: rowsToTable(contendedHeldRows(measured)),
     held: rowsToTable(
       rows("held").filter(({ lock }) => lock !== "none").map(
         (row) => ({
@@ -81,16 +72,8 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
         "µs, one server stopped": row["µs, one stopped"],
       })),
     ),
-    size: sizeLine(measured),
-    cold: rowsToTable(
-      rows("cold").map((row) => ({
-        lock: nameOf(row.lock),
-        "import, CPU ms": row["import, CPU ms"],
-        "relative to redlock": row["import, relative to redlock"],
-        "first lock, round trips": row["first lock, round trips"],
-        "first refusal, round trips": row["first refusal, round trips"],
-        "ms from start to lock": row["ms from start to lock"],
-      })),
+    size: rowsToTable(
+      rows("size").map((row) => ({ ...row, lock: nameOf(row.lock) })),
     ),
     young: rowsToTable(
       rows("young").map((row) => ({
@@ -102,27 +85,18 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
   };
 }
 
-/** Combines the figures for both hold times and for the idle waiters into one table. */
-function contendedRows(measured: RuntimeResults): Row[] {
-  const all = rowsOf(measured, "contended");
+/** Combines the figures for holds of 5 ms and for the idle waiters into one table. */
+function contendedHeldRows(measured: RuntimeResults): Row[] {
   const idle = new Map(
     rowsOf(measured, "contended_idle").map((row) => [row.lock, row]),
   );
-  return all.map((row) => {
-    const held = rowsOf(measured, "contended_held").find((other) =>
-      other.lock === row.lock
-    );
-    return {
-      lock: nameOf(row.lock),
-      "acquired/s": rateOf(row),
-      "worst-off": percent(row["worst-off share"]),
-      "commands per lock": row["commands per lock"],
-      "acquired/s, held 5 ms": rateOf(held),
-      "worst-off, held 5 ms": percent(held?.["worst-off share"]),
-      "commands/s for 100 idle waiters": idle.get(row.lock)?.["commands/s"] ??
-        "–",
-    };
-  });
+  return rowsOf(measured, "contended_held").map((row) => ({
+    lock: nameOf(row.lock),
+    "acquired/s, held 5 ms": rateOf(row),
+    "worst-off": percent(row["worst-off share"]),
+    "commands/s for 100 idle waiters": idle.get(row.lock)?.["commands/s"] ??
+      "–",
+  }));
 }
 
 function successionBlock(measured: RuntimeResults): string {
@@ -184,27 +158,4 @@ function postgresKeysBlock(measured: RuntimeResults): string {
     })),
   );
   return `${wrap(method)}\n\n${table}`;
-}
-
-/** Describes the hardware, and the versions of the runtime and the packages. */
-function machineLine(measured: RuntimeResults): string {
-  const { version, reports, packages } = measured;
-  const machine = [...new Set(Object.values(reports).map((it) => it.machine))]
-    .join(" or ");
-  const versions = Object.entries(packages)
-    .filter(([name]) => name !== "esbuild")
-    .map(([name, version]) => `${name} ${version.replace(/^v/, "")}`);
-  return wrap(`Node ${version}, ${machine}; ${versions.join(", ")}.`);
-}
-
-function sizeLine(measured: RuntimeResults): string {
-  if (rowsOf(measured, "size").length === 0) return NOT_MEASURED;
-  const values = new Map(
-    rowsOf(measured, "size").map((row) => [row.what, row.value]),
-  );
-  const kB = (what: string) => Math.round(Number(values.get(what)) / 1000);
-  return wrap(
-    `All of \`@dreamer/utils/lock\` is ${kB("minified, bytes")} kB minified, ` +
-      `and ${kB("minified and gzipped, bytes")} kB gzipped.`,
-  );
 }
