@@ -65,3 +65,16 @@ test("memory() never reports more time than the lease has, despite floating-poin
   await acquireLock(on, "k", { ttl: 20 });
   assertEquals((await inspectLock(on, "k")).remainingMs, 20_000);
 });
+
+test("memory() doesn't round up a lease that ends beyond the safe integers", async () => {
+  const clock = new FakeClock();
+  await clock.advance(15_831.25);
+  const on = memory({ clock });
+  const ttlMs = 9_007_199_254_740_000;
+  await acquireLock(on, "k", { ttlMs });
+  const { remainingMs = 0 } = await inspectLock(on, "k");
+  assert(
+    remainingMs <= ttlMs && remainingMs > ttlMs - 60_000,
+    `${remainingMs}`,
+  );
+});
