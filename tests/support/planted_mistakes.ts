@@ -15,11 +15,10 @@ const MISTAKES: Readonly<Record<string, readonly [string, string]>> = {
     "if true then",
   ],
   "a waiter that polls overtakes the first waiter": [
-    `else member = redis.call("ZRANGE", queue, 0, 0)[1] end`,
-    `else
-      member = asker and redis.call("ZSCORE", queue, asker) and asker or
-        redis.call("ZRANGE", queue, 0, 0)[1]
-    end`,
+    `else member, ticket = unpack(`,
+    `elseif asker and redis.call("ZSCORE", queue, asker) then
+      member, ticket = asker, redis.call("ZSCORE", queue, asker)
+    else member, ticket = unpack(`,
   ],
   "expired holders are not removed": [
     `redis.call("ZREMRANGEBYSCORE", holders, "-inf", nowMs)`,
