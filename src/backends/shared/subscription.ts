@@ -47,6 +47,13 @@ export type Message =
   /** This owner has to poll for the state of its request. Without an owner, all waiters have to. */
   | { readonly type: "resync"; readonly owner?: string };
 
+/** A connection on which this process has subscribed, or is about to. */
+interface Connection {
+  /** Ignores its messages and its other callbacks from now on. */
+  ignore(): void;
+  close(): void;
+}
+
 /** The subscription of this process on one server. The Redis and PostgreSQL queues extend it. */
 export class Subscription {
   readonly #adapter: Subscriber;
@@ -61,7 +68,9 @@ export class Subscription {
   #disconnectedAt = -Infinity;
   /** When the connection last came back after the process had started to poll. */
   #backAt = -Infinity;
-  #close: (() => void) | undefined;
+  #connection: Connection | undefined;
+  /** The connection that `follow()` has left open until the new one is ready. */
+  #former: Connection | undefined;
   /** Cancels the countdown of `#afterSteps()`, if one is running. */
   #cancelSteps: (() => void) | undefined;
   /** Resolves when the subscription is active, or when it won't be for a while. */
@@ -155,10 +164,21 @@ export class Subscription {
 
   /** Subscribes on a new connection, because the current one may be dead. */
   renew(): void {
-    if (this.#close === undefined) return;
-    this.#close();
-    this.#afterSteps("The subscription's connection is unresponsive");
-    this.#listen();
+    if (this.#connection === undefined) return;
+    this.#connection.close();
+    this.#replaceConnection();
+  }
+
+  /**
+   * Subscribes on a new connection, because the client may now use another server. The messages of
+   * the current connection no longer count. But it stays open until the new one is ready, because
+   * if the server is still the same, it would skip our waiters while they have no subscriber.
+   */
+  follow(): void {
+    const former = this.#connection;
+    if (former === undefined) return;
+    former.ignore();
+    this.#replaceConnection(former);
   }
 
   /** Stops subscribing for a while, because no messages arrive. */
@@ -177,8 +197,9 @@ export class Subscription {
     this.#state = "closed";
     this.#backAt = -Infinity;
     this.#endSteps();
-    this.#close?.();
-    this.#close = undefined;
+    this.#closeFormer();
+    this.#connection?.close();
+    this.#connection = undefined;
     this.#opened?.resolve();
     this.#opened = undefined;
   }
@@ -242,8 +263,20 @@ export class Subscription {
     this.#listener?.onResync(owner);
   }
 
+  #replaceConnection(former?: Connection): void {
+    this.#closeFormer();
+    this.#former = former;
+    this.#afterSteps("The subscription's connection is unresponsive");
+    this.#listen();
+  }
+
+  #closeFormer(): void {
+    this.#former?.close();
+    this.#former = undefined;
+  }
+
   #listen(): void {
-    /** False once this connection is closed, so that its late callbacks are ignored. */
+    /** False once this connection is closed or replaced, so that its late callbacks are ignored. */
     let isCurrent = true;
     const ifCurrent =
       <Args extends unknown[]>(fn: (...args: Args) => void) =>
@@ -271,9 +304,12 @@ export class Subscription {
       }),
     };
     let close = () => {};
-    this.#close = () => {
-      isCurrent = false;
-      close();
+    this.#connection = {
+      ignore: () => void (isCurrent = false),
+      close() {
+        isCurrent = false;
+        close();
+      },
     };
     try {
       close = this.#adapter.listen!(CHANNEL + this.#name, listener);
@@ -286,6 +322,7 @@ export class Subscription {
 
   #onReady(): void {
     this.#endSteps();
+    this.#closeFormer();
     if (this.#isFlapping()) return this.#onReconnected();
     const isFirst = this.#state === "connecting";
     this.#state = "subscribed";

@@ -5,7 +5,7 @@
 import { assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 
-import { acquireLock, type LockTarget } from "@dreamer/utils/lock";
+import { acquireLock, type LockTarget, withLock } from "@dreamer/utils/lock";
 import { subscriptionFaults } from "../../contracts/subscription_faults.ts";
 import { clients } from "../../support/clients.ts";
 import { startProxy } from "../../support/proxy.ts";
@@ -71,3 +71,44 @@ test(
   },
   { allowTimers: "the subscription outlives its last waiter by a second" },
 );
+
+test("a waiter keeps its position while its client subscribes again after a reconnect", async () => {
+  await using server = await startRedis();
+  await using commands = await startProxy(server.port);
+  await using subscriptions = await startProxy(server.port);
+  const opened = [server, commands, server].map(({ url }) => new Redis(url));
+  const [holder, first, second] = opened;
+  const duplicate = first.duplicate.bind(first);
+  first.duplicate = (options) => duplicate({ ...options, port: server.port });
+  const order: string[] = [];
+  const options = { ttl: 60, waitMs: 30_000 };
+  const wait = (name: string, on: LockTarget) =>
+    withLock(on, "k", () => void order.push(name), options);
+  const untilQueued = (count: number) =>
+    until(
+      "the waiter is queued",
+      async () => await server.command("ZCARD", "{k}:line") === count,
+    );
+  try {
+    const lock = await acquireLock(holder, "k", { ttl: 60 });
+    const waiting = [wait("first", first)];
+    await untilQueued(1);
+    waiting.push(wait("second", second));
+    await untilQueued(2);
+    // The new subscription hangs, and the client can't tell the server that it now polls.
+    first.duplicate = (options) => {
+      commands.hold(true);
+      subscriptions.hold(true);
+      return duplicate({ ...options, port: subscriptions.port });
+    };
+    commands.cut();
+    await until("it subscribes again", () => subscriptions.connections > 0);
+    await lock.release();
+    commands.hold(false);
+    subscriptions.hold(false);
+    await Promise.all(waiting);
+    assertEquals(order, ["first", "second"]);
+  } finally {
+    for (const client of opened) client.disconnect();
+  }
+});

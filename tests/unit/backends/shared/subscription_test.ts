@@ -185,6 +185,25 @@ testInFakeTime(
 );
 
 testInFakeTime(
+  "follow() ignores the former connection, and closes it once it is no longer needed",
+  async () => {
+    for (const next of ["onReady", "renew", "follow", "unsubscribe"] as const) {
+      const { it, subscription, events } = await subscribed();
+      const former = it.listener!;
+      subscription.follow();
+      former.onMessage("late");
+      assertEquals([it.closed, it.channels.length, events], [0, 2, []]);
+      if (next === "onReady") it.listener!.onReady();
+      else subscription[next]();
+      const open = { onReady: 1, renew: 1, follow: 2, unsubscribe: 0 }[next];
+      assertEquals(it.channels.length - it.closed, open, next);
+      subscription.unsubscribe();
+      assertEquals(it.closed, it.channels.length, next);
+    }
+  },
+);
+
+testInFakeTime(
   "a process that gets no notifications subscribes again, and then polls",
   async () => {
     // Each reply says that the request was dropped, because nobody received its notification.
