@@ -54,7 +54,12 @@ export async function installDeno() {
   const found = await onPath("deno", [2, 9]);
   if (found) return found;
   await install(RUNTIMES, "Deno and Bun");
-  const deno = join(RUNTIMES, "node_modules", "deno");
+  return await denoIn(RUNTIMES);
+}
+
+/** Returns the Deno that npm has installed in `folder`. */
+async function denoIn(folder) {
+  const deno = join(folder, "node_modules", "deno");
   const program = join(deno, isWindows ? "deno.exe" : "deno");
   // As with Bun below, npm may have skipped the install script, which leaves only a launcher.
   if (!existsSync(program)) {
@@ -76,7 +81,12 @@ export async function installBun() {
   const found = await onPath("bun", [1, 4]);
   if (found) return found;
   await install(RUNTIMES, "Deno and Bun");
-  const bun = join(RUNTIMES, "node_modules", "bun");
+  return await bunIn(RUNTIMES);
+}
+
+/** Returns the Bun that npm has installed in `folder`. */
+async function bunIn(folder) {
+  const bun = join(folder, "node_modules", "bun");
   // The file has this name on every system.
   const program = join(bun, "bin", "bun.exe");
   // The package holds a stub until its postinstall has run, which npm skips
@@ -85,6 +95,19 @@ export async function installBun() {
     await run(process.execPath, [join(bun, "install.js")]);
   }
   return await checkRuns(program);
+}
+
+/**
+ * Installs the oldest Deno and Bun that we support. Their versions are exact and they have no
+ * dependencies, so they need no lock file.
+ */
+export async function installOldestRuntimes() {
+  const folder = join(RUNTIMES, "oldest");
+  await run(isWindows ? "npm.cmd" : "npm", [
+    ...["install", "--prefix", folder, "--include=optional"],
+    ...["--no-package-lock", "--prefer-offline", "--no-audit", "--no-fund"],
+  ]);
+  return { deno: await denoIn(folder), bun: await bunIn(folder) };
 }
 
 /** Installs a Redis-compatible server. */

@@ -90,6 +90,7 @@ export const CHECKS = [
   check("slow", "doc-types", "deno check -q --doc", ...sources),
   check("slow", "broken-files", "node tools/test/broken_files.mjs"),
   check("slow", "install", "deno run -A tools/release/try_install.ts"),
+  check("slow", "oldest-runtimes", "deno run -A tools/release/try_oldest.ts"),
   check(
     "slow",
     "doc-examples",

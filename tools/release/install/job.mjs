@@ -1,4 +1,4 @@
-/** Uses the installed library through its package name. try_install.ts runs this. */
+/** Uses the installed library through its package name. ../projects.ts runs this. */
 import assert from "node:assert/strict";
 import process from "node:process";
 

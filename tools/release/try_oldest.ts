@@ -1,0 +1,56 @@
+/**
+ * Runs the library under the oldest Deno and Bun that `docs/stability.md` promises, from the packed
+ * package and from the sources. The test suite needs newer versions, so these only run the README's
+ * program and a few short ones.
+ */
+import { writeFileSync } from "node:fs";
+import { join } from "node:path";
+
+import { startPostgres } from "../../tests/support/postgres_server.ts";
+import { startRedis } from "../../tests/support/redis_server.ts";
+import { installOldestRuntimes } from "../install.mjs";
+import {
+  copyPrograms,
+  createProject,
+  ENTRY_POINTS,
+  packWorkingCopy,
+  run,
+  runLocks,
+} from "./projects.ts";
+
+await using server = await startRedis();
+await using database = await startPostgres();
+const urls = { REDIS_URL: server.url, DATABASE_URL: database.url };
+const [{ deno, bun }, { git, tarball }] = await Promise.all([
+  installOldestRuntimes(),
+  packWorkingCopy(),
+]);
+
+const packed = await createProject("packed", "npm", tarball, "@types/node@20");
+await tryBun(packed);
+// Bun installs from git without a build, and then loads the sources.
+await tryBun(await createProject("bun-sources", bun, git));
+await tryDeno(packed, {});
+await tryDeno(
+  await createProject("deno-sources", "npm", "@types/node@20"),
+  ENTRY_POINTS,
+);
+
+async function tryBun(folder: string): Promise<void> {
+  await runLocks(folder, [bun], urls);
+  // With one copy for `import` and one for `require()`, `releaseAll()` would miss running work.
+  copyPrograms(folder, "paths.mjs");
+  await run(folder, bun, ["paths.mjs"]);
+}
+
+/** @param imports The import map. All other packages are those that npm has installed. */
+async function tryDeno(folder: string, imports: object): Promise<void> {
+  const settings = { imports, nodeModulesDir: "manual" };
+  writeFileSync(join(folder, "deno.json"), JSON.stringify(settings));
+  await runLocks(folder, [deno, "run", "--allow-net", "--allow-env"], urls);
+  const lines = Object.keys(ENTRY_POINTS).map((name, i) =>
+    `export * as entry${i} from "${name}";`
+  );
+  writeFileSync(join(folder, "all.ts"), lines.join("\n"));
+  await run(folder, deno, ["check", "all.ts"]);
+}
