@@ -3,19 +3,57 @@
  * versions read them, so their format must not change.
  */
 
-import { checkKey, kindOf, wrongType } from "../core/common/checks.ts";
-import { lockKey } from "../core/common/keys.ts";
-import { type Bytes, toLatin1 } from "./messages.ts";
+import { checkKey, kindOf, wrongType } from "../../core/common/checks.ts";
+import { lockKey } from "../../core/common/keys.ts";
+import { type Bytes, copyOfBody, readBody, toLatin1 } from "../messages.ts";
+
+/** The header in which a client sends its key. */
+export const HEADER = "Idempotency-Key";
+
+/** What a request has in common with its retries. */
+export interface Identity {
+  /** The key of the lock, which stands for the caller and its `Idempotency-Key`. */
+  readonly key: string;
+  /** A hash of what the request asks for. */
+  readonly fingerprint: string;
+}
+
+/**
+ * Returns the identity of a request, or the client's mistake. The request stays usable.
+ *
+ * @param callerId The result of the option `caller`.
+ * @throws {TypeError | RangeError} `callerId` is invalid, or the body has already been read.
+ */
+export async function identify(
+  request: Request,
+  callerId: unknown,
+  maxBytes: number,
+): Promise<Identity | "invalid-key" | "too-large"> {
+  const caller = callerOf(callerId);
+  const key = parseKey(request.headers.get(HEADER) ?? "");
+  if (key === undefined) return "invalid-key";
+  if (request.bodyUsed) {
+    const why = "its body has been read. Call idempotent() before a validator";
+    throw new TypeError(`Cannot identify a request: ${why}`);
+  }
+  if (Number(request.headers.get("Content-Length")) > maxBytes) {
+    return "too-large";
+  }
+  const body = await readBody(copyOfBody(request), maxBytes);
+  if (body === "too-large") return body;
+  const fingerprint = await fingerprintOf(request, body);
+  return { key: await lockKeyOf(caller, key), fingerprint };
+}
 
 /** Returns the key in an `Idempotency-Key` header, or `undefined` if it is invalid. */
-export function parseKey(header: string): string | undefined {
+function parseKey(header: string): string | undefined {
   const quoted = /^"((?:[^"\\]|\\["\\])*)"$/.exec(header)?.[1];
   const key = header.startsWith('"') ? quoted?.replace(/\\(.)/g, "$1") : header;
   return /^[ -~]{1,255}$/.test(key ?? "") ? key : undefined;
 }
 
 /** Returns the result of the option `caller` as a string. A rounded number could be another's id. */
-export function callerOf(id: unknown): string {
+function callerOf(id: unknown): string {
   if (typeof id === "bigint" || Number.isSafeInteger(id)) return String(id);
   const [action, name] = ["identify a caller", "the result of caller"];
   if (typeof id !== "string") {
@@ -28,13 +66,13 @@ export function callerOf(id: unknown): string {
 }
 
 /** Builds the lock's key. It has only a hash of `caller`, which may be a secret. */
-export async function lockKeyOf(caller: string, key: string): Promise<string> {
+async function lockKeyOf(caller: string, key: string): Promise<string> {
   const hash = await sha256(new TextEncoder().encode(caller));
   return lockKey("idempotency", hash.slice(0, 32), encodeURIComponent(key));
 }
 
 /** Hashes what a request asks for. It leaves out the host, which can differ between servers. */
-export async function fingerprintOf(
+async function fingerprintOf(
   { method, url, headers }: Request,
   body: Bytes,
 ): Promise<string> {
