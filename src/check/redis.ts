@@ -21,31 +21,49 @@ const UNLISTED = unknown(
   "Grant the Redis user +cluster|nodes.",
 );
 
+/** The findings about one server. We identify each master of a Cluster by its first slot. */
+interface CheckedServer extends Checked {
+  readonly slot: number;
+  /** Its reply to `CLUSTER NODES`, if it is part of a Cluster. */
+  readonly nodes?: string | undefined;
+}
+
 /** @param database The database that the client's options name. */
 export async function checkRedis(
   redis: RedisAdapter,
   database: number,
 ): Promise<Checked> {
-  const checkAll = (slots: number[]) =>
-    Promise.all(slots.map((slot) => checkServer(redis, slot, database)));
   const { keyPrefix = "" } = redis;
   // A hash tag in the prefix puts all locks on one master.
-  if (tagOf(keyPrefix) !== keyPrefix) return checkServer(redis, 0, database);
-  // We identify each master by its first slot. A client may not know all masters yet.
-  const first = [...new Set([0, ...mastersKnownTo(redis)])];
-  const servers = await checkAll(first);
-  const nodes = servers.find((it) => it.nodes)?.nodes;
-  const all = nodes ? mastersIn(nodes) : mastersKnownTo(redis);
-  servers.push(...await checkAll(all.filter((slot) => !first.includes(slot))));
-  if (redis.isCluster && all.length === 0) {
-    servers[0].findings.push(...toFindings({ connection: UNLISTED }));
+  if (tagOf(keyPrefix) !== keyPrefix) {
+    return await checkServer(redis, 0, database);
   }
+  const servers = await checkMasters(redis, database);
   if (servers.length === 1) return servers[0];
   servers.sort((a, b) => a.slot - b.slot);
   const findings = servers.flatMap(({ slot, findings }, i) =>
     about(`Server ${i + 1} (the master of slot ${slot})`, findings)
   );
   return { findings, id: servers[0].id };
+}
+
+/** Checks the masters that the client knows, and then any others that their replies reveal. */
+async function checkMasters(
+  redis: RedisAdapter,
+  database: number,
+): Promise<CheckedServer[]> {
+  const checkEach = (slots: number[]) =>
+    Promise.all(slots.map((slot) => checkServer(redis, slot, database)));
+  const knownSlots = [...new Set([0, ...mastersKnownTo(redis)])];
+  const known = await checkEach(knownSlots);
+
+  const nodes = known.find((it) => it.nodes)?.nodes;
+  const allSlots = nodes ? mastersIn(nodes) : mastersKnownTo(redis);
+  if (redis.isCluster && allSlots.length === 0) {
+    known[0].findings.push(...toFindings({ connection: UNLISTED }));
+  }
+  const otherSlots = allSlots.filter((slot) => !knownSlots.includes(slot));
+  return [...known, ...await checkEach(otherSlots)];
 }
 
 /** Returns the first slot of each master in the client's map of the Cluster. */
@@ -67,15 +85,13 @@ async function checkServer(
   redis: RedisAdapter,
   slot: number,
   database: number,
-): Promise<Checked & { slot: number; nodes?: string | undefined }> {
+): Promise<CheckedServer> {
   const sentAt = systemClock.wall();
   let reading: Reading;
   try {
     reading = await readServer(redis, slot, database);
   } catch (error) {
-    // `failure()` throws if the error means that the caller passed no client.
-    const { reply } = failure("check", "", error, redis);
-    if (reply === undefined || reply === "BUSY" || !REFUSED.test(`${error}`)) {
+    if (!hasRefusedScript(redis, error)) {
       const connection = notConnected(error, redis.disconnected?.());
       return { slot, findings: toFindings({ connection }) };
     }
@@ -88,4 +104,16 @@ async function checkServer(
   });
   const id = fieldOf(reading, "run_id");
   return { slot, findings, id, nodes: reading.replies.NODES };
+}
+
+/**
+ * Whether `error` comes from a server that is ready, but doesn't run our script.
+ *
+ * @throws {TypeError} `error` itself, if it means that the caller passed no client.
+ */
+function hasRefusedScript(redis: RedisAdapter, error: unknown): boolean {
+  const { reply } = failure("check", "", error, redis);
+  // The text of BUSY mentions a script too, but it means another one.
+  if (reply === undefined || reply === "BUSY") return false;
+  return REFUSED.test(`${error}`);
 }

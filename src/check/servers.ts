@@ -5,8 +5,18 @@ import { majorityOf } from "../backends/quorum/quorum.ts";
 import { adapterOf, clientOf } from "../connect.ts";
 import type { Backend } from "../core/backend/backend.ts";
 import { checkPool, checkRedisClient, databaseOf } from "./clients.ts";
-import type { Checked, Finding, Outcome } from "./finding.ts";
-import { about, danger, ok, toFindings, unknown, warning } from "./finding.ts";
+import {
+  about,
+  type Checked,
+  danger,
+  type Finding,
+  ok,
+  type Outcome,
+  type Outcomes,
+  toFindings,
+  unknown,
+  warning,
+} from "./finding.ts";
 import { checkPostgres } from "./postgres.ts";
 import { checkRedis } from "./redis.ts";
 
@@ -31,29 +41,43 @@ export async function checkBackend(backend: Backend): Promise<Checked> {
   if (name === "memory" || redis?.unverified?.isMock || postgres?.isLocal) {
     return { findings: toFindings({ "local-backend": LOCAL }) };
   }
-  const ofClient = redis ? checkRedisClient(client) : checkPool(postgres?.pool);
-  const { findings, id }: Checked = redis
-    ? await checkRedis(redis, databaseOf(client))
-    : postgres
-    ? await checkPostgres(postgres)
-    : { findings: toFindings({ connection: CUSTOM }) };
+  if (client && redis) {
+    const ofClient = checkRedisClient(client);
+    return including(ofClient, await checkRedis(redis, databaseOf(client)));
+  }
+  if (postgres !== undefined) {
+    const ofPool = checkPool(postgres.pool);
+    return including(ofPool, await checkPostgres(postgres));
+  }
+  return { findings: toFindings({ connection: CUSTOM }) };
+}
+
+/** Adds the outcomes for a client to the findings about its server. */
+function including(ofClient: Outcomes, { findings, id }: Checked): Checked {
   return { findings: [...findings, ...toFindings(ofClient)], id };
 }
 
 async function checkQuorum(servers: readonly Backend[]): Promise<Checked> {
   const members = await Promise.all(servers.map(checkBackend));
-  const isDown = ({ code, level }: Finding) =>
-    code === "connection" && level === "danger";
   const up = members.filter(({ findings }) => !findings.some(isDown));
-  const level = up.length >= majorityOf(members.length) ? "warning" : "danger";
-  const findings = members
-    .flatMap(({ findings }, i) => about(`Server ${i + 1}`, findings))
-    .map((it): Finding => isDown(it) ? { ...it, level } : it);
+  let findings = members.flatMap(({ findings }, i) =>
+    about(`Server ${i + 1}`, findings)
+  );
+  // Locks work as long as a majority replies.
+  if (up.length >= majorityOf(members.length)) {
+    findings = findings.map((it) =>
+      isDown(it) ? { ...it, level: "warning" } : it
+    );
+  }
   if (findings.some(({ code }) => code !== "local-backend")) {
     const ids = members.map(({ id }) => id);
     findings.push(...toFindings({ "quorum-members": checkMembers(ids) }));
   }
   return { findings };
+}
+
+function isDown({ code, level }: Finding): boolean {
+  return code === "connection" && level === "danger";
 }
 
 function checkMembers(ids: readonly (string | undefined)[]): Outcome {
