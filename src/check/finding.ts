@@ -16,6 +16,11 @@ export interface Finding {
   readonly message: string;
   /** What to do about it. It is empty if the level is `ok`. */
   readonly remedy: string;
+  /**
+   * Is `true` if the server is unreachable or not ready, which may pass by itself, as in a failover.
+   * It is absent for a cause that waiting won't fix, such as a wrong password.
+   */
+  readonly isTransient?: boolean;
 }
 
 /** The levels, starting with the worst. */

@@ -2,10 +2,17 @@
 
 import type { RedisAdapter } from "../backends/redis/clients/adapter.ts";
 import { tagOf } from "../backends/redis/clients/slots.ts";
-import { failure } from "../backends/redis/commands/failure.ts";
+import { LockBackendError } from "../core/common/errors.ts";
 import { systemClock } from "../core/util/clock.ts";
 import { CONNECTED, notConnected } from "./connection.ts";
-import { about, type Checked, toFindings, unknown } from "./finding.ts";
+import {
+  about,
+  type Checked,
+  danger,
+  type Outcome,
+  toFindings,
+  unknown,
+} from "./finding.ts";
 import { checkCommands } from "./redis_commands.ts";
 import { checkInfo } from "./redis_info.ts";
 import { fieldOf, type Reading, readServer } from "./redis_script.ts";
@@ -15,6 +22,16 @@ const SLOTS = 16_384;
 /** Matches the errors of a server that is ready, but doesn't run our script. */
 const REFUSED =
   /NOPERM|READONLY|MASTERDOWN|unknown command|script|\blua\b|\beval\b/i;
+
+const WRONG_LOGIN = danger(
+  "The server rejected the login.",
+  "Correct the client's user name and password.",
+);
+
+const NODE_OF_CLUSTER = danger(
+  "The server is one node of a Cluster, and the client can't reach the keys of the others.",
+  "Use the Cluster client of your library.",
+);
 
 const UNLISTED = unknown(
   "The masters of the Cluster could not be listed, so only one was checked.",
@@ -91,11 +108,12 @@ async function checkServer(
   try {
     reading = await readServer(redis, slot, database);
   } catch (error) {
-    if (!hasRefusedScript(redis, error)) {
-      const connection = notConnected(error, redis.disconnected?.());
-      return { slot, findings: toFindings({ connection }) };
+    // Any other error means that the caller passed no client.
+    if (!(error instanceof LockBackendError)) throw error;
+    if (!hasRefusedScript(error)) {
+      return { slot, findings: toFindings({ connection: toOutcome(error) }) };
     }
-    reading = { replies: {}, errors: { EVAL: `${error}` } };
+    reading = { replies: {}, errors: { EVAL: `${error.cause}` } };
   }
   const findings = toFindings({
     connection: CONNECTED,
@@ -106,14 +124,17 @@ async function checkServer(
   return { slot, findings, id, nodes: reading.replies.NODES };
 }
 
-/**
- * Whether `error` comes from a server that is ready, but doesn't run our script.
- *
- * @throws {TypeError} `error` itself, if it means that the caller passed no client.
- */
-function hasRefusedScript(redis: RedisAdapter, error: unknown): boolean {
-  const { reply } = failure("check", "", error, redis);
+/** Whether an error comes from a server that is ready, but doesn't run our script. */
+function hasRefusedScript({ reply, cause }: LockBackendError): boolean {
   // The text of BUSY mentions a script too, but it means another one.
   if (reply === undefined || reply === "BUSY") return false;
-  return REFUSED.test(`${error}`);
+  return REFUSED.test(`${cause}`);
+}
+
+/** Reports a failed request. Two replies have a more precise remedy than the others. */
+function toOutcome(error: LockBackendError): Outcome {
+  const { reply, isTransient } = error;
+  if (reply === "WRONGPASS" || reply === "NOAUTH") return WRONG_LOGIN;
+  if (reply === "MOVED" && !isTransient) return NODE_OF_CLUSTER;
+  return notConnected(error);
 }

@@ -67,6 +67,7 @@ test("no master of a Cluster is passed over silently", async () => {
   await using single = openRedis(cluster.masters[0]);
   const { connection } = await assertLevels(single, { connection: "danger" });
   assertMatch(connection.remedy, /Cluster client/);
+  assertEquals(connection.isTransient, undefined);
 
   await cluster.command(
     "ACL",
@@ -103,5 +104,6 @@ test("an unresponsive master doesn't hide the others", async () => {
     "client-timeouts": "warning",
   });
   assertMatch(found.connection.message, /^Server 1 /);
+  assertEquals(found.connection.isTransient, true);
   assertMatch(found.durability.message, /^Server 2 /);
 });
