@@ -1,9 +1,10 @@
 /** `check` prints what is wrong with the servers, and exits with 1 only on a danger. */
-import { assert, assertEquals, assertMatch } from "@std/assert";
+import { assert, assertEquals, assertMatch, assertNotMatch } from "@std/assert";
 import { readFileSync } from "node:fs";
 
 import type { SetupReport } from "@dreamer/utils/lock/check";
 import { startSmallPostgres } from "../../tests/support/postgres_server.ts";
+import { startCluster } from "../../tests/support/redis_cluster.ts";
 import { majorVersion, startRedis } from "../../tests/support/redis_server.ts";
 import { test } from "../../tests/support/test.ts";
 import { CHECK_CODES } from "../src/arguments/check_codes.ts";
@@ -16,6 +17,13 @@ const EVICTING = {
 
 const check = ({ url }: { url: string }, ...args: string[]) =>
   runToExit(["check", "--server", url, ...args]);
+
+/** Returns the verdict, which may take more than one line. */
+const verdictIn = (stdout: string) =>
+  /^(?:Safe|Not safe|No .*danger)[^.]*\./m.exec(stdout)![0].replaceAll(
+    "\n",
+    " ",
+  );
 
 test("--ignore knows the codes that the manual lists", () => {
   const page = readFileSync(`${ROOT}/docs/check.md`, "utf8");
@@ -47,8 +55,59 @@ testFew([
     const { code, stdout } = await check(server);
     assertEquals(code, 0);
     const count = majorVersion() < 7 ? 6 : 5;
-    const verdict = `No danger found, but ${count} checks could not run.`;
-    assertEquals(stdout.split("\n").at(-3), verdict);
+    const verdict =
+      `No danger found, but ${count} checks could not run: ${count} unknown, ${
+        8 - count
+      } ok.`;
+    assertEquals(verdictIn(stdout), verdict);
+  }],
+
+  [
+    "the verdict counts the warnings although a check could not run",
+    async () => {
+      await using server = await startRedis();
+      await server.command("ACL", "SETUSER", "default", "-time");
+      const { stdout } = await check(server);
+      assertMatch(
+        verdictIn(stdout),
+        /could not run: 2 warnings, 1 unknown, 5 ok\.$/,
+      );
+    },
+  ],
+
+  ["the verdict names a server on which no check ran", async () => {
+    await using a = await startRedis();
+    await using b = await startRedis({ password: "right" });
+    await using c = await startRedis();
+    const wrong = b.url.replace("right", "hunter2");
+    const { code, stdout } = await check(
+      a,
+      "--server",
+      wrong,
+      "--server",
+      c.url,
+    );
+    assertEquals(code, 0);
+    assertMatch(stdout, /Server 2: .*login/s);
+    assertMatch(
+      verdictIn(stdout),
+      /^No danger found, but server 2 could not be checked: 3 warnings/,
+    );
+    const alone = await check({ url: wrong }, "--ignore", "connection");
+    assertMatch(verdictIn(alone.stdout), /but the server could not be checked/);
+  }],
+
+  ["for a Cluster, the advice is to call checkSetup()", async () => {
+    await using cluster = await startCluster();
+    for (const master of cluster.masters.slice(0, 2)) {
+      const { code, stdout } = await check(master);
+      assertEquals(code, 1);
+      assertMatch(
+        stdout,
+        /^danger {3}connection\n[^\n]*Cluster.*checkSetup\(\)[^\n]*\n.*Not safe/s,
+      );
+      assertNotMatch(stdout, /client of your library|client's settings too/);
+    }
   }],
 
   ["an ignored finding is printed, but doesn't decide the code", async () => {

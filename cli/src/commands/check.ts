@@ -23,6 +23,13 @@ const UNREACHABLE: Finding = {
   remedy: "Start the server, or correct its URL.",
 };
 
+const CLUSTER: Finding = {
+  code: "connection",
+  level: "danger",
+  message: "The server is part of a Cluster, which lock-cli doesn't support.",
+  remedy: "Call checkSetup() with the Cluster client of your application.",
+};
+
 /** Prints the findings and the verdict. Returns the exit code, which `ignored` codes don't affect. */
 export async function check(
   connecting: Promise<Servers>,
@@ -35,7 +42,11 @@ export async function check(
   if (json) print(jsonLine({ isSafe: dangers.length === 0, findings }));
   else {
     const shown = findings.filter(({ level }) => level !== "ok").map(toText);
-    print(shown.join("") + wrap(verdictOf(findings)) + wrap(ABOUT_CLIENTS));
+    const isCluster = findings.some(({ message }) =>
+      message === CLUSTER.message
+    );
+    const advice = isCluster ? CLUSTER.remedy : ABOUT_CLIENTS;
+    print(shown.join("") + wrap(verdictOf(findings)) + wrap(advice));
   }
   return dangers.every(({ isIgnored }) => isIgnored) ? 0 : EXIT.notSafe;
 }
@@ -47,7 +58,11 @@ async function findAll(connecting: Promise<Servers>, json: boolean) {
     const { checkSetup } = await import("@dreamer/utils/lock/check");
     const { findings } = await checkSetup(on);
     // Our client is not the application's.
-    return findings.filter(({ code }) => !code.startsWith("client-"));
+    const ofServers = findings.filter(({ code }) =>
+      !code.startsWith("client-")
+    );
+    if (!ofServers.some(needsClusterClient)) return ofServers;
+    return [CLUSTER, ...ofServers.filter((it) => !needsClusterClient(it))];
   } catch (error) {
     if (!(error instanceof Failure)) throw error;
     const { exitCode, message } = error;
@@ -56,6 +71,11 @@ async function findAll(connecting: Promise<Servers>, json: boolean) {
     report(message, { event: "unreachable", message }, json);
     return [UNREACHABLE];
   }
+}
+
+/** Whether the library advises a Cluster client, which lock-cli doesn't have. */
+function needsClusterClient({ code, remedy }: Finding): boolean {
+  return code === "connection" && remedy.includes("Cluster client");
 }
 
 function toText({ code, level, message, remedy, isIgnored }: Marked): string {
@@ -68,21 +88,45 @@ function toText({ code, level, message, remedy, isIgnored }: Marked): string {
 
 /** Says "Safe" only if every check ran and none found a danger, not even an ignored one. */
 function verdictOf(findings: readonly Marked[]): string {
+  const summary = summaryOf(findings);
+  const dangers = findings.filter(({ level }) => level === "danger");
+  if (dangers.some(({ isIgnored }) => !isIgnored)) {
+    return `Not safe: ${summary}.`;
+  }
+  const found = dangers.length > 0
+    ? "No other danger found"
+    : "No danger found";
+  const gap = gapIn(findings);
+  if (gap !== undefined) return `${found}, but ${gap}: ${summary}.`;
+  return `${dangers.length > 0 ? found : "Safe"}: ${summary}.`;
+}
+
+/** Counts the findings, as in "1 danger, 2 warnings, 5 ok". */
+function summaryOf(findings: readonly Marked[]): string {
   const counts = { danger: 0, warning: 0, unknown: 0, ignored: 0, ok: 0 };
   for (const { level, isIgnored } of findings) {
     counts[isIgnored && level !== "ok" ? "ignored" : level]++;
   }
-  const summary = Object.entries(counts).filter(([, count]) => count > 0)
+  return Object.entries(counts).filter(([, count]) => count > 0)
     .map(([name, count]) =>
       /danger|warning/.test(name) ? counted(count, name) : `${count} ${name}`
     ).join(", ");
-  if (counts.danger > 0) return `Not safe: ${summary}.`;
-  const hasDanger = findings.some(({ level }) => level === "danger");
-  const found = hasDanger ? "No other danger found" : "No danger found";
+}
+
+/** Names the largest part of the check that is missing, if any is. */
+function gapIn(findings: readonly Finding[]): string | undefined {
+  const unreached = findings
+    .filter(({ code, level }) =>
+      code === "connection" && /danger|warning/.test(level)
+    )
+    .map(({ message }) =>
+      /^Server \d+/.exec(message)?.[0].toLowerCase() ?? "the server"
+    );
+  if (unreached.length > 0) {
+    return `${unreached.join(" and ")} could not be checked`;
+  }
   const unknown = findings.filter(({ level }) => level === "unknown").length;
-  return unknown > 0
-    ? `${found}, but ${counted(unknown, "check")} could not run.`
-    : `${hasDanger ? found : "Safe"}: ${summary}.`;
+  if (unknown > 0) return `${counted(unknown, "check")} could not run`;
 }
 
 function counted(count: number, noun: string): string {
@@ -93,7 +137,8 @@ function counted(count: number, noun: string): string {
 function wrap(text: string, indent = ""): string {
   const columns = Math.min(stdout.columns || WIDEST, WIDEST);
   const lines: string[] = [];
-  for (const word of text.split(" ")) {
+  // A number stays with the word that it counts.
+  for (const word of text.split(/(?<!\d) /)) {
     const longer = `${lines.at(-1)} ${word}`;
     if (lines.length > 0 && longer.length < columns) {
       lines[lines.length - 1] = longer;
