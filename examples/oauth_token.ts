@@ -5,8 +5,8 @@
  *     export TOKEN_URL=https://auth.example.com/token CLIENT_ID=…
  *     deno run --allow-net=localhost:6379,auth.example.com --allow-env examples/oauth_token.ts ann
  *
- * If the process dies before it has stored the new token, the next one sends the old token
- * again. Many providers accept that for a few seconds.
+ * If the process dies before it has stored the new token, or its request fails, the next one sends
+ * the old token again. Many providers accept that for a few seconds.
  */
 import { lockKey, once } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
@@ -22,17 +22,35 @@ const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
 interface Tokens {
   access: string;
   refresh: string;
-  /** In milliseconds since 1970. */
+  /** When `access` expires, in milliseconds since 1970. */
   expiresAt: number;
+  /** When to refresh it. Default: a minute earlier. */
+  refreshAt?: number;
 }
 
-async function load(user: string): Promise<Tokens> {
-  const text = await redis.get(`tokens:${user}`); // or from your database
-  if (text === null) throw new Error(`${user} has to log in`);
-  return JSON.parse(text);
+/** Returns the user's `Tokens` as JSON. */
+async function load(user: string): Promise<string> {
+  const json = await redis.get(`tokens:${user}`); // or from your database
+  if (json === null) throw new Error(`${user} has to log in`);
+  return json;
 }
 
-async function refresh(user: string, { refresh }: Tokens): Promise<void> {
+/**
+ * Replaces the tokens only if the old ones are still there, because the user may have logged out or
+ * in again. In SQL, that is `UPDATE … WHERE tokens = $old`.
+ */
+async function replace(
+  user: string,
+  old: string,
+  tokens: Tokens,
+): Promise<void> {
+  const script = `if redis.call("GET", KEYS[1]) == ARGV[1] then
+    redis.call("SET", KEYS[1], ARGV[2])
+  end`;
+  await redis.eval(script, 1, `tokens:${user}`, old, JSON.stringify(tokens));
+}
+
+async function requestTokens(refresh: string): Promise<Tokens> {
   const response = await fetch(process.env.TOKEN_URL!, {
     method: "POST",
     body: new URLSearchParams({
@@ -44,28 +62,38 @@ async function refresh(user: string, { refresh }: Tokens): Promise<void> {
   });
   if (!response.ok) throw new Error(`The provider said ${response.status}`);
   const body = await response.json();
-  const tokens: Tokens = {
+  // Some providers report an error with status 200.
+  if (!body.access_token) throw new Error("The provider sent no access token");
+  // If your provider leaves out `expires_in`, put its documented lifetime here.
+  const lifetimeMs = (Number(body.expires_in) || 3_600) * 1_000;
+  const expiresAt = Date.now() + lifetimeMs;
+  return {
     access: body.access_token,
     refresh: body.refresh_token ?? refresh,
-    expiresAt: Date.now() + body.expires_in * 1_000,
+    expiresAt,
+    refreshAt: expiresAt - Math.min(60_000, lifetimeMs / 2),
   };
-  await redis.set(`tokens:${user}`, JSON.stringify(tokens));
 }
 
-/** A token that is valid for another minute. */
+/** Returns a valid access token, and refreshes it shortly before it expires. */
 async function accessToken(user: string): Promise<string> {
-  const tokens = await load(user);
-  if (tokens.expiresAt > Date.now() + 60_000) return tokens.access;
+  const json = await load(user);
+  const tokens: Tokens = JSON.parse(json);
+  const { expiresAt, refreshAt = expiresAt - 60_000 } = tokens;
+  if (Date.now() < refreshAt) return tokens.access;
   // The key depends on the tokens, so a request that still has the old ones finds that
   // they were already refreshed. It is a hash because lock keys are not secret.
-  const hash = createHash("sha256").update(JSON.stringify(tokens)).digest(
-    "hex",
-  );
-  await once(redis, lockKey("oauth", hash), () => refresh(user, tokens), {
-    keep: 3_600,
-    ttl: 10,
-  });
-  return (await load(user)).access;
+  const key = lockKey("oauth", createHash("sha256").update(json).digest("hex"));
+  const refresh = async () =>
+    await replace(user, json, await requestTokens(tokens.refresh));
+  try {
+    await once(redis, key, refresh, { keep: 3_600, ttl: 10 });
+  } catch (error) {
+    if (Date.now() >= expiresAt) throw error;
+    // The old token is still valid, and the next call tries again.
+    console.error(error);
+  }
+  return JSON.parse(await load(user)).access;
 }
 
 console.log(await accessToken(process.argv[2] ?? "ann"));
