@@ -159,12 +159,23 @@ function suggestCommand(name: string, args: readonly string[]): string {
   return `the commands are ${names.join(", ")}`;
 }
 
+/** Reads the servers, and prints any warnings about their URLs. */
 function addressesOf(parsed: ParsedArguments): Address[] {
-  return readAddresses(
+  const addresses = readAddresses(
     ["server", "redis"].flatMap((name) =>
       (parsed.all(name) ?? []).map((url) => ({ option: `--${name}`, url }))
     ),
   );
+  for (const address of addresses) {
+    if (!("warning" in address) || address.warning === undefined) continue;
+    const message = `${address.name}: ${address.warning}`;
+    report(
+      message,
+      { event: "ignored-parameter", message },
+      parsed.has("json"),
+    );
+  }
+  return addresses;
 }
 
 function isSubcommand(name = ""): boolean {

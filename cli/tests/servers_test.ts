@@ -141,6 +141,37 @@ testFew([
     assertEquals(await run(`${open.url}/9?keyPrefix=k&tls=false`), silent);
   }],
 
+  [
+    "a parameter that names another database is ignored with a warning",
+    async () => {
+      await open.command("SET", "in-zero", "other", "PX", 600_000);
+      const server = `--server=${open.url}?database=3`;
+      const shown = await runToExit(["show", server, "in-zero"]);
+      const ran = await runToExit([
+        "run",
+        server,
+        "-n",
+        "in-zero",
+        "--",
+        "true",
+      ]);
+      assertEquals([shown.code, ran.code], [0, 75]);
+      for (const { stderr } of [shown, ran]) {
+        assertMatch(
+          stderr,
+          /database is ignored, so this is database 0; .* write \/3 /,
+        );
+      }
+      assertMatch(
+        (await at(`${open.url}/2?db=3`)).stderr,
+        /parameter db is ignored, so this is database 2/,
+      );
+      for (const query of ["?database=0", "/3?database=3", "?db=3"]) {
+        assertEquals(await at(open.url + query), free);
+      }
+    },
+  ],
+
   ["a server with too many connections is reported as such", async () => {
     await using full = await startRedis();
     await full.command("CONFIG", "SET", "maxclients", 1);

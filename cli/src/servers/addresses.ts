@@ -27,6 +27,8 @@ export interface RedisAddress {
   readonly username?: string;
   readonly password?: string;
   readonly db: number;
+  /** What to tell the user if a parameter of the URL names another database than `db`. */
+  readonly warning?: string | undefined;
   readonly isSecure: boolean;
   /** Whether the URL says to accept any certificate. */
   readonly isUnverified?: boolean;
@@ -131,7 +133,8 @@ function readRedis(url: string): RedisAddress {
     const shown = plain(path.replace(/^.*:.*@/s, "***@"));
     const name = shown + (db === 0 ? "" : `?db=${db}`);
     const keyPrefix = params.get("keyPrefix");
-    return { name, path, db, isSecure: false, keyPrefix, ...secrets };
+    const warning = warningAbout(params, db, (other) => `?db=${other}`);
+    return { name, path, db, warning, isSecure: false, keyPrefix, ...secrets };
   }
   const parsed = new URL(url);
   const { protocol, hostname, port, username, password } = parsed;
@@ -147,12 +150,33 @@ function readRedis(url: string): RedisAddress {
     host,
     port: Number(port || 6379),
     db,
+    warning: warningAbout(searchParams, db, (other) => `/${other} as the path`),
     isSecure: /(?:redis|valkey)s:/.test(protocol) ||
       [...searchParams].some(requiresTls),
     isUnverified: searchParams.getAll("sslmode").at(-1) === "no-verify",
     keyPrefix: searchParams.get("keyPrefix"),
     ...readLogin(username, password, searchParams),
   };
+}
+
+/**
+ * Returns a warning if a parameter names another database than `db`, as `?database=3` does. We can't
+ * start to follow it, because hosts with an older lock-cli would still lock in `db`.
+ *
+ * @param spell Returns how this kind of URL names a database.
+ */
+function warningAbout(
+  params: URLSearchParams,
+  db: number,
+  spell: (db: string) => string,
+): string | undefined {
+  for (const [name, value] of params) {
+    const isDatabase = /^(?:db|database)$/i.test(name) &&
+      /^\d{1,5}$/.test(value);
+    if (!isDatabase || Number(value) === db) continue;
+    return `the URL's parameter ${name} is ignored, so this is database ${db}; ` +
+      `to use database ${value}, write ${spell(value)} on every host`;
+  }
 }
 
 /**
