@@ -1,8 +1,18 @@
 /** Locks through `Bun.sql`, which no other runtime has. */
 import { assertEquals, assertRejects } from "@std/assert";
 
-import { acquireLock, LockBackendError, withLock } from "@dreamer/utils/lock";
-import { postgres, type PostgresClient } from "@dreamer/utils/lock/postgres";
+import {
+  acquireLock,
+  LockBackendError,
+  releaseAll,
+  withLock,
+} from "@dreamer/utils/lock";
+import {
+  guard,
+  postgres,
+  type PostgresClient,
+} from "@dreamer/utils/lock/postgres";
+import { definedIn } from "../../examples/page_code.ts";
 import { pgKind } from "../../support/postgres_clients.ts";
 import { startPostgres } from "../../support/postgres_server.ts";
 import { test, timersEnd } from "../../support/test.ts";
@@ -68,3 +78,17 @@ for (const name of Bun ? ["Bun.sql"] : []) {
       assertEquals(await waiting, "done");
     }));
 }
+
+test("the example of docs/postgres.md commits a guarded transaction", async () => {
+  await using server = await startPostgres();
+  await using db = await pgKind.open(server.url);
+  await db.query("CREATE TABLE report (written timestamptz)");
+  const scope = { guard, postgres, releaseAll, withLock };
+  const main = await definedIn<(url: string) => Promise<void>>(
+    "postgres.md",
+    "main",
+    scope,
+  );
+  await main(server.url);
+  assertEquals((await db.query("SELECT FROM report")).length, 1);
+});
