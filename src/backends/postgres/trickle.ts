@@ -8,7 +8,10 @@ import { systemClock, within } from "../../core/util/clock.ts";
 
 /** The limit on statements in progress. Withdrawals for one key take about a millisecond each. */
 const LIMIT = 100;
-/** The limit while no lock is held. New calls must still get through before they time out. */
+/**
+ * The limit while this process holds no lock, and so has no renewals to protect. There still is a
+ * limit, so that new calls get a connection before they time out.
+ */
 const IDLE_LIMIT = 1_000;
 /** A statement stops counting after this long without a reply. Its connection may be dead. */
 const TIMEOUT_MS = 1_000;
@@ -40,8 +43,8 @@ export class Trickle {
   }
 
   /**
-   * Whether to send all waiting statements now. After `close()`, their number doesn't matter,
-   * because a client that is closing only finishes the statements that it already has.
+   * Whether to send all waiting statements now. After `releaseAll()`, we send any number of them,
+   * because a client that is closing finishes only the statements that it already has.
    */
   get #maySendAll(): boolean {
     const isFew = this.#inProgress + this.#waiting.length <= IDLE_LIMIT;

@@ -20,7 +20,7 @@ export interface PostgresAdapter {
   /** Listens on a channel, on a separate connection. Absent if the client can't listen. */
   listen?(channel: string, listener: Listener): () => void;
   /**
-   * Whether other sessions can't see that the client listens. They can only see that if the
+   * Whether other sessions have no way to tell that this client listens. They can tell only if the
    * listening session holds an advisory lock.
    */
   readonly isUnseen?: boolean | undefined;

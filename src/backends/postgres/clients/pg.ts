@@ -69,11 +69,11 @@ const IN_TRANSACTION = "25001";
 
 /**
  * The SQL that listens on a channel, and holds an advisory lock to show that this process is alive.
- * It does nothing behind a pooler, where both would stay on a connection that others use.
+ * Behind a pooler it does nothing, because both would stay on a connection that other clients use.
  *
- * With these settings, the server notices within 11 seconds if our machine loses power. It sends no
- * keepalives while a notification is unacknowledged, which `tcp_user_timeout` covers. The join
- * skips the settings that the server's version doesn't have.
+ * It also sets keepalives, so that the server notices within 11 seconds if our machine loses power.
+ * The server sends no keepalives while a notification is unacknowledged, so `tcp_user_timeout`
+ * covers that case. The join leaves out the settings that the server's version doesn't have.
  */
 const listenTo = (channel: string, pid: number) => `
 DO $$ BEGIN
@@ -173,8 +173,8 @@ async function queryOn(
 }
 
 /**
- * Whether calls wait for a connection through no fault of the server: every connection has
- * logged in, and none is stuck in a statement of ours.
+ * Whether calls are waiting because the pool is too small, and not because the server is slow. That
+ * is so if every connection has logged in, and none is stuck in one of our statements.
  */
 function isExhausted({ waitingCount = 0, _clients }: Internals): boolean {
   const now = systemClock.now();

@@ -88,8 +88,9 @@ export class Leftovers {
   }
 
   /**
-   * Protects `holds`, whose owners are about to request their locks. A custom owner may have held
-   * its lock before, and a clean-up of that earlier hold must not release the new one.
+   * Call this before requesting the locks of `holds`. It cancels the clean-ups for their owners,
+   * because a custom owner may have held its lock before, and the clean-up of that earlier hold
+   * would release the new one.
    *
    * @returns A promise to await before sending the request, if a clean-up may be in flight.
    */
@@ -104,9 +105,9 @@ export class Leftovers {
   }
 
   /**
-   * Records that `hold` is about to be released. The hold counts as released only when the verdict
-   * arrives. Otherwise a search could overtake the release, which would then report the lock as
-   * lost.
+   * Records that `hold` is about to be released, and returns the function to call with the server's
+   * verdict. Only that function marks the hold as finished. If `search()` saw it earlier, it could
+   * remove the lock before the release arrives, and the release would report a loss.
    */
   beginRelease(hold: Hold): EndRelease {
     this.#notes?.remove(hold);
@@ -121,10 +122,10 @@ export class Leftovers {
   }
 
   /**
-   * Records that a hold or a request is over.
+   * Records that a hold or a request has finished, so that `search()` looks for it.
    *
-   * @param mayBeUnknown Whether the server may have missed a change of owner, and so still has the
-   * former owner.
+   * @param mayBeUnknown Whether the server may not know this owner. If the lock was renamed, the
+   * server may still have it under the former owner, so we then remove that owner too.
    */
   end(hold: Hold, mayBeUnknown: boolean): void {
     this.#follow(hold.key);
@@ -138,8 +139,8 @@ export class Leftovers {
   }
 
   /**
-   * Removes the request of a hold that the server doesn't know. A server that missed the grant
-   * still has the request in its queue.
+   * Removes a hold's request from the queue, after the server has said that it doesn't have the
+   * hold. A server that took over before it learned of the grant still has that request.
    */
   withdraw(hold: Hold): void {
     if (memberFor(hold) !== "") void this.#removeAgain(hold);
@@ -148,8 +149,8 @@ export class Leftovers {
   /**
    * Removes the owner of `claim` from the lock and its queue, in the background.
    *
-   * @param pending The owner's last command, if it has no reply yet. The client may send that
-   * command after the clean-up.
+   * @param pending The owner's last command, if it has no reply yet. That command may reach the
+   * server after the clean-up, so the clean-up is repeated afterwards.
    * @param member The owner's member of the queue, or an empty string if it has none.
    */
   discard(
@@ -175,14 +176,15 @@ export class Leftovers {
 
   /** See `Backend.discarded()`. */
   async done(limitMs?: number): Promise<void> {
-    // Without a limit, the process may be about to exit, so the search has to finish too.
+    // A caller without a limit may be about to exit the process, so wait for the search too.
     if (limitMs === undefined) await this.#search?.done;
     await this.#cleanUps.done(limitMs);
   }
 
   /**
-   * Looks for the `due` holds with one command at a time, so that renewals are not held up. Each
-   * command is itself a clean-up, so it is retried if the server is not ready.
+   * Asks the server which of the `due` holds it still has, and removes those. It sends one command
+   * at a time, so that renewals are not held up. Each command goes through `CleanUps`, which
+   * retries it while the server is not ready.
    */
   async #searchFor(due: Claim[]): Promise<void> {
     // In a Cluster, one script can't read keys in different slots.
@@ -197,7 +199,9 @@ export class Leftovers {
     }
   }
 
-  /** Removes an owner whose hold is over, unless that owner may hold the lock again. */
+  /**
+   * Removes the owner of a finished hold, unless the same owner may have acquired the lock again.
+   */
   async #removeAgain(hold: Hold): Promise<void> {
     const claim = this.#missed.toRepeat(hold);
     if (claim !== undefined) await this.#remove(claim, memberFor(claim));
@@ -215,7 +219,8 @@ export class Leftovers {
     return this.#cleanUps.add(mapKeyOf(claim), forMs, async () => {
       await this.#send(claim, member);
       if (pending === undefined) return;
-      // If the reply takes longer than this, its arrival triggers another clean-up.
+      // Wait only briefly for the pending command. If its reply comes later, that reply triggers
+      // another clean-up.
       await within(systemClock, CLEAN_UP_WAIT_MS, () => pending).catch(
         () => {},
       );
@@ -224,8 +229,9 @@ export class Leftovers {
   }
 
   /**
-   * Sends the full text of the script, because the client may be closed right afterwards and could
-   * not follow up on NOSCRIPT. The queue's script is long, so its text is sent only once.
+   * Sends one clean-up. It contains the script's full text instead of its hash, because the client
+   * may be closed right afterwards, and could then not resend it after a NOSCRIPT. The queue's
+   * script is long, so we send its text only the first time.
    */
   async #send(hold: Hold, member: string): Promise<void> {
     if (this.#isClosed) return;
@@ -242,8 +248,8 @@ export class Leftovers {
 }
 
 /**
- * Returns those of `holds` that the server still has, or all of them if the server refuses their
- * keys in one command.
+ * Returns those of `holds` that the server still has. If the server refuses to read their keys in
+ * one command, it returns all of them, so that each gets a clean-up of its own.
  */
 async function find(
   redis: RedisAdapter,

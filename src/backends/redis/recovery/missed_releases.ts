@@ -12,12 +12,12 @@ import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 
 /**
- * How long a former primary may keep replying. Sentinel demotes it after 10 s. We remember a
- * release for this long, or for the lock's lease if that is longer, because a failover can take
- * more time.
+ * For how long to remember a release. A former primary keeps replying until Sentinel demotes it,
+ * which takes 10 s. A failover can take longer, so a lock with a longer lease is remembered for
+ * that lease instead.
  */
 const MISSED_MS = 15_000;
-/** The most releases, former owners and reused owners to remember, each. */
+/** The limit for each of three collections: releases, former owners and reused owners. */
 const MOST = 3_000;
 
 /** A finished hold, with its longest lease if that is known. */
@@ -26,17 +26,19 @@ export type Ended = Hold & Partial<Claim>;
 /** The recent releases of one client. */
 export class MissedReleases {
   /**
-   * A ring buffer, because a map with constant inserts and deletes would retain far more memory.
+   * The latest releases. This is a ring buffer, because a map with constant inserts and deletes
+   * would retain far more memory.
    */
   readonly #last: (Claim & { readonly at: number })[] = [];
   #count = 0;
   /** The former owner of each hold whose owner this client has changed. */
   readonly #former = new Map<string, string>();
-  /** The holds whose generated owner a caller has passed in again as a custom owner. */
+  /** The holds whose owner we generated, and a caller has since passed in as a custom owner. */
   readonly #reused = new Set<string>();
 
   /**
-   * Records that a hold is over, and with it the hold of its former owner.
+   * Records that a hold has finished. If its lock was renamed, the hold of the former owner has
+   * finished too.
    *
    * @returns The hold of the former owner, if there was one.
    */
@@ -53,9 +55,9 @@ export class MissedReleases {
   }
 
   /**
-   * Records that the lock of `hold` now belongs to `owner`. If the next server misses this change,
-   * it still has the former owner. That owner has to keep others out until the new owner has
-   * finished, so it doesn't count as released yet.
+   * Records that the lock of `hold` now belongs to `owner`. A server that takes over may have
+   * missed this change, and then has the lock under the former owner. That lock still protects the
+   * new owner's work, so we must not release it until the new owner has finished.
    */
   rename(hold: Hold, owner: string): void {
     const [oldest] = this.#former.keys();
@@ -73,9 +75,9 @@ export class MissedReleases {
   }
 
   /**
-   * Returns the claim with which to release a hold again, or `undefined` if its owner may hold the
-   * lock again. That is possible for a custom owner, and for any owner once there are too many
-   * reused owners to track.
+   * Returns the claim with which to release a hold again, or `undefined` if that could release a
+   * newer hold of the same owner. A custom owner can always have a newer hold. So can any owner
+   * once `#reused` is full, because we no longer know which ones were reused.
    */
   toRepeat({ key, owner, ttlMs = 0 }: Ended): Claim | undefined {
     const lease = leaseIn(owner);

@@ -1,9 +1,9 @@
 /**
  * Keeps a delayed command that shortens a lease from undoing a later extension.
  *
- * Such a command takes effect only if the lease still ends at the time that we read before sending
- * it. Because the command can arrive late or twice, we remember that time, and no later command
- * makes the lease end at the same time again.
+ * Before we shorten a lease, we read when it ends. The command takes effect only if the lease still
+ * has that end. But the command can arrive late or twice, and would match again if an extension
+ * happened to restore the same end. So we remember each such end, and extensions avoid it.
  */
 
 import type { Hold } from "../../../core/backend/backend.ts";
@@ -21,7 +21,7 @@ export class Shortenings {
   /** Times on the server's clock, newest last. */
   #formerEnds: readonly number[] = [];
 
-  /** The ends that we have sent a command to shorten, in ascending order. */
+  /** The ends that a delayed shortening could still match, in ascending order. */
   get formerEnds(): number[] {
     return [...this.#formerEnds].sort((a, b) => a - b);
   }
@@ -29,8 +29,8 @@ export class Shortenings {
   /**
    * Records that a change to the lease, or a new hold of the same owner, has started.
    *
-   * @returns A function that tells whether this is still the latest change. If it is not, the
-   * change must not shorten the lease.
+   * @returns A function that tells whether this is still the latest change. Only the latest change
+   * may shorten the lease.
    */
   begin(): () => boolean {
     const change = ++this.#changes;
