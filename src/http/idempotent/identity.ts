@@ -5,10 +5,20 @@
 
 import { checkKey, kindOf, wrongType } from "../../core/common/checks.ts";
 import { lockKey } from "../../core/common/keys.ts";
-import { type Bytes, copyOfBody, readBody, toLatin1 } from "../messages.ts";
+import {
+  type Bytes,
+  concat,
+  copyOfBody,
+  readBody,
+  toLatin1,
+} from "../messages.ts";
+import { sha256 } from "./sha256.ts";
 
 /** The header in which a client sends its key. */
 export const HEADER = "Idempotency-Key";
+
+/** Captures the boundary in the `Content-Type` of a form. */
+const BOUNDARY = /^multipart\/.*;\s*boundary="?([^";]+)/i;
 
 /** What a request has in common with its retries. */
 export interface Identity {
@@ -30,8 +40,8 @@ export async function identify(
   maxBytes: number,
 ): Promise<Identity | "invalid-key" | "too-large"> {
   const caller = callerOf(callerId);
-  const key = parseKey(request.headers.get(HEADER) ?? "");
-  if (key === undefined) return "invalid-key";
+  const idempotencyKey = parseKey(request.headers.get(HEADER) ?? "");
+  if (idempotencyKey === undefined) return "invalid-key";
   if (request.bodyUsed) {
     const why = "its body has been read. Call idempotent() before a validator";
     throw new TypeError(`Cannot identify a request: ${why}`);
@@ -41,8 +51,10 @@ export async function identify(
   }
   const body = await readBody(copyOfBody(request), maxBytes);
   if (body === "too-large") return body;
-  const fingerprint = await fingerprintOf(request, body);
-  return { key: await lockKeyOf(caller, key), fingerprint };
+  return {
+    key: await lockKeyOf(caller, idempotencyKey),
+    fingerprint: await fingerprintOf(request, body),
+  };
 }
 
 /** Returns the key in an `Idempotency-Key` header, or `undefined` if it is invalid. */
@@ -72,22 +84,21 @@ async function lockKeyOf(caller: string, key: string): Promise<string> {
 }
 
 /** Hashes what a request asks for. It leaves out the host, which can differ between servers. */
-async function fingerprintOf(
+function fingerprintOf(
   { method, url, headers }: Request,
   body: Bytes,
 ): Promise<string> {
   const { pathname, search } = new URL(url);
-  // A client chooses a new boundary each time it sends a form.
-  const boundary = /^multipart\/.*;\s*boundary="?([^";]+)/i
-    .exec(headers.get("Content-Type") ?? "")?.[1];
-  const parts = boundary
-    ? toLatin1(body).split(`--${boundary}`)
-    : await sha256(body);
-  const text = JSON.stringify([method, pathname + search, parts]);
-  return await sha256(new TextEncoder().encode(text));
+  const target = pathname + search;
+  const boundary = BOUNDARY.exec(headers.get("Content-Type") ?? "")?.[1];
+  if (boundary === undefined) {
+    return sha256(concat([toJSONBytes([method, target]), body]));
+  }
+  // A client chooses a new boundary each time it sends a form, so hash only the parts.
+  const parts = toLatin1(body).split(`--${boundary}`);
+  return sha256(toJSONBytes([method, target, parts]));
 }
 
-async function sha256(bytes: Bytes): Promise<string> {
-  const hash = new Uint8Array(await crypto.subtle.digest("SHA-256", bytes));
-  return [...hash].map((byte) => byte.toString(16).padStart(2, "0")).join("");
+function toJSONBytes(value: unknown): Bytes {
+  return new TextEncoder().encode(JSON.stringify(value));
 }
