@@ -57,7 +57,10 @@ test("a quorum needs different servers, of which a majority replies", async () =
     connection: "warning",
     "quorum-members": "unknown",
   });
-  assertMatch(connection.message, /^Server 2: /);
+  assertMatch(
+    connection.message,
+    /^Server 2: The server can't be used at the moment/,
+  );
   a.disconnect();
   await assertLevels(quorum, { connection: "danger" });
 });
