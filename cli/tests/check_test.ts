@@ -104,11 +104,30 @@ testFew([
       assertEquals(code, 1);
       assertMatch(
         stdout,
-        /^danger {3}connection\n[^\n]*Cluster.*checkSetup\(\)[^\n]*\n.*Not safe/s,
+        /^danger {3}connection\n.*Cluster.*\nNot safe[^\n]*\nCall checkSetup\(\)[^\n]*\n$/s,
       );
       assertNotMatch(stdout, /client of your library|client's settings too/);
     }
   }],
+
+  [
+    "a node of a Cluster in a quorum's minority is a warning that names it",
+    async () => {
+      await using cluster = await startCluster();
+      await using a = await startRedis();
+      await using b = await startRedis();
+      const { code, stdout } = await check(
+        a,
+        "--server",
+        b.url,
+        "--server",
+        cluster.urls[1],
+      );
+      assertEquals(code, 0);
+      assertMatch(stdout, /^warning {2}connection\n *Server 3: .*Cluster/m);
+      assertNotMatch(stdout, /client of your library/);
+    },
+  ],
 
   ["an ignored finding is printed, but doesn't decide the code", async () => {
     await using server = await startRedis(EVICTING);

@@ -23,12 +23,8 @@ const UNREACHABLE: Finding = {
   remedy: "Start the server, or correct its URL.",
 };
 
-const CLUSTER: Finding = {
-  code: "connection",
-  level: "danger",
-  message: "The server is part of a Cluster, which lock-cli doesn't support.",
-  remedy: "Call checkSetup() with the Cluster client of your application.",
-};
+const FOR_CLUSTER =
+  "Call checkSetup() with the Cluster client of your application.";
 
 /** Prints the findings and the verdict. Returns the exit code, which `ignored` codes don't affect. */
 export async function check(
@@ -42,10 +38,8 @@ export async function check(
   if (json) print(jsonLine({ isSafe: dangers.length === 0, findings }));
   else {
     const shown = findings.filter(({ level }) => level !== "ok").map(toText);
-    const isCluster = findings.some(({ message }) =>
-      message === CLUSTER.message
-    );
-    const advice = isCluster ? CLUSTER.remedy : ABOUT_CLIENTS;
+    const isCluster = dangers.some(({ remedy }) => remedy === FOR_CLUSTER);
+    const advice = isCluster ? FOR_CLUSTER : ABOUT_CLIENTS;
     print(shown.join("") + wrap(verdictOf(findings)) + wrap(advice));
   }
   return dangers.every(({ isIgnored }) => isIgnored) ? 0 : EXIT.notSafe;
@@ -58,11 +52,9 @@ async function findAll(connecting: Promise<Servers>, json: boolean) {
     const { checkSetup } = await import("@dreamer/utils/lock/check");
     const { findings } = await checkSetup(on);
     // Our client is not the application's.
-    const ofServers = findings.filter(({ code }) =>
-      !code.startsWith("client-")
+    return findings.filter(({ code }) => !code.startsWith("client-")).map(
+      withOwnAdvice,
     );
-    if (!ofServers.some(needsClusterClient)) return ofServers;
-    return [CLUSTER, ...ofServers.filter((it) => !needsClusterClient(it))];
   } catch (error) {
     if (!(error instanceof Failure)) throw error;
     const { exitCode, message } = error;
@@ -73,9 +65,14 @@ async function findAll(connecting: Promise<Servers>, json: boolean) {
   }
 }
 
-/** Whether the library advises a Cluster client, which lock-cli doesn't have. */
-function needsClusterClient({ code, remedy }: Finding): boolean {
-  return code === "connection" && remedy.includes("Cluster client");
+/** Replaces the library's advice to use a Cluster client, because lock-cli has none. */
+function withOwnAdvice(finding: Finding): Finding {
+  if (!finding.remedy.includes("Cluster client")) return finding;
+  const message = finding.message.replace(
+    /, and the client .*/,
+    ", which lock-cli doesn't support.",
+  );
+  return { ...finding, message, remedy: FOR_CLUSTER };
 }
 
 function toText({ code, level, message, remedy, isIgnored }: Marked): string {
