@@ -1,6 +1,7 @@
 /** Runs the checks on a Redis server, or on each master of a Cluster. */
 
 import type { RedisAdapter } from "../backends/redis/clients/adapter.ts";
+import { NO_DATABASE } from "../backends/redis/clients/ioredis/errors.ts";
 import { tagOf } from "../backends/redis/clients/slots.ts";
 import { LockBackendError } from "../core/common/errors.ts";
 import { systemClock } from "../core/util/clock.ts";
@@ -26,6 +27,11 @@ const REFUSED =
 const WRONG_LOGIN = danger(
   "The server rejected the login.",
   "Correct the client's user name and password.",
+);
+
+const WRONG_DATABASE = danger(
+  "The server refuses the database that the client selects.",
+  "Use database 0, or raise the server's databases and grant the Redis user +select.",
 );
 
 const NODE_OF_CLUSTER = danger(
@@ -131,10 +137,11 @@ function hasRefusedScript({ reply, cause }: LockBackendError): boolean {
   return REFUSED.test(`${cause}`);
 }
 
-/** Reports a failed request. Two replies have a more precise remedy than the others. */
+/** Reports a failed request. Three causes have a more precise remedy than the others. */
 function toOutcome(error: LockBackendError): Outcome {
   const { reply, isTransient } = error;
   if (reply === "WRONGPASS" || reply === "NOAUTH") return WRONG_LOGIN;
   if (reply === "MOVED" && !isTransient) return NODE_OF_CLUSTER;
+  if (error.message.includes(NO_DATABASE)) return WRONG_DATABASE;
   return notConnected(error);
 }
