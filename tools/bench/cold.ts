@@ -7,6 +7,7 @@ import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
+import { runtime } from "../../tests/support/process.ts";
 import { startProxy } from "../../tests/support/proxy.ts";
 import {
   type Cell,
@@ -20,7 +21,11 @@ import { RUN_ARGS } from "./worker_pool.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const WORKER = fileURLToPath(new URL("./cold_worker.mjs", import.meta.url));
-const SUBJECTS = ["redlock 5", "ours", "redis-semaphore"];
+/** Only Deno runs the sources, which it gets from JSR. */
+const OURS = runtime === "deno"
+  ? ["ours, sources", "ours, npm"]
+  : ["ours, npm"];
+const SUBJECTS = ["redlock 5", ...OURS, "redis-semaphore"];
 
 /** To count round trips, a proxy delays each reply by this much. */
 const DELAY_MS = 200;

@@ -9,16 +9,16 @@ import process from "node:process";
 const [, , name, url, key] = process.argv;
 const TTL_MS = 10_000;
 
+async function ours(specifier) {
+  const { acquireLock } = await import(specifier);
+  return (client) => acquireLock(client, key, { ttl: TTL_MS / 1000 });
+}
+
 /** Each imports a library, and returns a function that acquires the lock or rejects. */
 const subjects = {
-  async ours() {
-    // Deno loads the sources, and the npm package gives Node and Bun the build.
-    const path = "Deno" in globalThis
-      ? "../../mod.ts"
-      : "../../dist/esm/mod.js";
-    const { acquireLock } = await import(path);
-    return (client) => acquireLock(client, key, { ttl: TTL_MS / 1000 });
-  },
+  "ours, sources": () => ours("../../mod.ts"),
+  // run.mjs has copied the build to node_modules.
+  "ours, npm": () => ours("@dreamer/utils/lock"),
   async "redlock 5"() {
     const { default: Redlock } = await import("redlock");
     return (client) =>

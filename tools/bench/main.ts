@@ -16,6 +16,7 @@ import { contended, contendedHeld, contendedIdle } from "./contended.ts";
 import { succession } from "./succession.ts";
 import { type Report, type Settings, tableOf } from "./harness.ts";
 import { held } from "./held.ts";
+import { idempotencyKeys } from "./idempotent.ts";
 import { manyKeys } from "./many_keys.ts";
 import { onceForAll } from "./once.ts";
 import { type IoredisPackage, load } from "./packages.ts";
@@ -43,6 +44,7 @@ const SUITES: Record<string, Suite> = {
   contended_idle: contendedIdle,
   held,
   once: onceForAll,
+  idempotent: idempotencyKeys,
   permits,
   postgres: postgresLocks,
   postgres_keys: postgresKeys,

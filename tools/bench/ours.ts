@@ -16,10 +16,21 @@ export const acquireLock: typeof library.acquireLock = library.acquireLock;
 export const withLock: typeof library.withLock = library.withLock;
 export const redis: typeof library.redis = library.redis;
 export const redlock: typeof library.redlock = library.redlock;
+export const idempotent: typeof library.idempotent = library.idempotent;
 
-async function load(): Promise<typeof import("../../mod.ts")> {
-  if ("Deno" in globalThis) return await import("../../mod.ts");
-  const program = 'export * from "../../mod.ts"';
+type Library =
+  & typeof import("../../mod.ts")
+  & typeof import("../../src/http.ts");
+
+async function load(): Promise<Library> {
+  if ("Deno" in globalThis) {
+    return {
+      ...await import("../../mod.ts"),
+      ...await import("../../src/http.ts"),
+    };
+  }
+  const program =
+    'export * from "../../mod.ts"; export * from "../../src/http.ts"';
   const file = join(tmpdir(), `lock-bench-${crypto.randomUUID()}.mjs`);
   await writeFile(file, await bundle(program, { minify: false }));
   try {

@@ -119,6 +119,26 @@ export interface RedisKitPackage {
   };
 }
 
+/** A response as @node-idempotency/core stores it. */
+interface StoredResponse {
+  body: string;
+  additional: ResponseInit;
+}
+
+export interface IdempotencyPackage {
+  Idempotency: new (storage: object, options: object) => {
+    onRequest(request: object): Promise<StoredResponse | undefined>;
+    onResponse(request: object, response: StoredResponse): Promise<void>;
+  };
+}
+
+export interface IdempotencyAdapterPackage {
+  RedisStorageAdapter: new (options: { url: string }) => {
+    connect(): Promise<void>;
+    disconnect(): Promise<void>;
+  };
+}
+
 export interface PgPool {
   readonly totalCount: number;
   connect(): Promise<{ query(sql: string): Promise<unknown>; release(): void }>;

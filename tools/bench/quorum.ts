@@ -21,7 +21,7 @@ import {
   type IoredisPackage,
   load,
   type NodeRedis,
-  type NodeRedisPackage,
+  openNodeRedis,
   type RedisKitPackage,
   type RedisSemaphorePackage,
   type Redlock5Package,
@@ -63,7 +63,7 @@ async function compare(
 ): Promise<Report> {
   const cycles = 100;
   const rows: Record<string, Cell>[] = [];
-  for (const open of [onIoredis, onNodeRedis]) {
+  for (const open of [onIoredis, onNodeRedis6, onNodeRedis5]) {
     const { client, subjects, unavailable, close } = await open(servers);
     try {
       for (const { hold } of subjects) await medianLatency(hold, 10 * cycles);
@@ -186,13 +186,27 @@ async function onIoredis(servers: readonly RedisServer[]): Promise<Group> {
   }, () => clients.forEach((client) => client.disconnect()));
 }
 
-async function onNodeRedis(servers: readonly RedisServer[]): Promise<Group> {
-  const { createClient } = await load<NodeRedisPackage>("redis");
-  const clients = servers.map(({ url }) => createClient({ url }));
-  for (const client of clients) {
-    client.on("error", () => {});
-    await client.connect();
-  }
+function onNodeRedis6(servers: readonly RedisServer[]): Promise<Group> {
+  return onNodeRedis(servers, 6, "ours", ours);
+}
+
+/** Only for @redis-kit/lock, which requires this version. */
+function onNodeRedis5(servers: readonly RedisServer[]): Promise<Group> {
+  return onNodeRedis(servers, 5, "@redis-kit/lock", redisKit);
+}
+
+/** Compares the library `name` with the bare commands. */
+async function onNodeRedis(
+  servers: readonly RedisServer[],
+  version: 5 | 6,
+  name: string,
+  create: (key: string, clients: NodeRedis[]) => Promise<Subject["hold"]>,
+): Promise<Group> {
+  const clients = await Promise.all(
+    servers.map(({ url }) =>
+      openNodeRedis(version === 6 ? "redis6" : "redis", url)
+    ),
+  );
   const sha = (await Promise.all(clients.map((it) => it.scriptLoad(RELEASE))))[
     0
   ];
@@ -200,12 +214,11 @@ async function onNodeRedis(servers: readonly RedisServer[]): Promise<Group> {
     it.set(key, owner, { NX: true, PX: TTL_MS });
   const release = (key: string, owner: string) => (it: NodeRedis) =>
     it.evalSha(sha, { keys: [key], arguments: [owner] });
-  return await createGroup("node-redis 5", {
+  return await createGroup(`node-redis ${version}`, {
     bare: (key) => bare(key, clients, set, release, (all) => Promise.all(all)),
     "bare commands, majority only": (key) =>
       bare(key, clients, set, release, majority),
-    ours: (key) => ours(key, clients),
-    "@redis-kit/lock": (key) => redisKit(key, clients),
+    [name]: (key) => create(key, clients),
   }, () => clients.forEach((client) => client.destroy()));
 }
 

@@ -6,6 +6,7 @@ export const ON_EACH_RUNTIME: readonly string[] = [
   "cold",
   "uncontended",
   "contended",
+  "idempotent",
 ];
 
 /** Each report names its machine, because a suite can be repeated on another one. */

@@ -20,6 +20,8 @@ const NAMES: Readonly<Record<string, string>> = {
   "ours, onEvent": "**@dreamer/utils**, with `onEvent`",
   "ours, withLock": "**@dreamer/utils**, `withLock`",
   "ours, withLock, waitMs": "**@dreamer/utils**, `withLock` with `waitMs`",
+  "ours, sources": "**@dreamer/utils**, the sources",
+  "ours, npm": "**@dreamer/utils**, from npm",
   "ours, everything": "**@dreamer/utils**, all of `/lock`",
   "ours, fencing": "**@dreamer/utils**, with `fencing`",
   "ours, localTurns: 0": "**@dreamer/utils**, `localTurns: 0`",
@@ -59,7 +61,7 @@ export function setupOf(
 
 /** Whether the row belongs to another library, as opposed to this one or a baseline. */
 export function isPeer({ lock }: Row): boolean {
-  return !/^(ours|bare|none)/.test(String(lock));
+  return !/^(ours|bare|none|client:)/.test(String(lock));
 }
 
 /** Returns the rate of acquisitions, or a dash if the subject failed. */

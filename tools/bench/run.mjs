@@ -10,6 +10,7 @@
  * The benchmark starts its own Redis server unless REDIS_URL is set.
  */
 import { spawn } from "node:child_process";
+import { cpSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 import { pathToFileURL } from "node:url";
@@ -64,9 +65,10 @@ if (docs) {
   );
 }
 
-await installBenchPackages();
+const packages = await installBenchPackages();
 // Some suites load the built package, because that is what users install.
 await run(process.execPath, [join("tools", "build.mjs")]);
+copyBuildTo(join(packages, "@dreamer", "utils"));
 if (!process.env.REDIS_URL) await installRedis();
 await installPostgres();
 for (const name of chosen) {
@@ -79,6 +81,16 @@ for (const name of chosen) {
     ...quick ? ["--quick"] : [],
   ]);
   if (code !== 0) process.exitCode = 1;
+}
+
+/** Lays the build out as `npm pack` does, where Bun gets the build too. */
+function copyBuildTo(folder) {
+  rmSync(folder, { recursive: true, force: true });
+  cpSync(join(ROOT, "dist"), join(folder, "dist"), { recursive: true });
+  const manifest = JSON.parse(readFileSync(join(ROOT, "package.json"), "utf8"));
+  const lock = manifest.exports["./lock"];
+  lock.bun = lock.default;
+  writeFileSync(join(folder, "package.json"), JSON.stringify(manifest));
 }
 
 /** Runs a program in the project's root, and resolves to its exit code. */

@@ -10,10 +10,11 @@ export function runtimeTablesOf(results: Results): Record<string, string> {
   const table = (report: string, toRow: (row: Row) => Row) =>
     rowsToTable((results.node?.reports[report]?.rows ?? []).map(toRow));
   const coldTable = (heading: string, figure: string) =>
-    table("cold", (row) => ({
+    // Deno has the most rows.
+    rowsToTable((results.deno?.reports.cold?.rows ?? []).map((row) => ({
       [heading]: nameOf(row.lock),
       ...columnsOf(results, "cold", row, figure),
-    }));
+    })));
   return {
     machine: machineBlock(results),
     contended: table("contended", (row) => ({
@@ -34,6 +35,14 @@ export function runtimeTablesOf(results: Results): Record<string, string> {
         row.lock === "bare" ? "µs" : "relative to bare",
       ),
     })),
+    idempotent: rowsToTable(
+      ["first requests", "replays"].flatMap((kind) =>
+        (results.node?.reports.idempotent?.rows ?? []).map((row) => ({
+          "per second": `${nameOf(row.lock)}, ${kind}`,
+          ...columnsOf(results, "idempotent", row, `${kind}/s`),
+        }))
+      ),
+    ),
     cold: [
       coldTable("import, CPU ms", "import, CPU ms"),
       coldTable("from start to lock, ms", "ms from start to lock"),

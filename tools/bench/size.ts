@@ -1,14 +1,14 @@
-/** Measures what each library adds to a minified bundle, without its Redis client. */
+/** Measures what each library, and each Redis client, adds to a minified bundle. */
 import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 
 import type { Cell, Report } from "./harness.ts";
 import { type Esbuild, load } from "./packages.ts";
 
-/** What a program imports to run a function under a lock. */
+/** What a program imports to run a function under a lock. Ours is the build that people install. */
 const PROGRAMS: Readonly<Record<string, string>> = {
-  "ours, withLock": 'export { withLock } from "../../mod.ts"',
-  "ours, everything": 'export * from "../../mod.ts"',
+  "ours, withLock": 'export { withLock } from "../../dist/esm/mod.js"',
+  "ours, everything": 'export * from "../../dist/esm/mod.js"',
   "redlock 5": 'export { default } from "redlock"',
   "redis-semaphore": 'export { Mutex } from "redis-semaphore"',
   "redlock-universal":
@@ -16,9 +16,15 @@ const PROGRAMS: Readonly<Record<string, string>> = {
   "@redis-kit/lock": 'export { Redlock } from "@redis-kit/lock"',
 };
 
+/** What a program imports of its client. */
+const CLIENTS: Readonly<Record<string, string>> = {
+  "client: ioredis 6": 'export { Redis } from "./node_modules/ioredis"',
+  "client: node-redis 6": 'export { createClient } from "redis6"',
+};
+
 export async function size(): Promise<Report> {
   const rows: Record<string, Cell>[] = [];
-  for (const [lock, program] of Object.entries(PROGRAMS)) {
+  for (const [lock, program] of Object.entries({ ...PROGRAMS, ...CLIENTS })) {
     const code = await bundle(program, { minify: true });
     rows.push({
       lock,

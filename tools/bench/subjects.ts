@@ -55,7 +55,7 @@ export interface Group {
 
 /** Opens the groups one at a time, and closes each before it opens the next. */
 export async function* openGroups(url: string): AsyncGenerator<Group> {
-  for (const open of [onIoredis, onNodeRedis5, onNodeRedis6]) {
+  for (const open of [onIoredis, onNodeRedis6, onNodeRedis5]) {
     const group = await open(url);
     try {
       yield group;
@@ -87,23 +87,24 @@ async function onIoredis(url: string): Promise<Group> {
   });
 }
 
-async function onNodeRedis5(url: string): Promise<Group> {
-  const client = await openNodeRedis("redis", url);
-  return await createGroup("node-redis 5", client, () => client.close(), {
-    bare: () => bareNodeRedis(client),
-    ours: () => ours(client),
-    "@redis-kit/lock": () => redisKit(client),
-  }, {
-    "ours, withLock, waitMs": () => oursWithLock(client),
-    "@redis-kit/lock, withLock": () => redisKitWithLock(client),
-  });
-}
-
 async function onNodeRedis6(url: string): Promise<Group> {
   const client = await openNodeRedis("redis6", url);
   return await createGroup("node-redis 6", client, () => client.close(), {
     bare: () => bareNodeRedis(client),
     ours: () => ours(client),
+  }, {
+    "ours, withLock, waitMs": () => oursWithLock(client),
+  });
+}
+
+/** Only for @redis-kit/lock, which requires this version. */
+async function onNodeRedis5(url: string): Promise<Group> {
+  const client = await openNodeRedis("redis", url);
+  return await createGroup("node-redis 5", client, () => client.close(), {
+    bare: () => bareNodeRedis(client),
+    "@redis-kit/lock": () => redisKit(client),
+  }, {
+    "@redis-kit/lock, withLock": () => redisKitWithLock(client),
   });
 }
 

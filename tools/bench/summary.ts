@@ -87,6 +87,10 @@ function headline(measured: RuntimeResults): Row[] {
       "best of the others": lowest(isOther),
     };
   };
+  const [ofIoredis] = valuesOf(
+    rowsOf(measured, "size").filter(({ lock }) => lock === "client: ioredis 6"),
+    "gzipped, kB",
+  );
   return [
     row(
       "Commands per second for 100 idle waiters",
@@ -94,13 +98,13 @@ function headline(measured: RuntimeResults): Row[] {
       "commands/s",
     ),
     row(
-      "Size in your bundle, in kB, minified and gzipped",
+      `Size in your bundle, in kB, minified and gzipped (ioredis adds ${ofIoredis?.toFixed()})`,
       "size",
       "gzipped, kB",
       [({ lock }) => lock === "ours, withLock", isPeer],
     ),
     row(
-      "Time to acquire and release a free lock, where plain `SET` and delete are 1",
+      "Time for a free lock, relative to a plain `SET` and delete",
       "uncontended",
       "relative to bare",
       [
