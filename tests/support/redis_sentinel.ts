@@ -21,10 +21,11 @@ export interface RedisGroup extends AsyncDisposable {
 /**
  * Starts a group, and resolves once the sentinel knows both servers.
  *
- * @param downAfterMs How long the primary may be unresponsive before it counts as down. The default
- * is long enough that a busy machine causes no failover.
+ * @param patienceMs How long the sentinel waits for an unresponsive primary before it starts a
+ * failover, and for a promotion before it abandons one. With the default, a busy machine causes
+ * neither, even though a stall of 2 s makes the sentinel pause for 30 s.
  */
-export async function startGroup(downAfterMs = 60_000): Promise<RedisGroup> {
+export async function startGroup(patienceMs = 60_000): Promise<RedisGroup> {
   const started: RedisServer[] = [];
   const stop = async () => {
     // Stop the sentinel first, so that it doesn't see the other servers fail.
@@ -55,8 +56,8 @@ export async function startGroup(downAfterMs = 60_000): Promise<RedisGroup> {
       await startRedis({
         sentinel: [
           `sentinel monitor ${GROUP} 127.0.0.1 ${primary.port} 1`,
-          `sentinel down-after-milliseconds ${GROUP} ${downAfterMs}`,
-          `sentinel failover-timeout ${GROUP} 3000`,
+          `sentinel down-after-milliseconds ${GROUP} ${patienceMs}`,
+          `sentinel failover-timeout ${GROUP} ${patienceMs}`,
         ],
       }),
     );
