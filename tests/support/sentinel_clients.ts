@@ -61,7 +61,13 @@ export const sentinelClients: readonly SentinelClientKind[] = isFull
   : allSentinelClients.filter(({ name }) => !/5/.test(name));
 
 function settings({ sentinel: { host, port } }: RedisGroup) {
-  return { name: GROUP, sentinelRootNodes: [{ host, port }] };
+  return {
+    name: GROUP,
+    sentinelRootNodes: [{ host, port }],
+    // On a busy machine, the connection to the sentinel can time out. Before version 6.4, node-redis
+    // never opens it again, and so misses the failover.
+    sentinelClientOptions: { socket: { connectTimeout: 0 } },
+  };
 }
 
 async function openIoredis(
