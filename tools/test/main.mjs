@@ -28,10 +28,11 @@ const isFull = flags.tier === "full";
 if (isFull) process.env.TEST_FULL = "1";
 
 /**
- * Many tests of the full tier compute a lot, and would starve each other. In the quick tier, a
- * fourth job uses the CPU while the three runs of `tests/promises` wait for time limits.
+ * Many tests of the full tier compute a lot, and would starve each other. In the slow tier, two jobs
+ * keep two cores busy, and a third would stall tests until their calls time out. In the quick tier,
+ * a fourth job uses the CPU while the three runs of `tests/promises` wait for time limits.
  */
-const CONCURRENT_JOBS = { quick: 4, slow: 3, full: 1 }[flags.tier];
+const CONCURRENT_JOBS = { quick: 4, slow: 2, full: 1 }[flags.tier];
 
 /** Prepares the things that only some folders need. */
 const EXTRAS = {
