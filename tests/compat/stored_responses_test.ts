@@ -1,0 +1,73 @@
+/** This version and 0.7.0 replay each other's responses. The entries are those that 0.7.0 wrote to Redis. */
+import { assertEquals } from "@std/assert";
+
+import { neverCalled } from "../support/errors.ts";
+import { lockOf, post, send, wrap } from "../support/idempotent.ts";
+import { startRedis } from "../support/redis_server.ts";
+import { test } from "../support/test.ts";
+
+/** Each entry starts with the random id of its run. */
+const RUN_ID = "3e1a6f9044cd2419338ae2baa477674e";
+
+const SAMPLES = [{
+  key: "a:b",
+  body: "30 €",
+  respond: () =>
+    new Response("paid", {
+      status: 201,
+      headers: { "Content-Type": "text/plain" },
+    }),
+  entry:
+    '40000 {"fingerprint":"dbed5aaa36b6caf264aed24d43c4cda91e4b882edb3c4ef805a5c45810c70166","status":201,"headers":[["content-type","text/plain"]],"base64":"cGFpZA=="}',
+  replay: "201 paid again",
+}, {
+  key: "upload",
+  body: "x".repeat(100_000),
+  respond: () => new Response(null, { status: 204 }),
+  entry:
+    '40000 {"fingerprint":"d93be9440c690ad337c493b28941f2e4802d51c4446bde59699abec525a643b8","status":204,"headers":[],"base64":""}',
+  replay: "204  again",
+}, {
+  key: "moved",
+  body: "30 €",
+  respond: () =>
+    new Response(null, { status: 308, headers: { Location: "/v2/pay" } }),
+  entry:
+    '40000 {"fingerprint":"dbed5aaa36b6caf264aed24d43c4cda91e4b882edb3c4ef805a5c45810c70166","status":308,"headers":[["location","/v2/pay"]],"base64":""}',
+  replay: "308  again",
+}, {
+  key: "events",
+  body: "30 €",
+  respond: () =>
+    new Response("", { headers: { "Content-Type": "text/event-stream" } }),
+  entry:
+    '40000 {"fingerprint":"dbed5aaa36b6caf264aed24d43c4cda91e4b882edb3c4ef805a5c45810c70166","status":200}',
+  replay: "410 IDEMPOTENCY_RESPONSE_GONE",
+}];
+
+const resultKeyOf = (key: string) => `{${lockOf(key)}}:result`;
+
+test("the entries of 0.7.0 are replayed", async () => {
+  await using server = await startRedis();
+  const handle = wrap((args: string[]) => server.command(...args), neverCalled);
+  for (const { key, body, entry, replay } of SAMPLES) {
+    await server.command(
+      "SET",
+      resultKeyOf(key),
+      `${RUN_ID} ${entry}`,
+      "EX",
+      86_400,
+    );
+    assertEquals(await send(handle, post(key, { body })), [replay]);
+  }
+});
+
+test("new entries are the same as those of 0.7.0", async () => {
+  await using server = await startRedis();
+  const client = (args: string[]) => server.command(...args);
+  for (const { key, body, respond, entry } of SAMPLES) {
+    await send(wrap(client, respond), post(key, { body }));
+    const written = String(await server.command("GET", resultKeyOf(key)));
+    assertEquals(written.replace(/^[\da-f]{32} /, ""), entry);
+  }
+});
