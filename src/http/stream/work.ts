@@ -16,6 +16,11 @@ export class Work {
   /** Tells the work to stop. */
   readonly signal: AbortSignal = this.#aborter.signal;
 
+  /** Whether `holdUntil()` has given `finish()` something to wait for. */
+  get isHolding(): boolean {
+    return this.#pending.length > 0;
+  }
+
   /** Aborts the signal. */
   abort(reason: unknown): void {
     this.#aborter.abort(reason);
