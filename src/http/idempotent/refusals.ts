@@ -25,7 +25,9 @@ const REFUSALS = {
   KEY_REUSED: {
     title: "Unprocessable Content",
     status: 422,
-    detail: "This key belongs to another request. Use a new key",
+    detail:
+      "This key belongs to another request. A retry must be identical to the first request, " +
+      "byte for byte. Use a new key only for a new operation",
   },
   UNAVAILABLE: {
     title: "Service Unavailable",

@@ -1,0 +1,178 @@
+/** A request doesn't conflict with itself if it passes several wrappers, or follows a redirect. */
+import { assertEquals } from "@std/assert";
+import { Hono, type Next } from "hono";
+
+import { redis } from "@dreamer/utils/lock";
+import { idempotent } from "@dreamer/utils/lock/http";
+import { memory } from "@dreamer/utils/lock/memory";
+import { useBackends } from "../support/backends.ts";
+import { neverCalled } from "../support/errors.ts";
+import {
+  counter,
+  type Handler,
+  post,
+  send,
+  slow,
+  summary,
+  twice,
+  wrap,
+} from "../support/idempotent.ts";
+import { startRedis } from "../support/redis_server.ts";
+import { test } from "../support/test.ts";
+
+const { onEachBackend } = useBackends();
+
+const RUNS_ONCE = ["200 run 1", "200 run 1 again"];
+const IN_PROGRESS = "409 IDEMPOTENCY_IN_PROGRESS";
+const KEY_REUSED = "422 IDEMPOTENCY_KEY_REUSED";
+
+onEachBackend(
+  "a request that passes three wrappers runs once",
+  async (here, there, key) => {
+    const handle = wrap(here, wrap(here, wrap(here, counter())));
+    assertEquals(await send(handle, post(key), post(key)), RUNS_ONCE);
+    assertEquals(await send(wrap(there, neverCalled), post(key)), [
+      "200 run 1 again",
+    ]);
+  },
+);
+
+test("a request can pass the same middleware twice", async () => {
+  const route = (_: Request, c: { res: Response }, next: Next) =>
+    next().then(() => c.res);
+  const protect = idempotent(memory(), route, { caller: () => "ann" });
+  const count = counter();
+  const app = new Hono()
+    .use((c, next) => protect(c.req.raw, c, next))
+    .use((c, next) => protect(c.req.raw, c, next))
+    .post("/pay", (c) => count(c.req.raw));
+  assertEquals(await twice(app.fetch), RUNS_ONCE);
+});
+
+test("a Redis client and its backend count as one server", async () => {
+  await using server = await startRedis();
+  const client = (args: string[]) => server.command(...args);
+  assertEquals(
+    await twice(wrap(client, wrap(redis(client), counter()))),
+    RUNS_ONCE,
+  );
+});
+
+test("an inner wrapper with another caller or server stores its response as usual", async () => {
+  const [shared, own] = [memory(), memory()];
+  const inners = {
+    caller: wrap(shared, counter(), { caller: () => "shop" }),
+    server: wrap(own, counter()),
+  };
+  for (const [key, inner] of Object.entries(inners)) {
+    const nested = await summary(wrap(shared, inner)(post(key)));
+    assertEquals([nested, await summary(inner(post(key)))], RUNS_ONCE);
+  }
+});
+
+test("an inner wrapper protects its handler after a time limit has ended the outer one", async () => {
+  const on = memory();
+  const { handler, started, finish } = slow();
+  let running!: Promise<Response>;
+  await wrap(on, async (request) => {
+    running = wrap(on, handler)(request);
+    await Promise.race([started, running]);
+    return new Response(null, { status: 504 });
+  })(post("k"));
+  const retry = () => summary(wrap(on, wrap(on, counter()))(post("k")));
+  const during = await retry();
+  finish();
+  await running;
+  assertEquals([during, await retry()], [IN_PROGRESS, "200 paid again"]);
+});
+
+test("a retry with the same Request object is not taken for an inner wrapper", async () => {
+  const on = memory();
+  const request = post("k");
+  const { handler, started, finish } = slow();
+  let runs = 0;
+  const pay = () => ++runs === 1 ? handler() : new Response("paid twice");
+  const first = wrap(on, pay)(request);
+  const slowCaller = () => started.then(() => "ann");
+  const simultaneous = await summary(
+    wrap(on, counter(), { caller: slowCaller })(request),
+  );
+  const during = await summary(wrap(on, pay)(request));
+  finish();
+  await first;
+  const afterwards = await summary(wrap(on, counter())(request));
+  assertEquals([simultaneous, during, afterwards], [
+    IN_PROGRESS,
+    IN_PROGRESS,
+    "200 paid again",
+  ]);
+});
+
+/** Returns a handler that counts its runs, and redirects each URL that ends in a key of `routes`. */
+function redirecting(status: number, routes: Record<string, string>): Handler {
+  let runs = 0;
+  return ({ url }) => {
+    const from = Object.keys(routes).find((end) => url.endsWith(end));
+    const init = from === undefined
+      ? {}
+      : { status, headers: { Location: routes[from] } };
+    return new Response(`run ${++runs}`, init);
+  };
+}
+
+for (const status of [307, 308]) {
+  onEachBackend(
+    `a client can follow ${status}, and each address runs once`,
+    async (here, there, key) => {
+      const handler = redirecting(status, {
+        "/old": "/pay/",
+        "/pay/": "https://localhost/pay",
+      });
+      const requests = () =>
+        ["/old", "/pay/", "/pay"].map((path) => post(key, {}, path));
+      const first = await send(wrap(here, handler), ...requests());
+      assertEquals(first, [`${status} run 1`, `${status} run 2`, "200 run 3"]);
+      assertEquals(
+        await send(wrap(there, neverCalled), ...requests()),
+        first.map((text) => `${text} again`),
+      );
+    },
+  );
+}
+
+test("a client can follow a redirect that changes only the host", async () => {
+  const handle = wrap(
+    memory(),
+    redirecting(308, { "localhost/pay": "http://localhost:81/pay" }),
+  );
+  const requests = ["/pay", ":81/pay", "/pay", ":81/pay"].map((end) =>
+    post("k", {}, end)
+  );
+  assertEquals(await send(handle, ...requests), [
+    "308 run 1",
+    "200 run 2",
+    "308 run 1 again",
+    "200 run 2 again",
+  ]);
+});
+
+test("a redirect doesn't free its key for other requests", async () => {
+  const handle = wrap(memory(), redirecting(307, { "/pay": "/receipt" }));
+  const misuse = () =>
+    send(handle, post("k", { body: "31 €" }), post("k", {}, "/refund"));
+  await handle(post("k"));
+  assertEquals(await misuse(), [KEY_REUSED, KEY_REUSED]);
+  const followers = [{}, { body: "31 €" }].map((init) =>
+    post("k", init, "/receipt")
+  );
+  assertEquals(await send(handle, ...followers), ["200 run 2", KEY_REUSED]);
+  assertEquals(await misuse(), [KEY_REUSED, KEY_REUSED]);
+  assertEquals(await send(handle, post("k:redirect:1", {}, "/receipt")), [
+    "200 run 3",
+  ]);
+});
+
+test("a redirect to an invalid address is replayed", async () => {
+  const handle = wrap(memory(), redirecting(307, { "/pay": "http://" }));
+  assertEquals(await twice(handle), ["307 run 1", "307 run 1 again"]);
+});
