@@ -2,9 +2,10 @@
  * Waiters are notified whatever protocol, settings and permissions their client
  * uses.
  */
-import { assert, assertEquals } from "@std/assert";
+import { assert, assertEquals, assertMatch } from "@std/assert";
 
 import { acquireLock, type LockEvent, redis } from "@dreamer/utils/lock";
+import { makeAdapter } from "../../src/backends/redis/clients/detect.ts";
 import { clients } from "../support/clients.ts";
 import { openIoredis, openNodeRedis } from "../support/configured_clients.ts";
 import { documentedUser } from "../support/documented_user.ts";
@@ -134,3 +135,64 @@ test("waiters are notified by a server that lacks HELLO, like Redis 5", async ()
   }
   await timersEnd();
 });
+
+for (const name of ["ioredis", "ioredis5", "redis", "redis5", "redis4"]) {
+  test(
+    `${name}: subscribers share their tracking prefixes, and only the one that is meant wakes up`,
+    async () => {
+      await using own = await startRedis();
+      const open = name.startsWith("io") ? openIoredis : openNodeRedis;
+      const it = await open(name as never, own.url);
+      const channels = ["a1", "a2", "a3"].map((start) =>
+        `lock:inbox:${start.padEnd(16, "0")}`
+      );
+      const wakeUps = channels.map(() => 0);
+      let messages = 0;
+      const closers = channels.map((channel, i) =>
+        makeAdapter(it.client)!.listen!(channel, {
+          onReady: () => void wakeUps[i]++,
+          onMessage: () => void messages++,
+          onCut() {},
+          onFail() {},
+          onClosed() {},
+        })
+      );
+      const wakeUpsAfter = async (...command: string[]) => {
+        wakeUps.fill(0);
+        messages = 0;
+        await own.command(...command);
+        // These messages arrive after those that the command has caused.
+        for (const channel of channels) {
+          await own.command("PUBLISH", channel, "x");
+        }
+        await until(
+          "all have their message",
+          () => messages === channels.length,
+        );
+        return wakeUps;
+      };
+      try {
+        await until("all have subscribed", () => !wakeUps.includes(0));
+        assertMatch(
+          String(await own.command("INFO", "stats")),
+          /tracking_total_prefixes:1\s/,
+        );
+        assertEquals(await wakeUpsAfter("SET", "lock:inbox:ann", ""), [
+          0,
+          0,
+          0,
+        ]);
+        assertEquals(await wakeUpsAfter("SET", channels[1], ""), [0, 1, 0]);
+        assertEquals(
+          await wakeUpsAfter("MSET", channels[0], "", channels[2], ""),
+          [1, 0, 1],
+        );
+        assertEquals(await wakeUpsAfter("FLUSHALL"), [1, 1, 1]);
+      } finally {
+        for (const close of closers) close();
+        it.close();
+      }
+    },
+    SUBSCRIBED,
+  );
+}

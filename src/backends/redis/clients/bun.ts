@@ -3,9 +3,9 @@
 import {
   type ConnectionListener,
   keepListening,
-  track,
 } from "../../shared/connections.ts";
 import type { RedisAdapter } from "./adapter.ts";
+import { track } from "./tracking.ts";
 import { command } from "./command.ts";
 
 /** The members of Bun's `RedisClient` that the library uses. */
@@ -97,6 +97,7 @@ function subscribeAt(
     // It also reconnects when it gets the message about a FLUSHALL, which it doesn't understand.
     subscriber.onconnect = subscriber.onclose = cut;
     const send = (args: string[]) => subscriber.send("CLIENT", args);
+    // With a shared prefix, it would also reconnect for each message that is meant for another process.
     await track(send, channel).catch(ignore);
     await subscriber.subscribe(channel, listener.onMessage).then(
       listener.onReady,

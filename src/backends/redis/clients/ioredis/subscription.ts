@@ -1,10 +1,7 @@
 /** Opens the connection on which an ioredis client receives notifications. */
 
-import {
-  type ConnectionListener,
-  INVALIDATED,
-  track,
-} from "../../../shared/connections.ts";
+import type { ConnectionListener } from "../../../shared/connections.ts";
+import { INVALIDATED, isMeantFor, sharedPrefixOf, track } from "../tracking.ts";
 import type { Commands } from "./members.ts";
 
 /** How long a sentinel may take to reply. Nothing else ends a connection to one that hangs. */
@@ -34,7 +31,7 @@ export function subscribeAt(
   });
   const subscribe = async () => {
     const client = (args: string[]) => subscriber.call("CLIENT", ...args);
-    await track(client, channel).catch(() => {});
+    await track(client, sharedPrefixOf(channel)).catch(() => {});
     await subscriber.subscribe(channel);
   };
   let refusal: unknown;
@@ -50,7 +47,9 @@ export function subscribeAt(
   });
   subscriber.on("message", (from, message) => {
     if (from === channel) listener.onMessage(message);
-    else if (from === INVALIDATED) listener.onReady();
+    else if (from === INVALIDATED && isMeantFor(channel, message)) {
+      listener.onReady();
+    }
   });
   subscriber.on("end", () => listener.onCut(refusal));
   subscriber.connect().catch(() => {});
