@@ -10,9 +10,7 @@ import {
   watched,
 } from "../support/postgres_batches.ts";
 import { pgKind, POOL_SIZE } from "../support/postgres_clients.ts";
-import { FIRST_SETUP } from "../support/postgres_revision_1.ts";
-import { SECOND_SETUP } from "../support/postgres_revision_2.ts";
-import { THIRD_SETUP } from "../support/postgres_revision_3.ts";
+import { setupOf } from "../support/postgres_revisions.ts";
 import {
   type PostgresServer,
   startSmallPostgres,
@@ -33,9 +31,9 @@ after(async () => {
 });
 
 const REVISIONS = {
-  first: FIRST_SETUP,
-  second: SECOND_SETUP,
-  third: THIRD_SETUP,
+  first: setupOf(1),
+  second: setupOf(2),
+  third: setupOf(3),
   current: SETUP,
 };
 

@@ -19,6 +19,7 @@ export const CHECK_CODES: readonly string[] = [
   "postgres-subscriber",
   "postgres-publication",
   "postgres-access",
+  "postgres-sweep",
   "client-timeouts",
   "client-failover",
   "client-errors",

@@ -13,7 +13,7 @@ import {
 } from "@dreamer/utils/lock";
 import { guard, postgres, SETUP } from "@dreamer/utils/lock/postgres";
 import { pgKind } from "../../support/postgres_clients.ts";
-import { SECOND_SETUP } from "../../support/postgres_revision_2.ts";
+import { setupOf } from "../../support/postgres_revisions.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/until.ts";
 import { useDatabases } from "./databases.ts";
@@ -120,7 +120,7 @@ for (const reader of ["lock", "postgres"]) {
 }
 
 test("an older revision still shows the holder, but not its transaction", async () => {
-  await using it = await hanging("older", {}, SECOND_SETUP);
+  await using it = await hanging("older", {}, setupOf(2));
   assertEquals(await listed(it.on), [
     { ...keptBy(undefined), isGuarded: undefined },
   ]);

@@ -18,10 +18,10 @@ import {
   type OpenPostgres,
   pgKind,
 } from "../../support/postgres_clients.ts";
-import { FIRST_SETUP } from "../../support/postgres_revision_1.ts";
-import { SECOND_SETUP } from "../../support/postgres_revision_2.ts";
-import { THIRD_SETUP } from "../../support/postgres_revision_3.ts";
-import { FOURTH_SETUP } from "../../support/postgres_revision_4.ts";
+import {
+  EARLIER_REVISIONS,
+  setupOf,
+} from "../../support/postgres_revisions.ts";
 import {
   type PostgresServer,
   startPostgres,
@@ -59,7 +59,7 @@ const urlOf = (user: string, database: string) =>
 /** Opens a new database as its owner. It has an old revision, which `app` may use. */
 async function openOld(
   name: string,
-  setup = FIRST_SETUP,
+  setup = setupOf(1),
 ): Promise<OpenPostgres> {
   await root.query(`CREATE DATABASE ${name} OWNER lock`);
   const owner = await pgKind.open(urlOf("lock", name));
@@ -81,19 +81,13 @@ const untilBlocked = (sessions: number) =>
     return (await root.query(sql)).length === sessions;
   });
 
-const RELEASED = Object.entries({
-  first: FIRST_SETUP,
-  second: SECOND_SETUP,
-  third: THIRD_SETUP,
-  fourth: FOURTH_SETUP,
-});
-
-for (const [nth, setup] of RELEASED) {
+for (const revision of EARLIER_REVISIONS) {
+  const setup = setupOf(revision);
   for (const role of ["lock", "postgres"]) {
-    const name = `${nth}_by_${role}`;
+    const name = `r${revision}_by_${role}`;
     const who = role === "lock" ? "the owner" : "a superuser";
     test(
-      `the first call of ${who} upgrades the ${nth} revision, and keeps locks, waiters and results`,
+      `the first call of ${who} upgrades revision ${revision}, and keeps locks, waiters and results`,
       async () => {
         await using owner = await openOld(name, setup);
         await using app = await pgKind.open(urlOf("app", name));
@@ -128,8 +122,8 @@ for (const [nth, setup] of RELEASED) {
     );
   }
 
-  test(`an upgrade of the ${nth} revision keeps who may call the functions`, async () => {
-    await using owner = await openOld(`${nth}_revoked`, setup);
+  test(`an upgrade of revision ${revision} keeps who may call the functions`, async () => {
+    await using owner = await openOld(`r${revision}_revoked`, setup);
     await owner.query(`
       REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA dreamer_lock FROM PUBLIC;
       GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA dreamer_lock TO app;
@@ -156,9 +150,9 @@ for (const [nth, setup] of RELEASED) {
     }
   });
 
-  test(`a role with only USAGE works with the ${nth} revision, and tries no upgrade`, async () => {
-    await using owner = await openOld(`${nth}_usage`, setup);
-    await using app = await pgKind.open(urlOf("app", `${nth}_usage`));
+  test(`a role with only USAGE works with revision ${revision}, and tries no upgrade`, async () => {
+    await using owner = await openOld(`r${revision}_usage`, setup);
+    await using app = await pgKind.open(urlOf("app", `r${revision}_usage`));
     const old = await functionsOf(owner);
     const sent: string[] = [];
     const on = postgres(
@@ -219,7 +213,7 @@ test("a call gets its lock although the upgrade fails, and the next process trie
   const first = await functionsOf(owner);
   await owner.transaction(async (_, query) => {
     // This imitates a migration that is still running.
-    await query(FIRST_SETUP);
+    await query(setupOf(1));
     await lockAndRelease(owner);
   });
   assertEquals(await functionsOf(owner), first);
@@ -240,7 +234,7 @@ test("an upgrade prints no notices", async () => {
 test("the schema is upgraded again after an old release has run its SETUP", async () => {
   await using owner = await openOld("rolled_back");
   await lockAndRelease(owner);
-  await owner.query(FIRST_SETUP);
+  await owner.query(setupOf(1));
   await lockAndRelease(owner);
   assertEquals(await functionsOf(owner), current);
 });

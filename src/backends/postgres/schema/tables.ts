@@ -60,6 +60,10 @@ ${index("queue_by_ticket", "queue (id, ticket)")}
 
 -- Requests that were withdrawn. Each statement may use another connection of a pool, so
 -- a request can arrive after its withdrawal.
+--
+-- The row with an empty owner, which no lock can have, is the bookmark of an unfinished sweep. It has
+-- the last id that was swept, and in seq the ms of the search so far. A table or column of its own
+-- would stop logical replication until every subscriber had it too.
 CREATE TABLE IF NOT EXISTS dreamer_lock.withdrawn (
   owner text   NOT NULL COLLATE "C",
   id    text   NOT NULL COLLATE "C",

@@ -1,8 +1,0 @@
-/** The first released revision of the PostgreSQL schema, which must keep working. */
-import { readFileSync } from "node:fs";
-
-/** `SETUP` as it was in that release. Never change its file. */
-export const FIRST_SETUP: string = readFileSync(
-  new URL("./postgres_revision_1.sql", import.meta.url),
-  "utf8",
-);
