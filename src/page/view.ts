@@ -12,6 +12,8 @@ export interface View {
   readonly waiting: number;
   /** Whether a scan is still running, so that more locks may appear. */
   readonly isSearching: boolean;
+  /** Why the last scan timed out, if it did. Locks without waiters may then be missing. */
+  readonly scanError?: string | undefined;
   /** Whether the user may release locks. */
   readonly canRelease: boolean;
   /** The locks, longest wait first. Standbys come after all other waiters. */

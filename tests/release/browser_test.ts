@@ -6,6 +6,7 @@ import {
   type DistributedLock,
   inspectLock,
   lead,
+  LockBackendError,
   releaseAll,
 } from "@dreamer/utils/lock";
 import { type Backend, memory } from "@dreamer/utils/lock/memory";
@@ -265,6 +266,22 @@ test("a refused release is not mistaken for a logout", async () => {
   await world.tab.click("#free");
   await world.tab.click("#yes");
   await world.shows("failed. You do not have permission to release locks.");
+});
+
+test("a page whose scan has timed out says why locks may be missing", async () => {
+  const on = Object.assign(memory(), { name: "postgres" });
+  on.scan = (pattern) => {
+    throw new LockBackendError(pattern, "the server did not reply");
+  };
+  const server = await servePage(lockPage(on));
+  const tab = await browser.open(server.url);
+  try {
+    await shows(tab, "Locks without waiters may be missing");
+    await shows(tab, "search for its full key. (the server did not reply)");
+  } finally {
+    await tab.close();
+    server.close();
+  }
 });
 
 test("a page without locks shows its pattern, and says how to change it", async () => {

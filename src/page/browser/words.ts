@@ -70,6 +70,13 @@ export function waitedMs({ line, at }: SeenRow, now: number): number {
   return line?.[0] ? line[0].waitedMs + now - at : -1;
 }
 
+/** Explains why the list is incomplete, or returns an empty text if it isn't. */
+export function whyMissing({ scanError }: View): string {
+  if (scanError === undefined) return "";
+  return "Locks without waiters may be missing, because listing all locks took " +
+    `too long. To see one of them, search for its full key. (${scanError})`;
+}
+
 /** Returns the text at the top of the page when nobody has waited long. */
 export function calmSummary(
   { rows, total, waiting, pattern, isSearching }: View,
