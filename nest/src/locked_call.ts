@@ -9,6 +9,7 @@ import {
 
 import { fakeLockOf } from "./fake_lock.ts";
 import type { HeldLock } from "./held_lock.ts";
+import type { Work } from "./late_abort.ts";
 import { NotStarted } from "./schedule.ts";
 import { isRefusal, isShuttingDown, LeftToOthers } from "./shutdown.ts";
 import { type Joined, joinLocks } from "./signals.ts";
@@ -40,8 +41,9 @@ export type Outcome =
 export async function runLocked(call: LockedCall): Promise<Outcome> {
   const { lock, tick } = call;
   let hasRun = false;
+  let hasReadSignal = false;
   let either: Joined | undefined;
-  const start: LockedFunction<unknown> = (signal, fencingToken) => {
+  const start: Work<unknown> = (signal, fencingToken) => {
     // If the event loop was blocked, the grant may arrive before the tick's timer has fired.
     tick?.throwIfAborted();
     hasRun = true;
@@ -49,8 +51,15 @@ export async function runLocked(call: LockedCall): Promise<Outcome> {
       fail(`the adapter of the lock "${lock}" does not issue fencing tokens`);
     }
     either = tick && joinLocks(tick, signal);
-    return call.invoke({ signal: either?.signal ?? signal, fencingToken });
+    return call.invoke({
+      get signal() {
+        hasReadSignal = true;
+        return either?.signal ?? signal;
+      },
+      fencingToken,
+    });
   };
+  start.hasReadSignal = () => hasReadSignal;
   try {
     return {
       hasRun: true,

@@ -3,6 +3,7 @@ import { assert, assertEquals, assertRejects, assertThrows } from "@std/assert";
 import {
   type INestApplicationContext,
   Module,
+  type Provider,
   ServiceUnavailableException,
 } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
@@ -44,7 +45,11 @@ function test(name: string, fn: () => unknown): void {
 }
 
 /** Starts an application without an HTTP server, and returns it with its lock. */
-async function startWith(lockPrefix: string, abortAfterMs?: number) {
+async function startWith(
+  lockPrefix: string,
+  abortAfterMs?: number,
+  providers: Provider[] = [],
+) {
   class AppModule {}
   Module({
     imports: [
@@ -54,6 +59,7 @@ async function startWith(lockPrefix: string, abortAfterMs?: number) {
         abortAfterMs,
       }),
     ],
+    providers,
   })(AppModule);
   const app = await NestFactory.createApplicationContext(AppModule, {
     logger: false,
@@ -172,6 +178,32 @@ test("after abortAfterMs, a method's signal aborts, and its lock stays held unti
     "the mutex is closed",
     () => heir.checkLock("a").then(() => false, () => true),
   );
+});
+
+test("after abortAfterMs, a method succeeds if it has never read its signal", async () => {
+  let started = 0;
+  let finish = () => {};
+  const finished = new Promise<void>((done) => finish = done);
+  class Jobs {
+    async read(member: keyof HeldLock, lock?: HeldLock): Promise<unknown> {
+      started++;
+      await finished;
+      return lock![member];
+    }
+  }
+  HeldLock()(Jobs.prototype, "read", 1);
+  const keyOf = (member: string) => member;
+  decorate(Jobs, "read", WithLock("root", keyOf, { fencing: true }));
+  const { app, lock } = await startWith("unread", 0, [Jobs]);
+  const token = app.get(Jobs).read("fencingToken").catch((error) => error);
+  const signal = app.get(Jobs).read("signal").catch((error) => error);
+  const witness = await startJob(lock);
+  await until("both run", () => started === 2);
+  await app.close();
+  assert(await witness.outcome instanceof ServiceUnavailableException);
+  finish();
+  assertEquals(typeof await token, "number");
+  assert(await signal instanceof ServiceUnavailableException);
 });
 
 test("a function that may have stopped at the late abort never succeeds", async () => {
