@@ -111,8 +111,10 @@ async function dispatch(all: readonly string[]): Promise<number> {
     return await check(connecting, ignored, parsed.has("json"));
   }
   const ttlMs = name === "extend" ? readTtl(parsed, name) : 0;
-  const everyMs = parsed.duration("every") ?? 1_000;
-  if (everyMs < 100) failUsage("--every must be at least 100ms");
+  const everyMs = parsed.duration("every");
+  if (everyMs !== undefined && everyMs < 100) {
+    failUsage("--every must be at least 100ms");
+  }
   const addresses = addressesOf(parsed);
   const limitMs = parsed.duration("limit") ?? Infinity;
   if (limitMs === 0) failUsage("--limit must be greater than 0");
@@ -159,13 +161,14 @@ function suggestCommand(name: string, args: readonly string[]): string {
   return `the commands are ${names.join(", ")}`;
 }
 
-/** Reads the servers, and prints any warnings about their URLs. */
+/** Reads the servers, and prints any warnings about their URLs unless `--quiet` is given. */
 function addressesOf(parsed: ParsedArguments): Address[] {
   const addresses = readAddresses(
     ["server", "redis"].flatMap((name) =>
       (parsed.all(name) ?? []).map((url) => ({ option: `--${name}`, url }))
     ),
   );
+  if (parsed.has("quiet")) return addresses;
   for (const address of addresses) {
     if (!("warning" in address) || address.warning === undefined) continue;
     const message = `${address.name}: ${address.warning}`;

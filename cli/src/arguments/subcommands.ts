@@ -212,8 +212,8 @@ export const SUBCOMMANDS: Readonly<Record<string, Subcommand>> = {
     options: {
       every: {
         value: "TIME",
-        help: "how often to poll the server",
-        defaultText: "1s",
+        help: "how often to poll",
+        defaultText: "1s, longer after slow scans",
       },
       all: ALL,
       waiting: WAITING,

@@ -12,6 +12,7 @@ import {
   type View,
   widthOf,
 } from "./inspect.ts";
+import { createPacer } from "./pace.ts";
 import { after, LONGEST_TIMER_MS } from "../system/timers.ts";
 import process from "../system/process.ts";
 import { canRedraw, showHolder } from "../terminal/report.ts";
@@ -33,7 +34,7 @@ const SHOW_CURSOR = "\x1b[?25h";
 export async function watch(
   servers: Servers,
   pattern: string,
-  everyMs: number,
+  everyMs: number | undefined,
   view: View,
 ): Promise<number> {
   const isLive = stdout.isTTY === true && !view.json && canRedraw();
@@ -52,6 +53,7 @@ export async function watch(
       await inBatches(others, (key) => stateOf(servers, key)),
     );
   };
+  const pauseAfter = createPacer(everyMs, !isKey && !view.waiting);
   let isFirst = true;
   /** Ends the current pause early. */
   let wake = () => {};
@@ -76,6 +78,7 @@ export async function watch(
   if (isLive) print(HIDE_CURSOR);
   try {
     while (ended === undefined) {
+      const startedAt = performance.now();
       // A signal stops the program immediately, even if the server is unresponsive.
       const polling = isFirst ? poll() : withRetries(poll);
       isFirst = false;
@@ -84,9 +87,10 @@ export async function watch(
       const locks = await Promise.race([polling, isOver]);
       polling.catch(() => {});
       if (locks === undefined || ended !== undefined) break;
+      const pauseMs = pauseAfter(performance.now() - startedAt);
       screen.show(locks);
       await new Promise<void>((done) => {
-        const timer = setTimeout(done, Math.min(everyMs, LONGEST_TIMER_MS));
+        const timer = setTimeout(done, Math.min(pauseMs, LONGEST_TIMER_MS));
         wake = () => {
           clearTimeout(timer);
           done();
