@@ -212,7 +212,10 @@ async function apt(name) {
   announce(name, "apt-get");
   if (await asRoot("apt-get", args)) return;
   await asRoot("apt-get", ["update"]);
-  await asRoot("apt-get", args, run);
+  // Don't throw, because the caller then finds its program missing, and names the remedy.
+  await asRoot("apt-get", args, run).catch((error) =>
+    console.error(error.message)
+  );
 }
 
 /** Runs a command as root. Other users go through sudo, which must not need a password. */

@@ -50,18 +50,14 @@ checkArguments();
 // With an empty cache, the quick type check takes long on one core, so it must not come last.
 const jobs = [...checkJobs("quick"), ...testJobs(), ...checkJobs("slow")];
 
-if (flags.servers !== undefined) await useServers(flags.servers);
-await Promise.all([
-  install.installPackages(),
-  install.installBun(),
-  installDenoPackages(),
-  install.installRedis(),
-  install.installPostgres(),
-]);
-console.log(await describeVersions());
-for (const name of new Set(jobs.flatMap(({ needs = [] }) => needs))) {
-  await EXTRAS[name]();
+try {
+  await installMissing();
+} catch (error) {
+  // The message has the remedy, which a stack trace would bury.
+  console.error(error.message);
+  process.exit(1);
 }
+console.log(await describeVersions());
 
 const sum = { passed: 0, failed: 0 };
 await Promise.all(Array.from({ length: CONCURRENT_JOBS }, async () => {
@@ -90,6 +86,30 @@ function checkArguments() {
         "Pass a path relative to the project's root, or a check from tools/test/tiers.mjs",
     );
   }
+}
+
+/** Installs what the jobs need. If it rejects, no installer is still running. */
+async function installMissing() {
+  if (flags.servers !== undefined) await useServers(flags.servers);
+  // The servers come first, so that nobody waits for packages only to learn that one is missing.
+  await finishAll([install.installRedis(), install.installPostgres()]);
+  await finishAll([
+    install.installPackages(),
+    install.installBun(),
+    installDenoPackages(),
+  ]);
+  for (const name of new Set(jobs.flatMap(({ needs = [] }) => needs))) {
+    await EXTRAS[name]();
+  }
+}
+
+/** Waits for all `steps`, even if one fails, and then throws with the message of each failure. */
+async function finishAll(steps) {
+  const messages = new Set();
+  await Promise.all(
+    steps.map((step) => step.catch((error) => messages.add(error.message))),
+  );
+  if (messages.size > 0) throw new Error([...messages].join("\n"));
 }
 
 /** Fetches Deno's packages: for the quick tier, only those that its tests import. */
