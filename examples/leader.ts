@@ -39,6 +39,11 @@ await lead(redis, "lock:leader:poller", async ({ signal }) => {
     // On abort, this throws an AbortError, which lead() treats as a normal stop.
     await setTimeout(200, undefined, { signal });
   }
-}, { ttl: 10, label: `${hostname()} ${process.pid}`, signal: shutdown.signal });
+}, {
+  ttl: 10,
+  label: `${hostname()} ${process.pid}`,
+  signal: shutdown.signal,
+  waitForServer: true, // start even during an outage
+});
 
 redis.disconnect(); // quit() would hang if Redis is down

@@ -6,8 +6,8 @@
  *     deno run --allow-net=localhost:5432 --allow-env examples/outbox.ts
  *     psql "$DATABASE_URL" -c "INSERT INTO outbox (message) VALUES ('order 7 was paid')"
  *
- * No row is lost. But if the leader dies, the next one delivers its last batch again, so the
- * receiver should ignore an id that it already has.
+ * No row is lost. But if the leader dies or can't commit, its last batch is delivered again, so the
+ * receiver should ignore an id that it already has. A row that fails holds up the rows after it.
  */
 import { type DistributedLock, lead, releaseAll } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
@@ -43,7 +43,7 @@ async function deliver(id: string, message: string): Promise<void> {
   console.log(`delivered ${id}: ${message}`);
 }
 
-/** Delivers the oldest rows and deletes them. Returns whether there were any. */
+/** Delivers the oldest rows and deletes them. Returns whether it delivered any. */
 async function deliverBatch(lock: DistributedLock): Promise<boolean> {
   const tx = await pool.connect();
   try {
@@ -53,13 +53,20 @@ async function deliverBatch(lock: DistributedLock): Promise<boolean> {
     const { rows } = await tx.query(
       "SELECT * FROM outbox ORDER BY id LIMIT 10",
     );
+    let delivered = 0;
     for (const { id, message } of rows) {
-      await deliver(id, message);
+      try {
+        await deliver(id, message);
+      } catch (error) {
+        console.error(error);
+        break; // commit anyway, because a rollback would repeat the earlier rows
+      }
       await tx.query("DELETE FROM outbox WHERE id = $1", [id]);
+      delivered++;
     }
     await tx.query("COMMIT");
     tx.release();
-    return rows.length > 0;
+    return delivered > 0;
   } catch (error) {
     tx.release(true); // closes the connection, which rolls back
     throw error;
@@ -75,8 +82,8 @@ async function keepDelivering(lock: DistributedLock): Promise<void> {
   );
   while (!signal.aborted) {
     // Keep leading even if one batch fails.
-    const hadRows = await deliverBatch(lock).catch(console.error);
-    if (!hadRows) await setTimeout(500, undefined, { signal });
+    const hasDelivered = await deliverBatch(lock).catch(console.error);
+    if (!hasDelivered) await setTimeout(500, undefined, { signal });
   }
 }
 
@@ -88,6 +95,7 @@ try {
   // At shutdown, the leader finishes its batch, and the next one takes over immediately.
   await lead(locks, "lock:leader:outbox", keepDelivering, {
     ttl: 10,
+    waitForServer: true,
     signal: shutdown.signal,
   });
 } finally {

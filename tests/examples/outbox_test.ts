@@ -59,3 +59,35 @@ test("no row is lost if the leader is killed in the middle of a batch, and a shu
   assertEquals([...new Set([...deliveredBy(killed), ...afterKill])], ids);
   assert(!/Error/.test(printed(all)), printed(all));
 });
+
+test("a row that fails neither repeats earlier rows nor lets later ones pass", async () => {
+  await using server = await startSmallPostgres();
+  await using db = await pgKind.open(server.url);
+  await db.query(
+    "CREATE TABLE outbox (id bigserial PRIMARY KEY, message text)",
+  );
+  await db.query(
+    "INSERT INTO outbox (message) VALUES ('a'), ('b'), ('invalid'), ('d')",
+  );
+  await using program = startExample(
+    "../tests/examples/rejecting_receiver.ts",
+    { DATABASE_URL: server.url },
+  );
+  await until(
+    "the row has failed three times",
+    () => program.stderr.split(/^error: The receiver says no/im).length > 3,
+  );
+  assertEquals(deliveredBy(program), [1, 2]);
+  await db.query("UPDATE outbox SET message = 'c' WHERE id = 3");
+  await whoPrints([program], "delivered 4:");
+  assertEquals(deliveredBy(program), [1, 2, 3, 4]);
+});
+
+test("the outbox can start while PostgreSQL is down", async () => {
+  await using server = await startSmallPostgres();
+  await server.kill();
+  await using program = startExample("outbox.ts", { DATABASE_URL: server.url });
+  await whoPrints([program], "Cannot acquire");
+  program.kill("SIGTERM");
+  assertEquals((await program.exited).code, 0, program.stderr);
+});
