@@ -15,6 +15,7 @@ import { cold } from "./cold.ts";
 import { contended, contendedHeld, contendedIdle } from "./contended.ts";
 import { succession } from "./succession.ts";
 import { type Report, type Settings, tableOf } from "./harness.ts";
+import { fullServers } from "./full_servers.ts";
 import { held } from "./held.ts";
 import { idempotencyKeys } from "./idempotent.ts";
 import { manyKeys } from "./many_keys.ts";
@@ -51,6 +52,7 @@ const SUITES: Record<string, Suite> = {
   quorum,
   size,
   young,
+  full_servers: fullServers,
 };
 
 const RESULTS = new URL("./results.json", import.meta.url);

@@ -141,6 +141,7 @@ export interface IdempotencyAdapterPackage {
 
 export interface PgPool {
   readonly totalCount: number;
+  query(sql: string): Promise<{ rows: Record<string, unknown>[] }>;
   connect(): Promise<{ query(sql: string): Promise<unknown>; release(): void }>;
   end(): Promise<void>;
 }

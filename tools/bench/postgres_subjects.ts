@@ -15,8 +15,12 @@ export interface Subject {
 const WAIT = { waitMs: 60_000 };
 
 /** Starts a server that flushes each commit to disk, as one in production does. */
-export function startDurableServer(): ReturnType<typeof startPostgres> {
-  return startPostgres({ settings: { fsync: "on", full_page_writes: "on" } });
+export function startDurableServer(
+  settings: Record<string, string> = {},
+): ReturnType<typeof startPostgres> {
+  return startPostgres({
+    settings: { fsync: "on", full_page_writes: "on", ...settings },
+  });
 }
 
 export async function openPool(url: string, max: number): Promise<PgPool> {
@@ -28,7 +32,7 @@ export async function openPool(url: string, max: number): Promise<PgPool> {
  * Loads an entry point as users install it. Separate bundles wouldn't work here, because the
  * entry points must share their classes.
  */
-function loadEntryPoint<Module>(path: string): Promise<Module> {
+export function loadEntryPoint<Module>(path: string): Promise<Module> {
   return load(
     runtime === "node" ? `../../dist/esm/${path}.js` : `../../${path}.ts`,
   );

@@ -64,6 +64,7 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
       })),
     ),
     postgres_keys: postgresKeysBlock(measured),
+    full_servers: rowsToTable(rows("full_servers")),
     quorum: rowsToTable(
       rows("quorum").map((row) => ({
         client: row.client,
