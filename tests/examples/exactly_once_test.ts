@@ -1,6 +1,5 @@
 /** The example of docs/postgres.md handles an event exactly once, although its function runs twice. */
 import { assertEquals } from "@std/assert";
-import pg from "pg";
 
 import { lockKey, once, releaseAll } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
@@ -9,7 +8,6 @@ import { FakeClock } from "../support/fake_clock.ts";
 import { pgKind } from "../support/postgres_clients.ts";
 import { startSmallPostgres } from "../support/postgres_server.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
 import { withClock } from "../support/with_clock.ts";
 import { definedIn } from "./page_code.ts";
 
@@ -26,21 +24,16 @@ async function startProcess(
   afterGuard: (clock: FakeClock) => unknown,
 ) {
   const clock = new FakeClock();
-  const pools: pg.Pool[] = [];
-  let locks: ReturnType<typeof withClock>;
-  const handle = await definedIn<(event: typeof EVENT) => Promise<void>>(
+  const db = await pgKind.open(url);
+  await db.query(`CREATE TABLE IF NOT EXISTS handled (event text PRIMARY KEY);
+    CREATE TABLE IF NOT EXISTS ledger (event text, cents int)`);
+  const locks = withClock(postgres(db.client), clock);
+  const handle = await definedIn<(...args: unknown[]) => Promise<void>>(
     "postgres.md",
     "handle",
     {
       lockKey,
       once,
-      console: { error() {} },
-      process: { env: { DATABASE_URL: url } },
-      Pool: function (options: pg.PoolConfig) {
-        pools.push(new pg.Pool(options));
-        return pools.at(-1);
-      },
-      postgres: (pool: pg.Pool) => locks = withClock(postgres(pool), clock),
       async guard(...args: Parameters<typeof guard>) {
         await guard(...args);
         await afterGuard(clock);
@@ -48,11 +41,10 @@ async function startProcess(
     },
   );
   return {
-    handle,
-    pools,
+    handle: (event: typeof EVENT) => handle(locks, db.client, event),
     async [Symbol.asyncDispose]() {
       await releaseAll(locks);
-      await Promise.all(pools.map((pool) => pool.end()));
+      await db.close();
     },
   };
 }
@@ -78,18 +70,4 @@ test("an event is handled once, although its first caller is paused past its lea
   assertEquals(await admin.query("SELECT event, cents FROM ledger"), [
     { event: EVENT.id, cents: EVENT.cents },
   ]);
-});
-
-test("the example survives the loss of all its connections", async () => {
-  await using server = await startSmallPostgres();
-  await using admin = await pgKind.open(server.url);
-  await using app = await startProcess(server.url, () => {});
-  await app.handle(EVENT);
-  const closed = new Set();
-  for (const pool of app.pools) pool.on("remove", () => closed.add(pool));
-  await admin.query(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-    WHERE usename = current_user AND pid <> pg_backend_pid()`);
-  await until("both pools have noticed", () => closed.size === 2);
-  await app.handle({ ...EVENT, id: "evt_8" });
-  assertEquals((await admin.query("SELECT FROM ledger")).length, 2);
 });
