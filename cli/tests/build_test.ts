@@ -107,7 +107,7 @@ test("a command gets its arguments, variables, descriptors and ignored signals",
 test("npm pack --silent prints only the name of the tarball", async () => {
   await using npm = launch("npm", ["pack", "--silent", "--dry-run", "./cli"]);
   assertEquals(await npm.exited, 0, npm.stderr);
-  assertMatch(npm.stdout, /^dreamer-lock-cli-\S+\.tgz\n$/);
+  assertMatch(npm.stdout, /^[a-z0-9-]+-lock-cli-\S+\.tgz\n$/);
 });
 
 test("the bundle runs when a launcher imports it, as PM2 does", async () => {

@@ -68,7 +68,7 @@ if (docs) {
 const packages = await installBenchPackages();
 // Some suites load the built package, because that is what users install.
 await run(process.execPath, [join("tools", "build.mjs")]);
-copyBuildTo(join(packages, "@dreamer", "utils"));
+copyBuildTo(join(packages, "@dreamer/utils"));
 if (!process.env.REDIS_URL) await installRedis();
 await installPostgres();
 for (const name of chosen) {
