@@ -70,7 +70,7 @@ test("a row that fails neither repeats earlier rows nor lets later ones pass", a
     "INSERT INTO outbox (message) VALUES ('a'), ('b'), ('invalid'), ('d')",
   );
   await using program = startExample(
-    "../tests/examples/rejecting_receiver.ts",
+    "../tests/support/programs/rejecting_receiver.ts",
     { DATABASE_URL: server.url },
   );
   await until(

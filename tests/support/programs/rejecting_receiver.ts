@@ -5,4 +5,4 @@ console.log = (line: string) => {
   log(line);
 };
 
-await import("../../examples/outbox.ts");
+await import("../../../examples/outbox.ts");
