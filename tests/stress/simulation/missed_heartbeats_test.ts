@@ -103,16 +103,16 @@ async function queueUp({ waitMs, isPolling }: Callers, shared: boolean) {
   const { timeline, server, startProcess } = await startSite();
   const served: Fault["next"][] = [];
 
-  const acquiring = startProcess().acquire({ shared });
+  const acquiring = startProcess("A").acquire({ shared });
   await timeline.advance(500);
   const lock = (await acquiring)!;
 
-  const first = startProcess();
+  const first = startProcess("B");
   void first.acquire({ waitMs: FOREVER_MS })
     .then(() => served.push("the first waiter"));
   await timeline.advance(500);
 
-  const others = [startProcess(isPolling), startProcess(isPolling)];
+  const others = ["C", "D"].map((name) => startProcess(name, isPolling));
   others.forEach(async ({ acquire }) => {
     // A short wait rejects if it ends during a stall.
     while (!await acquire({ waitMs, shared }).catch(() => null));
@@ -139,8 +139,8 @@ async function startSite() {
   const surroundings = { timeline, store, onCommand() {}, onChange() {} };
   const server = new Site("managed", surroundings).shards[0].primary;
 
-  function startProcess(isPolling = false) {
-    const machine = new Machine("host", timeline, random);
+  function startProcess(name: string, isPolling = false) {
+    const machine = new Machine(name, timeline, random);
     const connect = () => network.connect(machine, () => server);
     const { library, load } = program({ machine, random, connect });
     const { Redis } = load<typeof import("ioredis")>("ioredis");
