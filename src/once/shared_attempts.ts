@@ -33,12 +33,22 @@ export interface Progress {
   readonly begin: () => void;
   /** Call this to make callers that arrive from now on start an attempt of their own. */
   readonly retire: () => void;
-  /** The server's last error before `begin()`. */
+  /**
+   * The server's last error. The attempt writes it after each failed read, and other callers throw
+   * it if their time runs out before `begin()`.
+   */
   error?: unknown;
-  /** The `start` of an earlier attempt, if one of its callers is now waiting for this attempt. */
+  /**
+   * The `baseline` of an earlier attempt, whose first caller has given up. `shareAttempt()` writes it
+   * when the first of the remaining callers starts or joins this attempt. The attempt only reads it.
+   */
   inherited: Baseline | undefined;
-  /** Set at the first reply. Until then, later callers must not take over `inherited`. */
-  start?: Baseline;
+  /**
+   * The attempt writes this once, when its first read has found no result to serve. Other callers
+   * read it after the attempt has finished. It is separate from `inherited`, so that a new caller
+   * doesn't take over an older baseline from an attempt that never got a reply.
+   */
+  baseline?: Baseline;
 }
 
 /** What was stored when the callers started waiting. */
@@ -76,12 +86,12 @@ export async function shareAttempt(
   const until = clock.now() + waitMs;
   const leftMs = () => Math.max(0, until - clock.now());
   const all = attemptsOf(backend);
-  let start: Baseline | undefined;
+  let baseline: Baseline | undefined;
   for (;;) {
     if (signal?.aborted) throw reasonOf(signal);
     const other = all.get(key);
     if (other === undefined) break;
-    other.progress.inherited ??= start;
+    other.progress.inherited ??= baseline;
     const limitMs = leftMs() + responseMs(backend);
     await other.begun.wait(limitMs, signal, () => {
       throw other.progress.error ??
@@ -93,7 +103,7 @@ export async function shareAttempt(
       outcome?.type === "aborted" ||
       outcome?.type === "overdue" && leftMs() > 0;
     if (!hasGivenUp) return outcome;
-    start = other.progress.start ?? start;
+    baseline = other.progress.baseline ?? baseline;
   }
   const begun = new Milestone<void>(backend);
   const finished = new Milestone<Outcome>(backend);
@@ -101,7 +111,7 @@ export async function shareAttempt(
   const retire = () => {
     if (all.get(key)?.progress === progress) all.delete(key);
   };
-  const progress: Progress = { begin, retire, inherited: start };
+  const progress: Progress = { begin, retire, inherited: baseline };
   const making = make(leftMs(), progress);
   all.set(key, { progress, begun, finished });
   const outcome = await making;
