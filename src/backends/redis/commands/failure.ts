@@ -107,58 +107,105 @@ export function failure(
 ): LockBackendError {
   if (isWrongType(cause)) throw cause;
   const reply = replyOf(cause);
-  // A client that follows redirections wraps MOVED in an error of its own.
-  const text = String(cause);
-  const isMisled = reply === "MOVED" && !redis.isCluster &&
-    !REDIRECTED.test(text);
-  const { name, constructor, code } = Object(cause) as
-    & Partial<Error>
-    & { code?: string };
-  const hidden = HIDDEN.find(([pattern]) => pattern.test(text));
-  const what = isMisled
-    ? "the server is one node of a Cluster (MOVED); " +
-      "use the Cluster client of your library"
-    : hidden !== undefined
-    ? hidden[1]
-    : reply === "MOVED" && REDIRECTED.test(text)
-    ? "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)"
-    : reply === "WRONGTYPE"
-    ? `the server replied with WRONGTYPE; ${heldData(action, key, redis)}`
-    : reply === "OOM"
-    ? "Redis is out of memory (OOM)"
-    : reply !== undefined
-    ? `the server replied with ${reply}${missingPermission(key, cause, redis)}`
-    : name === "UpstashError"
-    ? "the service replied with an error; see the cause"
-    : name === "UnexpectedReply"
-    ? "the script's reply is invalid; the client may transform replies, or " +
-      heldData(action, key, redis)
-    : whyNoReply(cause, redis);
-  const message = `Cannot ${action} "${key}": ${what}`;
+  const failed = { action, key, cause, reply, redis };
+  const { text, isUnreachable = false } = describe(failed);
+  const message = `Cannot ${action} "${key}": ${text}`;
   const error = new LockBackendError(key, message, cause, reply);
+  return classify(error, failed, isUnreachable);
+}
+
+/** A command that has failed with `cause`. */
+interface FailedCommand {
+  readonly action: string;
+  readonly key: string;
+  readonly cause: unknown;
+  /** The code of the server's error reply, if there was one. */
+  readonly reply: string | undefined;
+  readonly redis: RedisAdapter;
+}
+
+/** Why a command has failed. */
+interface Description {
+  readonly text: string;
+  /** Whether the network or the server is the reason for a missing reply, rather than the client. */
+  readonly isUnreachable?: boolean;
+}
+
+function describe(failed: FailedCommand): Description {
+  const { action, key, cause, reply, redis } = failed;
+  if (needsClusterClient(failed)) {
+    const advice = "use the Cluster client of your library";
+    return { text: `the server is one node of a Cluster (MOVED); ${advice}` };
+  }
+  const hidden = HIDDEN.find(([pattern]) => pattern.test(String(cause)));
+  if (hidden !== undefined) return { text: hidden[1] };
+  if (reply !== undefined) return { text: describeReply(failed) };
+
+  const { name } = Object(cause) as Partial<Error>;
+  if (name === "UpstashError") {
+    return { text: "the service replied with an error; see the cause" };
+  }
+  if (name === "UnexpectedReply") {
+    const why = "the client may transform replies, or " +
+      heldData(action, key, redis);
+    return { text: `the script's reply is invalid; ${why}` };
+  }
+  return describeNoReply(cause, redis);
+}
+
+/** Marks `error` with its kind of failure, from the table in `core/common/retries.ts`. */
+function classify(
+  error: LockBackendError,
+  failed: FailedCommand,
+  isUnreachable: boolean,
+): LockBackendError {
+  const { cause, reply, redis } = failed;
+  const { name, constructor, code } = Object(cause) as Partial<Error> & {
+    code?: string;
+  };
+  const text = String(cause);
   // A full server is temporary, except that Bun's client mistakes it for a refused login and stays
   // closed.
   if (NO_ROOM.test(text) && !text.includes("AUTHENTICATION_FAILED")) {
     return asTransient(error);
   }
-  if (isMisled || name === "UnexpectedReply" || cause instanceof RangeError) {
-    return asLasting(error);
-  }
+  const isClientAtFault = needsClusterClient(failed) ||
+    name === "UnexpectedReply" || cause instanceof RangeError;
+  if (isClientAtFault) return asLasting(error);
   if (reply !== undefined) return error;
-  if (what.startsWith(NO_REPLY) && mayReconnect(redis)) asOutage(error);
+  if (isUnreachable && mayReconnect(redis)) asOutage(error);
   const isCut = CUT.test(`${constructor?.name} ${code} ${text}`);
   return isCut ? asCut(error) : error;
+}
+
+/** Whether the client of a single server is connected to a node of a Cluster. */
+function needsClusterClient({ cause, reply, redis }: FailedCommand): boolean {
+  // A client that follows redirections wraps MOVED in an error of its own.
+  return reply === "MOVED" && !redis.isCluster &&
+    !REDIRECTED.test(String(cause));
+}
+
+/** Explains an error reply from the server. */
+function describeReply(
+  { action, key, cause, reply, redis }: FailedCommand,
+): string {
+  if (reply === "MOVED" && REDIRECTED.test(String(cause))) {
+    return "the node of the Cluster that has it can't be reached, or its slot is being moved (MOVED)";
+  }
+  if (reply === "WRONGTYPE") {
+    return `the server replied with WRONGTYPE; ${heldData(action, key, redis)}`;
+  }
+  if (reply === "OOM") return "Redis is out of memory (OOM)";
+  const missing = missingPermission(key, cause, redis);
+  return `the server replied with ${reply}${missing}`;
 }
 
 /** Matches the errors of a connection that is missing, broken or unresponsive. */
 const OF_NETWORK =
   /timed? ?out|conn|\bE(?:HOST|NET|NOTFOUND|NOENT|AI_|PIPE)|socket|stream|fetch|network|max ?retries|offline|closed|abort|no (?:answer|reply)|slots|terminated/i;
 
-/** How the explanation starts if the network or the server is at fault, rather than the client. */
-const NO_REPLY = "the server did not reply";
-
 /** Explains an error that is not a reply from the server. */
-function whyNoReply(cause: unknown, redis: RedisAdapter): string {
+function describeNoReply(cause: unknown, redis: RedisAdapter): Description {
   const { name, constructor } = Object(cause) as Partial<Error>;
   // The errors of node-redis have classes, but no `name`.
   const kind = codeIn(cause) ?? (name === "Error" ? constructor?.name : name);
@@ -167,12 +214,15 @@ function whyNoReply(cause: unknown, redis: RedisAdapter): string {
     const advice = kind === "ERR_REDIS_CONNECTION_CLOSED"
       ? "; Bun's client also closes after maxRetries failed reconnects, so raise that option"
       : "";
-    return `the client is closed${hint}${advice}`;
+    return { text: `the client is closed${hint}${advice}` };
   }
   const state = disconnection(redis);
-  return state !== "" || OF_NETWORK.test(`${kind} ${String(cause)}`)
-    ? NO_REPLY + hint + state
+  const isUnreachable = state !== "" ||
+    OF_NETWORK.test(`${kind} ${String(cause)}`);
+  const text = isUnreachable
+    ? `the server did not reply${hint}${state}`
     : `the client has failed${hint}: see the cause of this error`;
+  return { text, isUnreachable };
 }
 
 /** Returns the code of an error or of one of its causes. `fetch()` puts the code in the cause. */
