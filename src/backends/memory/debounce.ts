@@ -71,11 +71,9 @@ function decide(
     // A delayed poll leaves the run to a later call of its process, if there is one.
     return nextMs < Infinity ? "done" : run(Math.max(state.last, number));
   }
-  const pollAt = now < dueAt && dueAt < isOverAt
-    ? dueAt
-    : now < endsAt
-    ? endsAt + SOON_MS
-    : isDeadAt;
+  let pollAt = isDeadAt;
+  if (now < dueAt && dueAt < isOverAt) pollAt = dueAt;
+  else if (now < endsAt) pollAt = endsAt + SOON_MS;
   return now + nextMs <= pollAt + NEAR_MS ? "done" : Math.ceil(pollAt - now);
 }
 

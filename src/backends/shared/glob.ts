@@ -7,18 +7,25 @@
 export function glob(pattern: string): RegExp {
   const source = pattern.replace(
     /\\(.)|\[(\^?)((?:\\.|[^\]])*)\]|[*?]|[\s\S]/g,
-    (all, escaped, not, members) =>
-      escaped !== undefined
-        ? quote(escaped)
-        : members !== undefined
-        ? `[${not}${members.replace(/\\(.)|(.)-(.)|[\s\S]/gs, oneOfClass)}]`
-        : all === "*"
-        ? ".*"
-        : all === "?"
-        ? "."
-        : quote(all),
+    onePart,
   );
   return new RegExp(`^${source}$`, "s");
+}
+
+/** Converts one character, wildcard or pair of brackets. */
+function onePart(
+  all: string,
+  escaped?: string,
+  not?: string,
+  members?: string,
+): string {
+  if (escaped !== undefined) return quote(escaped);
+  if (members !== undefined) {
+    return `[${not}${members.replace(/\\(.)|(.)-(.)|[\s\S]/gs, oneOfClass)}]`;
+  }
+  if (all === "*") return ".*";
+  if (all === "?") return ".";
+  return quote(all);
 }
 
 /** Converts one character or range between brackets. Redis also accepts a reversed range. */

@@ -185,12 +185,11 @@ export function effects(
   const isLast = holds.length === 1 || next?.kind === kind;
   const who = next?.label === undefined ? "" : `, ${next.label},`;
   const when = isLast ? "immediately" : "after the other holders release it";
+  const successor = next === undefined
+    ? "The next caller can acquire the lock."
+    : `The next waiter${who} will acquire the lock ${when}.`;
   return [
-    hold.guard !== undefined
-      ? guardAdvice(hold).join("")
-      : next === undefined
-      ? "The next caller can acquire the lock."
-      : `The next waiter${who} will acquire the lock ${when}.`,
+    hold.guard === undefined ? successor : guardAdvice(hold).join(""),
     `Releasing the lock does not stop ${
       hold.name === UNLABELLED ? "its holder" : hold.name
     }, which ${

@@ -132,25 +132,25 @@ function toEntry(fields: readonly unknown[]): Entry {
     found !== undefined && hasFencingToken(found) && fencingToken
       ? since(fencingToken)
       : -1;
-  const holders = found === SEVERAL
-    ? pairsOf(inside).map(([owner, ends]) => {
+  let holders: Entry["holders"];
+  let exclusiveMs: number | undefined;
+  if (found === SEVERAL) {
+    holders = pairsOf(inside).map(([owner, ends]) => {
       const leftMs = Math.max(0, toNumber(ends) - Math.floor(now));
       return { owner, leftMs, heldMs: heldMs(owner, leftMs) };
-    })
-    : found !== undefined && permitsOf(found) > 0
-    ? [{ owner: found, leftMs: left, heldMs: heldMs(found, left) }]
-    : undefined;
+    });
+  } else if (found !== undefined && permitsOf(found) > 0) {
+    holders = [{ owner: found, leftMs: left, heldMs: heldMs(found, left) }];
+  } else if (found !== undefined) {
+    // Only with an exclusive holder is it certain that the last token is its own.
+    exclusiveMs = tokenAgeMs >= 0 ? tokenAgeMs : heldMs(found, left);
+  }
   return {
     owner: holders === undefined ? found : holders[0]?.owner,
     holders,
     leftMs: Number.isFinite(left) ? left : undefined,
     fencingToken,
-    // With several holders, the last token may belong to an earlier holder.
-    heldMs: holders !== undefined || found === undefined
-      ? undefined
-      : tokenAgeMs >= 0
-      ? tokenAgeMs
-      : heldMs(found, left),
+    heldMs: exclusiveMs,
     waiting: toNumber(waiting),
     line: pairsOf(members).map(([member, ticket]) => ({
       owner: member.replace(/^\d+ \d+ /, ""),
