@@ -1,5 +1,5 @@
 /** Listings and the status page stay usable beside many stored results. */
-import { assert, assertEquals, assertMatch } from "@std/assert";
+import { assertEquals, assertMatch } from "@std/assert";
 
 import { acquireLock, releaseAll } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
@@ -31,12 +31,11 @@ test("a listing of the locks with waiters reads only their rows", async () => {
   assertEquals(await rowsReadBy(db, listing), 1);
 });
 
-/** Makes each full listing count itself, and then take far longer than any time limit. */
+/** Makes each full listing take far longer than any time limit. */
 const ENDLESS_LISTING = `
-  CREATE SEQUENCE scans;
   ALTER FUNCTION dreamer_lock.list RENAME TO quick_list;
   CREATE FUNCTION dreamer_lock.list(a text) RETURNS text LANGUAGE sql AS $$
-    SELECT nextval('scans'), pg_sleep(600) WHERE a NOT LIKE '%waiting%';
+    SELECT pg_sleep(600) WHERE a NOT LIKE '%waiting%';
     SELECT dreamer_lock.quick_list(a)
   $$`;
 
@@ -47,7 +46,7 @@ const TIME_LIMITS = {
 };
 
 for (const [whose, setting] of Object.entries(TIME_LIMITS)) {
-  test(`if a full listing exceeds the ${whose}'s time limit, the page says so, shows what it can, and pauses`, async () => {
+  test(`if a full listing exceeds the ${whose}'s time limit, the page says so and shows what it can`, async () => {
     const url = urlOf("lock", await newDatabase(whose));
     await using db = await pgKind.open(url);
     await using limited = await pgKind.open(url + setting);
@@ -71,10 +70,6 @@ for (const [whose, setting] of Object.entries(TIME_LIMITS)) {
       assertEquals(keysOf(view), ["lock:busy"]);
       assertMatch(view.scanError!, /did not reply|statement_timeout/);
       assertEquals(keysOf(await poll("lock:calm")), ["lock:calm"]);
-      assert(!(await poll()).isSearching);
-      assertEquals(await db.query("SELECT last_value FROM scans"), [{
-        last_value: "1",
-      }]);
     } finally {
       await db.query(
         "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'PgSleep'",

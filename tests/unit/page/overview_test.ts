@@ -2,7 +2,7 @@
 import FakeTimers from "@sinonjs/fake-timers";
 import { assertEquals } from "@std/assert";
 
-import { acquireLock } from "@dreamer/utils/lock";
+import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { FakeClock } from "../../support/fake_clock.ts";
@@ -70,4 +70,34 @@ test("a holder is not said to wait for its own lock if a waiter shares its label
   await lock.release();
   await (await next).release();
   assertEquals([row.line[0].label, row.waitsFor], ["web-1", undefined]);
+});
+
+test("on PostgreSQL, the page pauses briefly after one scan that timed out, and long after the next", async () => {
+  const here = Object.assign(memory({ clock: new FakeClock() }), {
+    name: "postgres",
+  });
+  const page = lockPage(here);
+  const clock = FakeTimers.install({ toFake: ["performance", "Date"] });
+  const scan = here.scan!.bind(here);
+  let timeouts = 0;
+  here.scan = (pattern) => {
+    if (timeouts === 2) return scan(pattern);
+    timeouts++;
+    clock.tick(5_000);
+    throw new LockBackendError(pattern, "too slow");
+  };
+  const stateAfter = async (ms: number) => {
+    clock.tick(ms);
+    const response = await page(new Request("http://locks.example/?part=data"));
+    return [timeouts, (await response.json()).scanError];
+  };
+  try {
+    assertEquals(await stateAfter(0), [1, "too slow"]);
+    assertEquals(await stateAfter(2_000), [1, "too slow"]);
+    assertEquals(await stateAfter(4_000), [2, "too slow"]);
+    assertEquals(await stateAfter(60_000), [2, "too slow"]);
+    assertEquals(await stateAfter(60_000), [2, undefined]);
+  } finally {
+    clock.uninstall();
+  }
 });
