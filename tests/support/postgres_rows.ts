@@ -1,4 +1,6 @@
-/** Fills the table of locks, and counts the rows that a statement reads from it. */
+/** Fills the table of locks, starts its sweep, and counts the rows that a statement reads from it. */
+import { acquireLock } from "@dreamer/utils/lock";
+import { postgres, type PostgresClient } from "@dreamer/utils/lock/postgres";
 import type { OpenPostgres } from "./postgres_clients.ts";
 
 type Database = Pick<OpenPostgres, "query">;
@@ -41,4 +43,13 @@ export function rowsReadBy(db: OpenPostgres, sql: string): Promise<number> {
     await query(sql);
     return await readSoFar() - before;
   });
+}
+
+/** Releases a lock in a process that seems to have run for over a minute, which starts a sweep. */
+export async function releaseAfterAMinute(client: PostgresClient) {
+  const now = performance.now.bind(performance);
+  performance.now = () => now() - 61_000;
+  const on = postgres(client);
+  performance.now = now;
+  await (await acquireLock(on, "recent", { ttl: 600 })).release();
 }

@@ -12,8 +12,6 @@ const RANGE_SIZE = 500;
  * each expired holder.
  */
 const MOST_LOCKED = 1_000;
-/** How many withdrawals one call forgets. */
-const MOST_FORGOTTEN = 10_000;
 /** The advisory lock of the call that is sweeping. */
 const SWEEPER_LOCK = "7161206134023004";
 
@@ -42,17 +40,6 @@ CREATE OR REPLACE FUNCTION dreamer_lock.leave_bookmark(last_id text, search_ms f
 LANGUAGE sql AS $$
   INSERT INTO dreamer_lock.withdrawn VALUES ('', last_id, search_ms, dreamer_lock.ms())
 $$;
-
--- Forgets some of the withdrawals up to a time, and returns whether those were all.
-CREATE OR REPLACE FUNCTION dreamer_lock.forget_withdrawals(until float8) RETURNS boolean
-LANGUAGE plpgsql AS $$
-DECLARE forgotten int;
-BEGIN
-  DELETE FROM dreamer_lock.withdrawn WHERE ctid = ANY (ARRAY(
-    SELECT ctid FROM dreamer_lock.withdrawn WHERE at <= until LIMIT ${MOST_FORGOTTEN} FOR UPDATE SKIP LOCKED));
-  GET DIAGNOSTICS forgotten = ROW_COUNT;
-  RETURN forgotten < ${MOST_FORGOTTEN};
-END $$;
 
 -- Clears a row that the caller has locked, unless it has a holder or a living waiter. A row that
 -- keeps a token, result or value only loses its holders and waiters. Returns whether it was removed.
@@ -127,20 +114,19 @@ DECLARE request jsonb := a::jsonb; now_ms float8 := dreamer_lock.ms();
   for_ms float8 := coalesce((request->>'forMs')::float8, 200);
   -- After this long, no delayed request can still arrive.
   late_ms float8 := coalesce((request->>'lateMs')::float8, 600000);
-  bookmark record; step record; has_forgotten_all boolean;
+  bookmark record; step record;
 BEGIN
   PERFORM dreamer_lock.check_transaction(), dreamer_lock.hurry();
   IF NOT dreamer_lock.claim_sweep(now_ms - idle_ms) THEN RETURN 'null'; END IF;
   bookmark := dreamer_lock.take_bookmark();
-  has_forgotten_all := dreamer_lock.forget_withdrawals(now_ms - late_ms);
+  DELETE FROM dreamer_lock.withdrawn WHERE at <= now_ms - late_ms;
   step := dreamer_lock.sweep_rows(bookmark.last_id, now_ms - idle_ms, for_ms);
   IF step.last_id IS NOT NULL THEN
     PERFORM dreamer_lock.leave_bookmark(step.last_id, bookmark.search_ms + step.search_ms);
-  ELSIF has_forgotten_all THEN
-    PERFORM dreamer_lock.pause_sweeps(now_ms, idle_ms, bookmark.search_ms + step.search_ms);
-    RETURN step.removed;
+    RETURN request;
   END IF;
-  RETURN request;
+  PERFORM dreamer_lock.pause_sweeps(now_ms, idle_ms, bookmark.search_ms + step.search_ms);
+  RETURN step.removed;
 END $$;
 
 -- Returns for how many ms no sweep has finished, or up to an hour less. If none ever has, the
