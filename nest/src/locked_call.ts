@@ -51,10 +51,15 @@ export async function runLocked(call: LockedCall): Promise<Outcome> {
       fail(`the adapter of the lock "${lock}" does not issue fencing tokens`);
     }
     either = tick && joinLocks(tick, signal);
+    let shown = either?.signal ?? signal;
     return call.invoke({
       get signal() {
         hasReadSignal = true;
-        return either?.signal ?? signal;
+        return shown;
+      },
+      // A method in JavaScript can replace it, for example to add a time limit.
+      set signal(replacement) {
+        shown = replacement;
       },
       fencingToken,
     });

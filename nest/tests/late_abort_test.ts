@@ -180,6 +180,19 @@ test("after abortAfterMs, a method's signal aborts, and its lock stays held unti
   );
 });
 
+test("a method can replace the signal of its HeldLock", async () => {
+  const { signal } = new AbortController();
+  class Jobs {
+    run(lock?: HeldLock): Promise<unknown> {
+      return Promise.resolve(Object.assign(lock!, { signal }).signal);
+    }
+  }
+  HeldLock()(Jobs.prototype, "run", 0);
+  decorate(Jobs, "run", WithLock("root", () => "job"));
+  const { app } = await startWith("replaced", 0, [Jobs]);
+  assert(await app.get(Jobs).run().finally(() => app.close()) === signal);
+});
+
 test("after abortAfterMs, a method succeeds if it has never read its signal", async () => {
   let started = 0;
   let finish = () => {};
