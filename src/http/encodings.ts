@@ -12,11 +12,15 @@ export function isDecompressed({ url, status, headers }: Response): boolean {
   const isGzipOrBrotli = encoding === "gzip" || encoding === "br";
   // Deno doesn't decompress the response to a request for a range.
   if ("Deno" in globalThis) return isGzipOrBrotli && status !== 206;
-  if ("Bun" in globalThis) return isSupported(encoding);
+  const names = encoding.split(",").map((name) => name.trim());
+  if ("Bun" in globalThis) {
+    const compressions = names.filter((name) => name !== "identity");
+    return compressions.length === 1 && isSupported(compressions[0]);
+  }
   const isCloudflare = "WebSocketPair" in globalThis;
   if (isCloudflare) return isGzipOrBrotli;
   // Only Node decompresses a body that has been compressed several times.
-  return encoding.split(",").every((name) => isSupported(name.trim()));
+  return names.every(isSupported);
 }
 
 /** Whether the `fetch()` of Bun or Node supports this encoding. */

@@ -30,6 +30,7 @@ const ENCODED: Record<string, Uint8Array> = {
   "br": zlib.brotliCompressSync(TEXT),
   "zstd": Buffer.concat([ZSTD_START, Buffer.from(TEXT)]),
   "gzip, br": zlib.brotliCompressSync(zlib.gzipSync(TEXT)),
+  "identity, gzip": zlib.gzipSync(TEXT),
   "unknown": Uint8Array.of(255, 254),
 };
 
