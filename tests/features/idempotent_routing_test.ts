@@ -1,6 +1,7 @@
 /** A request doesn't conflict with itself if it passes several wrappers, or follows a redirect. */
 import { assertEquals } from "@std/assert";
-import { Hono, type Next } from "hono";
+import { Hono, type MiddlewareHandler, type Next } from "hono";
+import { timeout } from "hono/timeout";
 
 import { redis } from "@dreamer/utils/lock";
 import { idempotent } from "@dreamer/utils/lock/http";
@@ -18,6 +19,7 @@ import {
   wrap,
 } from "../support/idempotent.ts";
 import { startRedis } from "../support/redis_server.ts";
+import { sleep } from "../support/sleep.ts";
 import { test } from "../support/test.ts";
 
 const { onEachBackend } = useBackends();
@@ -47,6 +49,44 @@ test("a request can pass the same middleware twice", async () => {
     .use((c, next) => protect(c.req.raw, c, next))
     .post("/pay", (c) => count(c.req.raw));
   assertEquals(await twice(app.fetch), RUNS_ONCE);
+});
+
+/** Returns a middleware for Hono that creates a wrapper for each request. */
+function protectOn(on = memory()): MiddlewareHandler {
+  return (c, next) => wrap(on, () => next().then(() => c.res))(c.req.raw);
+}
+
+const BETWEEN: Record<string, MiddlewareHandler> = {
+  "a slow login": async (_, next) => {
+    await sleep(1);
+    await next();
+  },
+  "a time limit": timeout(60_000),
+};
+
+for (const [name, between] of Object.entries(BETWEEN)) {
+  test(`a request can pass two wrappers with ${name} between them`, async () => {
+    const [protect, count] = [protectOn(), counter()];
+    const app = new Hono().use(protect, between, protect).post(
+      "/pay",
+      (c) => count(c.req.raw),
+    );
+    assertEquals(await twice(app.fetch), RUNS_ONCE);
+  });
+}
+
+test("a Request object that is dispatched again during its run gets 409 from a middleware", async () => {
+  const { handler, started, finish } = slow();
+  let runs = 0;
+  const app = new Hono().use(protectOn())
+    .post("/pay", () => ++runs === 1 ? handler() : new Response("paid twice"));
+  const request = post("k");
+  const first = app.fetch(request);
+  await started;
+  const during = await send(app.fetch, request);
+  finish();
+  await first;
+  assertEquals(during, [IN_PROGRESS]);
 });
 
 test("a Redis client and its backend count as one server", async () => {
@@ -172,7 +212,34 @@ test("a redirect doesn't free its key for other requests", async () => {
   ]);
 });
 
-test("a redirect to an invalid address is replayed", async () => {
-  const handle = wrap(memory(), redirecting(307, { "/pay": "http://" }));
-  assertEquals(await twice(handle), ["307 run 1", "307 run 1 again"]);
+test("a redirect to its own address, or to an invalid one, is replayed", async () => {
+  for (
+    const location of [
+      "/pay",
+      "pay",
+      "",
+      "#done",
+      "https://localhost/pay",
+      "http://",
+    ]
+  ) {
+    const handle = wrap(memory(), redirecting(307, { "/pay": location }));
+    assertEquals(
+      await twice(handle),
+      ["307 run 1", "307 run 1 again"],
+      location,
+    );
+  }
+});
+
+test("a relative Location starts from the address that sent it, on whichever host", async () => {
+  const handle = wrap(memory(), redirecting(307, { "/a/old": "v2/pay" }));
+  const requests = ["/a/old", "/b/v2/pay", ":81/a/v2/pay"].map((end) =>
+    post("k", {}, end)
+  );
+  assertEquals(await send(handle, ...requests), [
+    "307 run 1",
+    KEY_REUSED,
+    "200 run 2",
+  ]);
 });

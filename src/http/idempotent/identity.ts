@@ -26,6 +26,8 @@ export interface Identity {
   readonly key: string;
   /** A hash of what the request asks for. */
   readonly fingerprint: string;
+  /** The address at which the request has arrived. */
+  readonly url: string;
 }
 
 /**
@@ -54,6 +56,7 @@ export async function identify(
   return {
     key: await lockKeyOf(caller, idempotencyKey),
     fingerprint: await fingerprintOf(request, body),
+    url: request.url,
   };
 }
 

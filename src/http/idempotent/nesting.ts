@@ -7,62 +7,45 @@
 
 import { clientOf, type LockTarget } from "../../connect.ts";
 import { isBackend } from "../../core/backend/backend.ts";
+import type { Call } from "../../core/handle/awaits.ts";
 import { perObject } from "../../core/util/per_object.ts";
+import { callersAmong, callVisibly } from "./callers.ts";
 import { type Job, withSuffix } from "./outcome.ts";
-
-/** A handler, and the arguments that it gets after the request. */
-type Call = readonly [handler: unknown, ...rest: unknown[]];
 
 /** A wrapper whose handler is running. */
 interface Wrapper {
-  readonly call: Call;
   readonly job: Job;
+  readonly run: Call;
+  /** How many wrappers with the same lock are around it. */
+  readonly depth: number;
 }
 
-/** The wrappers that each request is in, starting with the outermost. */
+/** The wrappers whose handlers have each request. */
 const wrappersOf = /* @__PURE__ */ perObject((_: Request) =>
   new Set<Wrapper>()
 );
 
-/** The place of one wrapper among the others that a request passes. */
-export class Nesting {
-  readonly #call: Call;
-  readonly #running: Set<Wrapper>;
-  readonly #outer: Wrapper[] = [];
+/** Returns `job` with a key that no outer wrapper holds, and makes it visible to inner ones. */
+export function nest(request: Request, job: Job): Job {
+  const running = wrappersOf(request);
+  const rivals = [...running].filter((it) => isSameLock(it.job, job));
+  // A retry can reuse the object of a running request, and has to find that one's lock. So another
+  // wrapper is around this one only if its handler has called it.
+  const outer = callersAmong(rivals).at(-1);
+  const depth = outer === undefined ? 0 : outer.depth + 1;
 
-  /** Create it as soon as the request arrives, because a wrapper that starts later isn't around it. */
-  constructor(request: Request, call: Call) {
-    this.#call = call;
-    this.#running = wrappersOf(request);
-    for (const wrapper of this.#running) {
-      // The same call again is a retry that reuses the object, and has to find the first one's lock.
-      if (isSameCall(wrapper.call, call)) break;
-      this.#outer.push(wrapper);
-    }
-  }
-
-  /** Returns `job` with a key that no outer wrapper holds, and makes it visible to inner ones. */
-  place(job: Job): Job {
-    const depth =
-      this.#outer.filter((outer) => isSameLock(outer.job, job)).length;
-    const tracked = { ...job, handle: () => this.#runHandler(job) };
-    return depth === 0 ? tracked : withSuffix(tracked, `inner:${depth}`);
-  }
-
-  async #runHandler(job: Job): Promise<Response> {
-    const wrapper = { call: this.#call, job };
-    this.#running.add(wrapper);
+  const handle = async () => {
+    const run: Call = { call: async () => await job.handle() };
+    const wrapper = { job, run, depth };
+    running.add(wrapper);
     try {
-      return await job.handle();
+      return await callVisibly(run) as Response;
     } finally {
-      this.#running.delete(wrapper);
+      running.delete(wrapper);
     }
-  }
-}
-
-function isSameCall(one: Call, other: Call): boolean {
-  return one.length === other.length &&
-    one.every((part, at) => part === other[at]);
+  };
+  const visible = { ...job, handle };
+  return depth === 0 ? visible : withSuffix(visible, `inner:${depth}`);
 }
 
 function isSameLock(one: Job, other: Job): boolean {

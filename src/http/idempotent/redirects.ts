@@ -5,6 +5,7 @@
  * response from the new address is therefore stored under a further key.
  */
 
+import { isAt } from "./location.ts";
 import {
   find,
   type Job,
@@ -17,14 +18,13 @@ import type { Entry } from "./stored.ts";
 /** How many redirects `fetch()` follows. The limit keeps a loop from storing ever more of them. */
 const MAX_REDIRECTS = 20;
 
-/** Like `runOrFind()`, but passes over the stored redirects that have led the client to `url`. */
-export async function runOrFindAt(url: string, job: Job): Promise<Outcome> {
+/** Like `runOrFind()`, but passes over the stored redirects that have led the client here. */
+export async function runOrFindAfterRedirects(job: Job): Promise<Outcome> {
   let outcome = await runOrFind(job);
   for (let count = 1; count <= MAX_REDIRECTS; count++) {
-    if (outcome.type !== "found" || !isRedirect(outcome.entry)) break;
+    if (outcome.type !== "found") break;
     const next = await passOver(
       outcome.entry,
-      url,
       withSuffix(job, `redirect:${count}`),
     );
     if (next === undefined) break;
@@ -33,35 +33,13 @@ export async function runOrFindAt(url: string, job: Job): Promise<Outcome> {
   return outcome;
 }
 
-/** Continues with `next`, or returns `undefined` if the request doesn't come after `redirect`. */
-async function passOver(
-  redirect: Entry,
-  url: string,
-  next: Job,
-): Promise<Outcome | undefined> {
-  if (leadsTo(redirect, url)) return await runOrFind(next);
-  const isRetry = redirect.fingerprint === next.identity.fingerprint;
+/** Continues with `next`, or returns `undefined` unless `entry` is a redirect that came before it. */
+async function passOver(entry: Entry, next: Job): Promise<Outcome | undefined> {
+  const { url, fingerprint } = next.identity;
+  if (entry.destination === undefined) return undefined;
+  if (isAt(url, entry.destination)) return await runOrFind(next);
+  const isRetry = entry.fingerprint === fingerprint;
   if (isRetry) return undefined;
   // The request may be misusing the key, so it must not run unless a later redirect leads to it.
   return await find(next);
-}
-
-/** Whether a client repeats its method and its body at another address. */
-function isRedirect({ status }: Entry): boolean {
-  return status === 307 || status === 308;
-}
-
-function leadsTo({ headers }: Entry, url: string): boolean {
-  const location = new Headers(headers).get("Location");
-  if (location === null) return false;
-  try {
-    return addressOf(new URL(location, url)) === addressOf(new URL(url));
-  } catch {
-    return false; // No client can follow an invalid URL.
-  }
-}
-
-/** Leaves out the scheme, because a server behind a proxy sees `http` where its client used `https`. */
-function addressOf({ host, pathname, search }: URL): string {
-  return host + pathname + search;
 }
