@@ -23,7 +23,7 @@ const SUBJECTS = ["bare queue", "ours", ...PEERS];
 const HOLD_MS = 5;
 const WARM_UP_MS = 5_000;
 
-/** How the lock changed hands within the window of a turn. */
+/** How the lock changed hands during the measured period, which we call the window. */
 export interface Successions {
   /** The median time from a call to release the lock until the next holder runs. */
   readonly gapMs: number;
@@ -46,7 +46,8 @@ export async function succession({ url, quick }: Settings): Promise<Report> {
       windowMs: isWarmUp && !quick ? WARM_UP_MS : windowMs,
       drainMs: 10_000,
     });
-    // A wait is only logged when it ends, so the longest one would be missing.
+    // The history contains only waits that have ended. If a waiter is still waiting, we would
+    // report a longest wait that is too short.
     if (history.stillWaiting > 0) {
       throw new Error(`A waiter of ${subject} never got the lock`);
     }

@@ -15,7 +15,10 @@ export interface Extension {
   order: number;
   /** Whether the extension can make the lease expire sooner than it otherwise would. */
   canShorten: boolean;
-  /** Until when later extensions wait for this one's reply, on the monotonic clock. */
+  /**
+   * When we stop waiting for the reply, on the monotonic clock. The next extension is not sent
+   * until the reply arrives or this time has passed.
+   */
   waitUntil: number;
 }
 

@@ -1,4 +1,7 @@
-/** A clean-up on one server of a quorum must never remove a vote for a lock that is held. */
+/**
+ * A server of a quorum votes for a lock by granting it. A clean-up on that server must never remove
+ * the vote while the lock is held.
+ */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
@@ -94,7 +97,7 @@ test("a vote whose reply was lost is released if there is no majority", async ()
   await quorum.discarded!();
 });
 
-test("a late vote is not released once its owner has acquired the lock again", async () => {
+test("a server that grants late keeps a lock that the same owner has acquired again", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const [, , slow] = servers;
@@ -115,7 +118,7 @@ test("a late vote is not released once its owner has acquired the lock again", a
   assertEquals((await slow.inquire(claim)).verdict, "done");
 });
 
-test("a vote that arrives after the first lease stays if an extension is in flight", async () => {
+test("a server that grants after the first lease has ended keeps a lock that is being extended", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const [, down, slow] = servers;
@@ -137,7 +140,7 @@ test("a vote that arrives after the first lease stays if an extension is in flig
   assertEquals((await slow.inquire(lock)).verdict, "done");
 });
 
-test("a late vote stays if a longer extension follows a shorter one", async () => {
+test("a server that grants late keeps a lock whose lease is shortened and then extended", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const [first, second, slow] = servers;
@@ -185,7 +188,7 @@ test("a release is not repeated if its owner has acquired the lock again", async
   assertEquals(await has("k"), 1);
 });
 
-test("a late vote stays if a renewal follows a longer extension", async () => {
+test("a server that replies late keeps a lock that was extended, even after a renewal with a shorter lease", async () => {
   const clock = new FakeClock();
   const servers = [0, 1, 2].map(() => memory({ clock }));
   const [, , slow] = servers;

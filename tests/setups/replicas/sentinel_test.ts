@@ -45,7 +45,7 @@ async function open(name: string, settings: object = {}) {
 }
 
 for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
-  test(`${name}: a release reports a loss, unless it was sent twice`, async () => {
+  test(`${name}: release() returns false for a deleted lock, but true if the client only sent the command twice`, async () => {
     await using it = await open(name);
     // Load the script into the server's cache.
     await (await acquireLock(it.client, name)).release();
@@ -71,7 +71,7 @@ for (const name of isFull ? ["redis", "redis5"] : ["redis"]) {
     assertEquals(released, keys.map(() => true));
   });
 
-  test(`${name}: a release is repeated after a reconnect if the same primary has lost it`, async () => {
+  test(`${name}: a released lock that reappears on the primary is released again after a reconnect`, async () => {
     await using it = await open(name);
     const key = `undone:${name}`;
     const lock = await acquireLock(it.client, key);

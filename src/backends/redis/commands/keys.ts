@@ -41,9 +41,9 @@ export function keysOf(
 }
 
 /**
- * Returns the `keys` for a script that must not run while their slot is being moved, because it
- * would stop halfway, at the first key that it has emptied. In a Cluster, this adds a key that does
- * not exist, so a moving slot refuses the whole script.
+ * Returns the keys to pass to a script that must not run while a Cluster moves their slot. During a
+ * move, the script would stop halfway, at the first key that it has emptied. So we add a key that
+ * does not exist, which makes the server refuse the whole script instead.
  */
 export function keysAtRest<Keys extends readonly string[]>(
   redis: RedisAdapter,
@@ -55,12 +55,13 @@ export function keysAtRest<Keys extends readonly string[]>(
 }
 
 /**
- * Returns the name of a key that belongs to `key`, in the same Cluster slot. Different locks never
- * get the same name. With `*`, the result is a pattern for all such keys.
+ * Returns the name of one of the lock's additional keys, such as its queue. The name is unique to
+ * the lock, and is in the same Cluster slot as `key`. If `what` is `*`, the result is a pattern
+ * that matches all of those keys.
  *
- * A key without a closing brace is used whole as the hash tag. Any other key is appended to a tag:
- * its own tag, or a generated tag for its slot. Using only its own tag would give `{a}` and `a` the
- * same name.
+ * Normally, `key` becomes the hash tag: `a` gives `{a}:line`. A tag can't contain `}`, so a key
+ * with that character is written after a tag for its slot: `{a}` gives `{a}:{a}:line`. The tag
+ * alone would not be enough, because the locks `a` and `{a}` would then share a queue.
  */
 export function derivedKey(
   redis: RedisAdapter,

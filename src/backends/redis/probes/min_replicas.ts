@@ -92,8 +92,9 @@ export function heedMinReplicas(redis: RedisAdapter, mayBeSet: boolean): void {
       await redis.setIfAbsent(derivedKey(redis, key, "check"), "", "PX", 1);
     } catch (error) {
       if (/NOREPLICAS/.test(String(error))) throw error;
-      // The script will report most errors itself. But it needs less memory and fewer permissions
-      // than this write, so after OOM or NOPERM we have to check in another way.
+      // We can ignore most errors, because the script will fail in the same way. But the script
+      // needs less memory and fewer permissions than this write, so it may succeed after OOM or
+      // NOPERM. In those cases, check that the primary has at least one replica.
       if (!/\b(OOM|NOPERM)\b/.test(String(error))) return;
       await evalInFull(REQUIRE_A_REPLICA, [key], []);
     }

@@ -276,7 +276,7 @@ test(
 );
 
 test(
-  "the test with random majorities finds decreasing tokens if the write-back is disabled",
+  "the test with random majorities finds decreasing tokens if they aren't copied to the other servers",
   async () => {
     const { fallen } = await live(HOLDS / 20, "forgetful");
     assert(fallen > HOLDS / 1_000, `${fallen} fell`);
@@ -317,13 +317,14 @@ function skewedServers() {
 for (const isWrittenBack of [true, false]) {
   const outcome = isWrittenBack
     ? "increases"
-    : "decreases without the write-back";
-  test(`if one majority issues 100 and 50, and the next 51 and 40, the token ${outcome}`, async () => {
+    : "decreases if tokens aren't copied to the other servers";
+  test(`when the server whose clock is furthest ahead goes down, the fencing token ${outcome}`, async () => {
     const { members, away } = skewedServers();
     if (!isWrittenBack) {
       for (const on of members) on.raiseFence = () => Promise.resolve("done");
     }
     const on = redlock(members);
+    // By their own clocks, the first majority issues 100 and 50, and the second 51 and 40.
     away.add(2);
     const a = await acquireLock(on, "k", { fencing: true });
     assertEquals(a.fencingToken, 100);

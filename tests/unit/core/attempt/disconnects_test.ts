@@ -40,12 +40,12 @@ async function outcome(count: number, heldMs: number, idleMs: number) {
 }
 
 for (const [what, count] of [["one server", 1], ["a quorum", 3]] as const) {
-  test(`${what}: a call that starts just after a grant or a release keeps waiting`, async () => {
+  test(`${what}: a call that starts just after a grant or a release waits through an outage`, async () => {
     assertEquals(await outcome(count, 0, 300), "ran");
     assertEquals(await outcome(count, 10_000, 300), "ran");
   });
 
-  test(`${what}: a call that starts later reports the outage`, async () => {
+  test(`${what}: a call that starts over 2 seconds after the last reply fails in an outage`, async () => {
     assertEquals(await outcome(count, 0, 2_100), "LockBackendError");
   });
 }
