@@ -18,7 +18,8 @@ jobs:
           - { image: "redis:latest", program: redis-server }
           - { image: "valkey/valkey:latest", program: valkey-server }
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    # The full tier takes more than 86 minutes on two cores.
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-node@v7
