@@ -43,6 +43,8 @@ const COMMANDS = {
       "-A",
       "--no-check",
       "--parallel",
+      // coverage.mjs writes one report for all commands.
+      ...process.env.DENO_COVERAGE_DIR ? ["--coverage-raw-data-only"] : [],
       ...files,
     ],
     env: { DENO_JOBS: String(CONCURRENT_FILES) },

@@ -1,0 +1,51 @@
+/**
+ * Runs tests under Deno, and reports which lines of src/ they reach. There is no threshold.
+ *
+ *     npm run coverage                                  # the quick tier's tests of behavior
+ *     npm run coverage -- tests/promises tests/faults   # these paths, of any tier
+ */
+import { spawnSync } from "node:child_process";
+import { rmSync } from "node:fs";
+import { join } from "node:path";
+import process from "node:process";
+import { pathToFileURL } from "node:url";
+
+import { installDeno, ROOT } from "../install.mjs";
+
+const DEFAULT_PATHS = [
+  "tests/promises",
+  "tests/features",
+  "tests/equivalence",
+  "tests/unit",
+];
+const PROFILES = join(ROOT, "coverage");
+
+const named = process.argv.slice(2);
+const paths = named.length > 0 ? named : DEFAULT_PATHS;
+
+rmSync(PROFILES, { recursive: true, force: true });
+// Unlike a flag, the variable also reaches the processes that the tests start.
+run(process.execPath, ["tools/test/main.mjs", "--runtime", "deno", ...paths], {
+  DENO_COVERAGE_DIR: PROFILES,
+});
+
+const deno = await installDeno();
+const sources = pathToFileURL(join(ROOT, "src/")).href;
+const pattern = sources.replace(/[$()*+.[\]^|]/g, "\\$&");
+const report = ["coverage", `--include=^${pattern}`, PROFILES];
+run(deno, report);
+run(deno, [...report, "--html"]);
+console.log(
+  `This report covers only ${paths.join(", ")}, under Deno. ` +
+    "It leaves out the files that these tests never load.",
+);
+
+/** Runs a program. If it fails, the report is still written, and this script fails at its end. */
+function run(program, args, env) {
+  const { status } = spawnSync(program, args, {
+    cwd: ROOT,
+    env: { ...process.env, ...env },
+    stdio: "inherit",
+  });
+  if (status !== 0) process.exitCode = 1;
+}
