@@ -129,8 +129,11 @@ export async function installRedis() {
   );
 }
 
-/** Installs Chromium, for the tests of the status page. */
+/** Installs Chromium and its driver, for the tests of the status page. */
 export async function installBrowser() {
+  await install(join(ROOT, "tools", "browser"), "Puppeteer", [
+    "--ignore-scripts",
+  ]);
   const found = findBrowser();
   if (found) return found;
   if (which("apt-get")) await installByApt("chromium");

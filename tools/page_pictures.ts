@@ -1,5 +1,5 @@
 /**
- * Redraws the screenshots of the status page in docs/. Needs Chromium on PATH.
+ * Redraws the screenshots of the status page in docs/.
  *
  *     deno run -A tools/page_pictures.ts
  */
@@ -12,8 +12,9 @@ import { createSampleLocks } from "./demo/sample_locks.ts";
 import { startBrowser } from "../tests/support/browser.ts";
 import { servePage } from "../tests/support/page_server.ts";
 import { until } from "../tests/support/until.ts";
-import { ROOT } from "./install.mjs";
+import { installBrowser, ROOT } from "./install.mjs";
 
+await installBrowser();
 const page = lockPage(await createSampleLocks(), { canRelease: () => true });
 const server = await servePage(page);
 const browser = await startBrowser();
