@@ -204,6 +204,11 @@ export async function installZsh() {
   if (!which("zsh") && which("apt-get")) await installByApt("zsh");
 }
 
+/** Installs OpenSSL if apt is available, for the tests of TLS. macOS comes with it. */
+export async function installOpenSsl() {
+  if (!which("openssl") && which("apt-get")) await installByApt("openssl");
+}
+
 /** Packages are installed one at a time, because apt-get fails while another one is running. */
 let installing = Promise.resolve();
 const installByApt = (name) => installing = installing.then(() => apt(name));

@@ -39,6 +39,7 @@ const EXTRAS = {
   browser: install.installBrowser,
   workerd: install.installWorkerd,
   pgbouncer: install.installPgBouncer,
+  openssl: install.installOpenSsl,
   zsh: install.installZsh,
   cliBinary: buildCliBinary,
   templates: () => prepare("bun", "tools/test/templates.ts"),

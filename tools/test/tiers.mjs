@@ -42,7 +42,11 @@ export const FOLDERS = {
     runtimes: ["bun"],
     needs: ["pgbouncer", "pglite"],
   },
-  "cli/tests": { tier: "slow", runtimes: ["bun"], needs: ["cliBinary", "zsh"] },
+  "cli/tests": {
+    tier: "slow",
+    runtimes: ["bun"],
+    needs: ["cliBinary", "openssl", "zsh"],
+  },
   "tests/timing": { tier: "slow", runtimes: ["bun"], needs: ["pglite"] },
   "tests/stress": { tier: "slow", runtimes: ["bun"] },
   "tests/compat": { tier: "slow", runtimes: ["deno"] },
