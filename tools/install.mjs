@@ -37,6 +37,11 @@ export async function installWorkerd() {
   await install(join(ROOT, "tools", "workerd"), "Cloudflare's runtime");
 }
 
+/** Installs the ORMs that `guard()` is tested with. */
+export async function installOrms() {
+  await install(join(ROOT, "tests", "orms"), "the ORMs", ["--ignore-scripts"]);
+}
+
 /** Installs the few packages that the demo needs. */
 export async function installDemoPackages() {
   await install(join(ROOT, "tools", "demo", "packages"), "the demo's packages");

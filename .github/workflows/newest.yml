@@ -1,4 +1,4 @@
-# Each week: the whole suite with the newest clients and servers, and the exploration.
+# Each week: the whole suite with the newest clients, ORMs and servers, and the exploration.
 name: newest
 
 on:

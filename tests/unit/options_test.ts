@@ -641,23 +641,11 @@ test("a lock can have 20,000 keys, but no more", async () => {
   assertEquals([lock.keys.length, await lock.release()], [20_000, true]);
 });
 
-test("the error for an ORM in place of a client says to pass its pool", async () => {
+test("the error for Prisma 7 in place of a client says to pass its pool", async () => {
   const ADVICE = "an ORM can't hold locks, so pass its pg or postgres.js pool";
-  const transaction = neverCalled;
-  const orms = {
-    Knex: Object.assign(() => neverCalled(), { transaction }),
-    Drizzle: { select: neverCalled, transaction },
-    TypeORM: { query: neverCalled, transaction },
-    Prisma: { $transaction: transaction },
-  };
-  for (const orm of Object.values(orms)) {
-    await assertRejects(
-      () => acquireLock(wrong(orm), "k"),
-      TypeError,
-      ADVICE,
-    );
-    assertThrows(() => postgres(wrong(orm)), TypeError, ADVICE);
-  }
+  const prisma = { $transaction: neverCalled };
+  await assertRejects(() => acquireLock(wrong(prisma), "k"), TypeError, ADVICE);
+  assertThrows(() => postgres(wrong(prisma)), TypeError, ADVICE);
 });
 
 test("the error for a lost lock names the option that would have prevented the loss", async () => {

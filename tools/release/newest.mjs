@@ -1,8 +1,10 @@
 /**
- * Upgrades the clients of the tests to their newest versions, regardless of the manifests. It is
- * meant for the weekly CI run, whose working copy is thrown away.
+ * Upgrades the clients and ORMs of the tests to their newest versions, regardless of the manifests.
+ * It is meant for the weekly CI run, whose working copy is thrown away.
  */
 import { spawnSync } from "node:child_process";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
 import process from "node:process";
 
 import { installDeno, ROOT } from "../install.mjs";
@@ -12,9 +14,25 @@ const CLIENTS = [
   ...["pg", "postgres", "@electric-sql/pglite"],
 ];
 
-const latest = CLIENTS.map((name) => `${name}@latest`);
-run("npm", ["install", "--prefix", "tests", "--no-audit", ...latest]);
+const orms = JSON.parse(
+  readFileSync(join(ROOT, "tests/orms/package.json"), "utf8"),
+);
+
+upgrade("tests", CLIENTS);
+upgrade("tests/orms", Object.keys(orms.devDependencies), "--ignore-scripts");
 run(await installDeno(), ["outdated", "--update", "--latest", ...CLIENTS]);
+
+function upgrade(folder, names, ...flags) {
+  const latest = names.map((name) => `${name}@latest`);
+  run("npm", [
+    "install",
+    "--prefix",
+    folder,
+    "--no-audit",
+    ...flags,
+    ...latest,
+  ]);
+}
 
 function run(program, args) {
   const { status } = spawnSync(program, args, { cwd: ROOT, stdio: "inherit" });

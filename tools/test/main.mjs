@@ -34,10 +34,12 @@ if (isFull) process.env.TEST_FULL = "1";
  */
 const CONCURRENT_JOBS = { quick: 4, slow: 2, full: 1 }[flags.tier];
 
-/** Prepares the things that only some folders need. */
+/** Prepares the things that only some folders and checks need. */
 const EXTRAS = {
   browser: install.installBrowser,
   workerd: install.installWorkerd,
+  orms: install.installOrms,
+  compiler: install.installCompiler,
   pgbouncer: install.installPgBouncer,
   openssl: install.installOpenSsl,
   zsh: install.installZsh,
@@ -157,6 +159,7 @@ function checkJobs(tier) {
   )
     .map((check) => ({
       name: check.name,
+      needs: check.needs,
       run: () => runCommand(check.runtime, check),
     }));
 }

@@ -4,6 +4,7 @@ import { join, posix } from "node:path";
 
 import { ROOT } from "../install.mjs";
 import { doorsOf, membersOf } from "../members.mjs";
+import { filesIn, isIn } from "./files.mjs";
 
 export const RUNTIMES = ["deno", "bun", "node"];
 
@@ -54,6 +55,13 @@ export const FOLDERS = {
   "tests/runtimes": { tier: "slow", runtimes: RUNTIMES },
   "nest/tests": { tier: "slow", runtimes: ["node"] },
   "tests/examples": { tier: "slow", runtimes: RUNTIMES },
+  // Prisma 8 doesn't support Node 20, and Deno sees only the packages of its workspace.
+  "tests/orms": {
+    tier: "slow",
+    runtimes: ["bun"],
+    needs: ["orms"],
+    isPinned: true,
+  },
   "tests/clients/bun": { tier: "slow", runtimes: ["bun"], isPinned: true },
   "tests/stress/simulation": {
     tier: "slow",
@@ -89,8 +97,19 @@ export const CHECKS = [
     "slow",
     "test-types",
     "deno check -q examples tools",
-    ...inPackages("tests"),
+    ...inPackages("tests").flatMap(filesIn).filter((file) =>
+      !isIn(file, "tests/orms")
+    ),
   ),
+  {
+    ...check(
+      "slow",
+      "orm-types",
+      "node node_modules/typescript/bin/tsc --project",
+      "tests/orms/tsconfig.check.json",
+    ),
+    needs: ["orms", "compiler"],
+  },
   check("slow", "doc-types", "deno check -q --doc", ...sources),
   check("slow", "broken-files", "node tools/test/broken_files.mjs"),
   check("slow", "install", "deno run -A tools/release/try_install.ts"),
