@@ -4,11 +4,8 @@ import { connect } from "../connect.ts";
 import { CallStart } from "../core/attempt/disconnects.ts";
 import { type Backend, clockOf } from "../core/backend/backend.ts";
 import { responseMs } from "../core/backend/timeout.ts";
-import {
-  hasNoReply,
-  isSafeToRetry,
-  LockNotAcquiredError,
-} from "../core/common/errors.ts";
+import { LockNotAcquiredError } from "../core/common/errors.ts";
+import { hasNoReply, isSafeToRetry } from "../core/common/retries.ts";
 import type { LockOptions } from "../core/common/options.ts";
 import { readKeys, readOptions } from "../core/common/settings.ts";
 import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";

@@ -8,10 +8,10 @@
 import { clockOf } from "../core/backend/backend.ts";
 import type { StoredResult } from "../core/backend/results.ts";
 import {
-  isSafeToRetry,
   LockBackendError,
   LockNotAcquiredError,
 } from "../core/common/errors.ts";
+import { isSafeToRetry } from "../core/common/retries.ts";
 import type { Settings } from "../core/common/settings.ts";
 import { rollBack } from "../core/handle/lock_group.ts";
 import { registryOf } from "../core/hold/registry.ts";

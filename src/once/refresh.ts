@@ -1,7 +1,8 @@
 /** Replaces a stale result of `once()` in the background, while callers still get it. */
 
 import { withTimeout } from "../core/backend/timeout.ts";
-import { isLateGrant, LockLostError } from "../core/common/errors.ts";
+import { LockLostError } from "../core/common/errors.ts";
+import { isLateGrant } from "../core/common/retries.ts";
 import { emit } from "../core/common/events.ts";
 import { unlessAborted } from "../core/util/aborts.ts";
 import { perObject } from "../core/util/per_object.ts";

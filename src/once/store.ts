@@ -3,7 +3,8 @@
 import { clockOf } from "../core/backend/backend.ts";
 import { generateId, type StoredResult } from "../core/backend/results.ts";
 import { shortKey } from "../core/common/checks.ts";
-import { isWorthResending, LockLostError } from "../core/common/errors.ts";
+import { LockLostError } from "../core/common/errors.ts";
+import { isWorthResending } from "../core/common/retries.ts";
 import { confirmHeld } from "../core/handle/runs.ts";
 import type { HoldDriver } from "../core/hold/hold_driver.ts";
 import type { Signal } from "../core/util/aborts.ts";

@@ -6,7 +6,8 @@
  */
 
 import type { Backend, Claim } from "../../core/backend/backend.ts";
-import { hasNoReply, LockBackendError } from "../../core/common/errors.ts";
+import { LockBackendError } from "../../core/common/errors.ts";
+import { hasNoReply } from "../../core/common/retries.ts";
 import { mapKeyOf } from "../../core/backend/map_key.ts";
 import type { ExtensionOutcome } from "../../core/hold/renewal.ts";
 

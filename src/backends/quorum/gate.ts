@@ -14,7 +14,7 @@ import {
   hasNoReply,
   isLasting,
   isSafeToRetry,
-} from "../../core/common/errors.ts";
+} from "../../core/common/retries.ts";
 import {
   HoldDriver,
   type QueueReturn,

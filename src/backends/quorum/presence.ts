@@ -10,7 +10,7 @@ import {
   type Hold,
 } from "../../core/backend/backend.ts";
 import { timeoutError } from "../../core/backend/timeout.ts";
-import { hasNoReply, isSafeToRetry } from "../../core/common/errors.ts";
+import { hasNoReply, isSafeToRetry } from "../../core/common/retries.ts";
 import { onAbort, reasonOf, type Signal } from "../../core/util/aborts.ts";
 import { whenLate } from "../../core/util/clock.ts";
 import { perObject } from "../../core/util/per_object.ts";

@@ -7,15 +7,17 @@ import {
 } from "../../core/backend/backend.ts";
 import { STALL_MS, timeoutError } from "../../core/backend/timeout.ts";
 import {
-  asLasting,
-  asOutage,
-  asTransient,
   callAsync,
-  hasNoReply,
-  isLasting,
   LockBackendError,
   toFailure,
 } from "../../core/common/errors.ts";
+import {
+  asLasting,
+  asOutage,
+  asSafeToRetry,
+  hasNoReply,
+  isLasting,
+} from "../../core/common/retries.ts";
 import { type Clock, whenLate } from "../../core/util/clock.ts";
 
 /**
@@ -212,7 +214,7 @@ export function failureOf(
   // A retry can succeed if the servers without a lasting error still form a majority.
   const others = outcomes.length - count(errors, isLasting);
   const isRetryable = others >= majorityOf(outcomes.length);
-  return isRetryable ? asTransient(failure) : asLasting(failure);
+  return isRetryable ? asSafeToRetry(failure) : asLasting(failure);
 }
 
 const OUTCOMES = ["done", "taken", "absent", "unclear", undefined];

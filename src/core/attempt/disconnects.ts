@@ -2,7 +2,7 @@
 
 import { type Backend, clockOf } from "../backend/backend.ts";
 import { isConnected } from "../backend/timeout.ts";
-import { hasNoReply, isLasting, isMarkedAsCut } from "../common/errors.ts";
+import { hasNoReply, isLasting, isMarkedAsCut } from "../common/retries.ts";
 import { registryOf } from "../hold/registry.ts";
 
 /** Records the start of a call that may wait. All steps of the call share one instance. */

@@ -13,11 +13,8 @@ import {
   type Verdict,
 } from "../backend/backend.ts";
 import { within } from "../util/clock.ts";
-import {
-  isLasting,
-  type LockBackendError,
-  toFailure,
-} from "../common/errors.ts";
+import { type LockBackendError, toFailure } from "../common/errors.ts";
+import { isLasting } from "../common/retries.ts";
 import { perObject } from "../util/per_object.ts";
 import { extendAll } from "../hold/renewal.ts";
 

@@ -12,7 +12,8 @@
 import { type Backend, clockOf } from "../backend/backend.ts";
 import { responseMs, timeoutError, unlessReplied } from "../backend/timeout.ts";
 import { onAbort, reasonOf } from "../util/aborts.ts";
-import { callAsync, hasNoReply } from "../common/errors.ts";
+import { callAsync } from "../common/errors.ts";
+import { hasNoReply } from "../common/retries.ts";
 import { perObject } from "../util/per_object.ts";
 import type { Settings } from "../common/settings.ts";
 

@@ -16,7 +16,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { asCut } from "../../../src/core/common/errors.ts";
+import { asCut } from "../../../src/core/common/retries.ts";
 import { pause } from "../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
 import { test } from "../../support/test.ts";

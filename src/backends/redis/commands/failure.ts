@@ -2,13 +2,13 @@
 
 import { disconnection, mayReconnect } from "../../../core/backend/timeout.ts";
 import { isWrongType } from "../../../core/common/checks.ts";
+import { LockBackendError } from "../../../core/common/errors.ts";
 import {
   asCut,
   asLasting,
   asOutage,
-  asTransient,
-  LockBackendError,
-} from "../../../core/common/errors.ts";
+  asSafeToRetry,
+} from "../../../core/common/retries.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { NOT_LOCAL } from "../clients/masters.ts";
 import { derivedKey } from "./keys.ts";
@@ -167,7 +167,7 @@ function classify(
   // A full server is temporary, except that Bun's client mistakes it for a refused login and stays
   // closed.
   if (NO_ROOM.test(text) && !text.includes("AUTHENTICATION_FAILED")) {
-    return asTransient(error);
+    return asSafeToRetry(error);
   }
   const isClientAtFault = needsClusterClient(failed) ||
     name === "UnexpectedReply" || cause instanceof RangeError;

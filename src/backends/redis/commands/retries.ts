@@ -6,10 +6,8 @@
  * those clients, a loading server looks unreachable instead.
  */
 
-import {
-  isSafeToRetry,
-  type LockBackendError,
-} from "../../../core/common/errors.ts";
+import type { LockBackendError } from "../../../core/common/errors.ts";
+import { isSafeToRetry } from "../../../core/common/retries.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 import { retry } from "../../../core/util/retry.ts";
 import { isMoving } from "./failure.ts";

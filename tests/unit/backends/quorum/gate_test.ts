@@ -13,7 +13,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { asTransient } from "../../../../src/core/common/errors.ts";
+import { asSafeToRetry } from "../../../../src/core/common/retries.ts";
 import { pause } from "../../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../../support/fake_clock.ts";
 import { testInFakeTime } from "../../../support/fake_time.ts";
@@ -383,7 +383,7 @@ test("a waiter continues after transient errors with any reply code", async () =
     server.tryAcquire = (claim) =>
       clock.now() < 1_000 && claim.key === "k"
         ? Promise.reject(
-          asTransient(new LockBackendError("k", "full", undefined, "ERR")),
+          asSafeToRetry(new LockBackendError("k", "full", undefined, "ERR")),
         )
         : tryAcquire.call(server, claim);
   }

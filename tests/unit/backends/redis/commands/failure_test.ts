@@ -3,7 +3,7 @@ import { assert, assertEquals, assertStringIncludes } from "@std/assert";
 
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
 import { failure } from "../../../../../src/backends/redis/commands/failure.ts";
-import { isSafeToRetry } from "../../../../../src/core/common/errors.ts";
+import { isSafeToRetry } from "../../../../../src/core/common/retries.ts";
 import { test } from "../../../../support/test.ts";
 
 const AT = "ERR Error running script (call to f_9ab3): @user_script:5: ";
