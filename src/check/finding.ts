@@ -27,10 +27,10 @@ export interface Finding {
 export const LEVELS = ["danger", "warning", "unknown", "ok"] as const;
 
 /** A finding without its code. */
-export type Outcome = Omit<Finding, "code">;
+export type CheckOutcome = Omit<Finding, "code">;
 
 /** The outcome of each check that applies, by its code. */
-export type Outcomes = Record<string, Outcome>;
+export type CheckOutcomes = Record<string, CheckOutcome>;
 
 /** The findings about a backend. */
 export interface Checked {
@@ -46,10 +46,11 @@ function outcomeAt(level: Finding["level"]) {
 export const danger = outcomeAt("danger");
 export const warning = outcomeAt("warning");
 export const unknown = outcomeAt("unknown");
-export const ok = (message: string): Outcome => outcomeAt("ok")(message, "");
+export const ok = (message: string): CheckOutcome =>
+  outcomeAt("ok")(message, "");
 
 /** Lists `outcomes` as findings. */
-export function toFindings(outcomes: Outcomes): Finding[] {
+export function toFindings(outcomes: CheckOutcomes): Finding[] {
   return Object.entries(outcomes).map(([code, it]) => ({ code, ...it }));
 }
 

@@ -1,6 +1,6 @@
 /** Checks that somebody deletes the expired rows of a large table, without scanning it. */
 
-import { ok, type Outcome, unknown, warning } from "./finding.ts";
+import { type CheckOutcome, ok, unknown, warning } from "./finding.ts";
 import { type Read, unread } from "./postgres_reader.ts";
 
 /** A table of this size has a few thousand stored responses. */
@@ -13,7 +13,7 @@ const TABLE_BYTES = `SELECT coalesce(sum(pg_table_size(c.oid)), 0)
   WHERE nspname = 'dreamer_lock' AND relname = 'locks'`;
 
 /** Warns if the table of locks is large, and no sweep has finished for a day. */
-export async function checkSweep(read: Read): Promise<Outcome> {
+export async function checkSweep(read: Read): Promise<CheckOutcome> {
   const bytes = await read<number>(TABLE_BYTES);
   if (bytes === undefined) return unread("pg_class and pg_table_size()");
   if (bytes < LARGE_BYTES) return ok("The table of locks is small.");

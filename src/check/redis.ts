@@ -9,8 +9,8 @@ import { CONNECTED, notConnected } from "./connection.ts";
 import {
   about,
   type Checked,
+  type CheckOutcome,
   danger,
-  type Outcome,
   toFindings,
   unknown,
 } from "./finding.ts";
@@ -138,7 +138,7 @@ function hasRefusedScript({ reply, cause }: LockBackendError): boolean {
 }
 
 /** Reports a failed request. Three causes have a more precise remedy than the others. */
-function toOutcome(error: LockBackendError): Outcome {
+function toOutcome(error: LockBackendError): CheckOutcome {
   const { reply, isTransient } = error;
   if (reply === "WRONGPASS" || reply === "NOAUTH") return WRONG_LOGIN;
   if (reply === "MOVED" && !isTransient) return NODE_OF_CLUSTER;

@@ -8,11 +8,11 @@ import { checkPool, checkRedisClient, databaseOf } from "./clients.ts";
 import {
   about,
   type Checked,
+  type CheckOutcome,
+  type CheckOutcomes,
   danger,
   type Finding,
   ok,
-  type Outcome,
-  type Outcomes,
   toFindings,
   unknown,
   warning,
@@ -53,7 +53,10 @@ export async function checkBackend(backend: Backend): Promise<Checked> {
 }
 
 /** Adds the outcomes for a client to the findings about its server. */
-function including(ofClient: Outcomes, { findings, id }: Checked): Checked {
+function including(
+  ofClient: CheckOutcomes,
+  { findings, id }: Checked,
+): Checked {
   return { findings: [...findings, ...toFindings(ofClient)], id };
 }
 
@@ -80,7 +83,7 @@ function isDown({ code, level }: Finding): boolean {
   return code === "connection" && level === "danger";
 }
 
-function checkMembers(ids: readonly (string | undefined)[]): Outcome {
+function checkMembers(ids: readonly (string | undefined)[]): CheckOutcome {
   const remedy = "Give each member of the quorum a server of its own.";
   for (const [index, id] of ids.entries()) {
     const [number, first] = [index + 1, ids.indexOf(id) + 1];

@@ -10,7 +10,7 @@ import type { LockOptions } from "../core/common/options.ts";
 import { readKeys, readOptions } from "../core/common/settings.ts";
 import { HEARTBEAT_MS } from "../core/wait/queue_entry.ts";
 import type { DistributedLock } from "../distributed_lock.ts";
-import { acquireOn, runCall } from "../lock/acquire.ts";
+import { acquireWithLimits, runCall } from "../lock/acquire.ts";
 
 /** A wait of at least this length doesn't need to wait for a slow reply to its first attempt. */
 const LONG_WAIT_MS = 5_000;
@@ -33,7 +33,7 @@ export async function acquireWithRetries(
   const given = readOptions("acquire a lock", options, false);
   const settings = { ...given, driftFactor, start };
   const { waitMs, ttlMs } = settings;
-  if (waitMs === 0) return await acquireOn(backend, keys, settings);
+  if (waitMs === 0) return await acquireWithLimits(backend, keys, settings);
   // A long wait abandons a possibly lost attempt early, because the queue repeats its requests.
   const limitMs = waitMs >= LONG_WAIT_MS && backend.servers === undefined
     ? HEARTBEAT_MS
@@ -53,5 +53,5 @@ export async function acquireWithRetries(
       isSafeToRetry(error) || start.isCut(error) || isLost;
     if (!shouldWait) throw error;
   }
-  return await acquireOn(backend, keys, settings);
+  return await acquireWithLimits(backend, keys, settings);
 }

@@ -19,7 +19,7 @@ import { wait } from "../core/wait/wait.ts";
  *
  * @param toResult Turns the held lock, or the refusal, into the result.
  */
-export function acquireOrWait<T>(
+export function acquireOneKey<T>(
   backend: Backend,
   key: string,
   settings: Settings & WaitOptions,

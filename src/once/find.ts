@@ -17,10 +17,10 @@ import { rollBack } from "../core/handle/lock_group.ts";
 import { registryOf } from "../core/hold/registry.ts";
 import { reasonOf } from "../core/util/aborts.ts";
 import { type DistributedLock, heldOf } from "../distributed_lock.ts";
-import { acquireOn } from "../lock/acquire.ts";
+import { acquireWithLimits } from "../lock/acquire.ts";
 import { onStale } from "./refresh.ts";
 import { type OnceRun, onLoss, sendWithRetries } from "./run.ts";
-import type { Outcome, Progress } from "./shared_attempts.ts";
+import type { AttemptOutcome, Progress } from "./shared_attempts.ts";
 import { runAndRelease } from "./store.ts";
 import { newText, valueOf } from "./text.ts";
 
@@ -41,7 +41,7 @@ type KeptResult = StoredResult & { readonly text: string };
 export async function attemptRun(
   run: OnceRun,
   progress: Progress,
-): Promise<Outcome> {
+): Promise<AttemptOutcome> {
   const { backend, key, settings: { waitMs } } = run;
   const clock = clockOf(backend);
   const until = clock.now() + waitMs;
@@ -99,7 +99,7 @@ function isKept(stored: StoredResult | undefined): stored is KeptResult {
 }
 
 /** Returns the outcome for a caller that gets a stored result. */
-function served(key: string, text: string): Outcome {
+function served(key: string, text: string): AttemptOutcome {
   return { type: "done", value: valueOf(key, text) };
 }
 
@@ -109,7 +109,7 @@ async function waitOrRun(
   read: Reader,
   seen: string | undefined,
   until: number,
-): Promise<Outcome> {
+): Promise<AttemptOutcome> {
   const find = async () => newText(await read(), seen);
   let found: DistributedLock | string;
   try {
@@ -131,7 +131,7 @@ function toOutcome(
   { settings: { signal } }: OnceRun,
   error: unknown,
   isOutOfTime: boolean,
-): Outcome {
+): AttemptOutcome {
   if (signal?.aborted && error === reasonOf(signal)) {
     return { type: "aborted", error };
   }
@@ -158,7 +158,11 @@ async function acquireOrFind(
   const clock = clockOf(backend);
   const acquire = async (more: Partial<Settings> = {}) => {
     const waitMs = Math.max(0, until - clock.now());
-    return (await acquireOn(backend, key, { ...settings, waitMs, ...more }))!;
+    return (await acquireWithLimits(backend, key, {
+      ...settings,
+      waitMs,
+      ...more,
+    }))!;
   };
   if (settings.waitMs === 0) return await acquire();
   const sentAt = clock.now();

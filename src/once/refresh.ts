@@ -9,9 +9,9 @@ import { perObject } from "../core/util/per_object.ts";
 import { endWithRequest } from "../core/util/platform.ts";
 import type { DistributedLock } from "../distributed_lock.ts";
 import { runWith } from "../lock.ts";
-import { acquireOn } from "../lock/acquire.ts";
+import { acquireWithLimits } from "../lock/acquire.ts";
 import { type OnceRun, onLoss } from "./run.ts";
-import type { Outcome, Progress } from "./shared_attempts.ts";
+import type { AttemptOutcome, Progress } from "./shared_attempts.ts";
 import {
   callUnderLock,
   mayBeIncomplete,
@@ -37,7 +37,7 @@ export async function onStale(
   run: OnceRun,
   seen: string,
   progress: Progress,
-): Promise<Outcome | undefined> {
+): Promise<AttemptOutcome | undefined> {
   const { backend, key, waitUntil, settings: { maxHoldMs, signal } } = run;
   // A process that is frozen after each response would lose every refresh in the same way.
   const wasLost = refreshesOf(backend).lost.has(key);
@@ -58,7 +58,7 @@ export async function onStale(
 async function refresh(
   run: OnceRun,
   seen: string,
-): Promise<Outcome | undefined> {
+): Promise<AttemptOutcome | undefined> {
   const { backend, key } = run;
   const { running, lost } = refreshesOf(backend);
   if (running.has(key)) return;
@@ -70,7 +70,7 @@ async function refresh(
   };
   const settings = { ...run.settings, waitMs: 0, signal: undefined };
   try {
-    const lock = await acquireOn(backend, key, {
+    const lock = await acquireWithLimits(backend, key, {
       ...settings,
       throwOnFail: false,
       isTentative: true,

@@ -11,7 +11,7 @@ import { responseMs, timeoutError } from "../core/backend/timeout.ts";
 import { Milestone } from "./milestone.ts";
 
 /** How an attempt ended. */
-export type Outcome =
+export type AttemptOutcome =
   | { readonly type: "done"; readonly value: unknown }
   | { readonly type: "failed"; readonly error: unknown }
   /** The lock stayed taken for as long as the caller was willing to wait. */
@@ -62,7 +62,7 @@ interface Attempt {
   readonly progress: Progress;
   /** Reached once it is known that there is no stored result, or the attempt has finished. */
   readonly begun: Milestone<void>;
-  readonly finished: Milestone<Outcome>;
+  readonly finished: Milestone<AttemptOutcome>;
 }
 
 /** Returns the attempts in progress on a backend, by key. */
@@ -80,8 +80,8 @@ export async function shareAttempt(
   backend: Backend,
   key: string,
   { waitMs, signal }: CallerTerms,
-  make: (waitMs: number, progress: Progress) => Promise<Outcome>,
-): Promise<Outcome | undefined> {
+  make: (waitMs: number, progress: Progress) => Promise<AttemptOutcome>,
+): Promise<AttemptOutcome | undefined> {
   const clock = clockOf(backend);
   const until = clock.now() + waitMs;
   const leftMs = () => Math.max(0, until - clock.now());
@@ -106,7 +106,7 @@ export async function shareAttempt(
     baseline = other.progress.baseline ?? baseline;
   }
   const begun = new Milestone<void>(backend);
-  const finished = new Milestone<Outcome>(backend);
+  const finished = new Milestone<AttemptOutcome>(backend);
   const begin = () => begun.reach();
   const retire = () => {
     if (all.get(key)?.progress === progress) all.delete(key);

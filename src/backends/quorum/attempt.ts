@@ -14,10 +14,10 @@ import {
   isFailure,
   isReply,
   majorityOf,
-  type Outcomes,
   type Quorum,
   type QuorumRequest,
   sendToAll,
+  type ServerOutcomes,
   timeoutOf,
 } from "./quorum.ts";
 import { mayBeGranted, type Votes } from "./votes.ts";
@@ -59,7 +59,7 @@ export function collectVotes(
   const open = votes.begin(claim);
   const dueAt = clock.now() + timeoutOf(quorum, claim.ttlMs);
   let isCleaned = false;
-  const cleanUp = (outcomes: Outcomes<Vote>) => {
+  const cleanUp = (outcomes: ServerOutcomes<Vote>) => {
     if (isCleaned) return;
     isCleaned = true;
     open.isWanted = false;
@@ -113,7 +113,7 @@ export function collectVotes(
   });
 }
 
-function grantOf(outcomes: Outcomes<Vote>): Grant {
+function grantOf(outcomes: ServerOutcomes<Vote>): Grant {
   const tokens = outcomes.filter(isReply)
     .flatMap((vote) => vote.granted ? vote.fencingToken ?? [] : []);
   if (tokens.length === 0) return GRANTED;
@@ -121,7 +121,7 @@ function grantOf(outcomes: Outcomes<Vote>): Grant {
 }
 
 /** Creates a refusal that says how soon the lock could be free on a majority of the servers. */
-function refusalOf(outcomes: Outcomes<Vote>): Refusal {
+function refusalOf(outcomes: ServerOutcomes<Vote>): Refusal {
   const endless = outcomes.filter(isReply)
     .filter((vote) => !vote.granted && vote.isEndless);
   if (outcomes.length - endless.length < majorityOf(outcomes.length)) {

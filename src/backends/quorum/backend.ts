@@ -33,8 +33,8 @@ import {
   isReply,
   majorityOf,
   majorityReaches,
-  type Outcome,
   sendToAll,
+  type ServerOutcome,
   verdictOf,
 } from "./quorum.ts";
 import { rename } from "./rename.ts";
@@ -179,9 +179,13 @@ export class QuorumBackend implements Backend {
   extend(claims: readonly Claim[], atLeast?: boolean): Promise<Extended> {
     const { length } = this.servers;
     const votes = claims.map((claim) => this.#votes.expect(claim, length));
-    const verdicts: Outcome<Verdict>[] = claims.map(() => undefined);
+    const verdicts: ServerOutcome<Verdict>[] = claims.map(() => undefined);
     /** Acquires a lock again on a server that lacks it, once a majority has extended it. */
-    const reclaim = (i: number, outcome: Outcome<Extended>, index: number) => {
+    const reclaim = (
+      i: number,
+      outcome: ServerOutcome<Extended>,
+      index: number,
+    ) => {
       const isAbsent = isReply(outcome) && outcome[i] === "absent";
       if (isAbsent && verdicts[i] === "done") {
         this.#votes.reclaim(claims[i], votes[i], index);

@@ -12,9 +12,9 @@ import {
   isReply,
   majorityOf,
   majorityReaches,
-  type Outcome,
   type Quorum,
   sendToAll,
+  type ServerOutcome,
 } from "./quorum.ts";
 
 /** Matches the value with which a release briefly reserves a lock for a waiter. It is no holder. */
@@ -164,7 +164,7 @@ export async function* scan(
 ): AsyncGenerator<readonly string[]> {
   const { servers, clock, serverTimeoutMs } = quorum;
   const enough = servers.length - majorityOf(servers.length) + 1;
-  const outcomes: Outcome<true>[] = servers.map(() => undefined);
+  const outcomes: ServerOutcome<true>[] = servers.map(() => undefined);
   for (const [index, server] of servers.entries()) {
     const alone = { servers: [server], clock, serverTimeoutMs };
     const pages = pagesOf(server, pattern, isForeignIncluded);

@@ -74,10 +74,10 @@ export function recordReply(server: Backend): void {
 const MOST_DELAYS = 8;
 
 /** A server's reply, its error, or `undefined` as long as there is neither. */
-export type Outcome<Reply> = Reply | LockBackendError | undefined;
+export type ServerOutcome<Reply> = Reply | LockBackendError | undefined;
 
 /** The outcome of each server. */
-export type Outcomes<Reply> = readonly Outcome<Reply>[];
+export type ServerOutcomes<Reply> = readonly ServerOutcome<Reply>[];
 
 /** A request to all servers, and the rule that turns their replies into a result. */
 export interface QuorumRequest<Reply, Result> {
@@ -88,7 +88,7 @@ export interface QuorumRequest<Reply, Result> {
    * Called after each reply or failure. Returns the result as soon as it is certain, and
    * `undefined` until then. It has to decide once all servers have replied or failed.
    */
-  decide(outcomes: Outcomes<Reply>): Result | undefined;
+  decide(outcomes: ServerOutcomes<Reply>): Result | undefined;
 }
 
 /**
@@ -109,7 +109,7 @@ export function sendToAll<Reply, Result>(
   const { servers, clock } = quorum;
   const limitMs = timeoutOf(quorum, ttlMs);
   return new Promise((resolve, reject) => {
-    const outcomes: Outcome<Reply>[] = servers.map(() => undefined);
+    const outcomes: ServerOutcome<Reply>[] = servers.map(() => undefined);
     let isOver = false;
     let cancel: (() => void) | undefined;
     const record = (outcome: Reply | LockBackendError, index: number) => {
@@ -176,7 +176,9 @@ export function isFailure(outcome: unknown): outcome is LockBackendError {
 }
 
 /** Whether the server has replied without an error. */
-export function isReply<Reply>(outcome: Outcome<Reply>): outcome is Reply {
+export function isReply<Reply>(
+  outcome: ServerOutcome<Reply>,
+): outcome is Reply {
   return outcome !== undefined && !isFailure(outcome);
 }
 
@@ -193,7 +195,7 @@ export function majorityReaches(
 export function failureOf(
   action: string,
   key: string,
-  outcomes: Outcomes<unknown>,
+  outcomes: ServerOutcomes<unknown>,
 ): LockBackendError {
   const errors = outcomes.filter(isFailure);
   const numbers = outcomes.flatMap((it, i) => isFailure(it) ? i + 1 : []);
@@ -230,7 +232,7 @@ const OUTCOMES = ["done", "taken", "absent", "unclear", undefined];
 export function verdictOf(
   action: string,
   key: string,
-  outcomes: Outcomes<Verdict>,
+  outcomes: ServerOutcomes<Verdict>,
 ): Verdict | LockBackendError | undefined {
   const majority = majorityOf(outcomes.length);
   const most = outcomes.length - majority;

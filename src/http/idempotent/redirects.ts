@@ -9,7 +9,7 @@ import { isAt } from "./location.ts";
 import {
   find,
   type Job,
-  type Outcome,
+  type RequestOutcome,
   runOrFind,
   withSuffix,
 } from "./outcome.ts";
@@ -19,7 +19,9 @@ import type { Entry } from "./stored.ts";
 const MAX_REDIRECTS = 20;
 
 /** Like `runOrFind()`, but passes over the stored redirects that have led the client here. */
-export async function runOrFindAfterRedirects(job: Job): Promise<Outcome> {
+export async function runOrFindAfterRedirects(
+  job: Job,
+): Promise<RequestOutcome> {
   let outcome = await runOrFind(job);
   for (let count = 1; count <= MAX_REDIRECTS; count++) {
     if (outcome.type !== "found") break;
@@ -34,7 +36,10 @@ export async function runOrFindAfterRedirects(job: Job): Promise<Outcome> {
 }
 
 /** Continues with `next`, or returns `undefined` unless `entry` is a redirect that came before it. */
-async function passOver(entry: Entry, next: Job): Promise<Outcome | undefined> {
+async function passOver(
+  entry: Entry,
+  next: Job,
+): Promise<RequestOutcome | undefined> {
   const { url, fingerprint } = next.identity;
   if (entry.destination === undefined) return undefined;
   if (isAt(url, entry.destination)) return await runOrFind(next);

@@ -4,8 +4,8 @@ import { assertEquals, assertRejects } from "@std/assert";
 import { memory } from "@dreamer/utils/lock/memory";
 import { LockNotAcquiredError } from "../../../src/core/common/errors.ts";
 import {
+  type AttemptOutcome,
   type CallerTerms,
-  type Outcome,
   shareAttempt,
 } from "../../../src/once/shared_attempts.ts";
 import { FakeClock, settle } from "../../support/fake_clock.ts";
@@ -18,7 +18,7 @@ function scene() {
   const attempts: {
     readonly waitMs: number;
     readonly begin: () => void;
-    readonly end: (outcome: Outcome) => void;
+    readonly end: (outcome: AttemptOutcome) => void;
   }[] = [];
   const call = (terms: CallerTerms) =>
     shareAttempt(
@@ -31,7 +31,7 @@ function scene() {
   return { clock, attempts, call };
 }
 
-const done: Outcome = { type: "done", value: "result" };
+const done: AttemptOutcome = { type: "done", value: "result" };
 
 test("a caller with waitMs 0 still gets the result of a shared look-up", async () => {
   const { clock, attempts, call } = scene();
@@ -55,7 +55,7 @@ test("a caller leaves when its time is up, and the attempt continues", async () 
 
 test("if a caller gives up, the next one makes an attempt with its remaining time", async () => {
   const { clock, attempts, call } = scene();
-  const taken: Outcome = {
+  const taken: AttemptOutcome = {
     type: "taken",
     error: new LockNotAcquiredError("key", "taken"),
   };

@@ -10,7 +10,7 @@ import { generateId } from "../../../core/backend/results.ts";
 import { failing } from "../commands/failure.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { define, meaningOf, run, toNumber } from "../commands/script.ts";
-import type { Feature } from "../feature.ts";
+import type { Feature } from "../backend.ts";
 
 /** Sets `now` to the server's time in µs. */
 const NOW = `local time = redis.call("TIME")

@@ -4,7 +4,7 @@ import { failing } from "../commands/failure.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { afterMove } from "../commands/retries.ts";
 import { define, isDone, run, toVerdict } from "../commands/script.ts";
-import type { Feature } from "../feature.ts";
+import type { Feature } from "../backend.ts";
 import { PRIMARY_ONLY } from "../scripts/primary.ts";
 import { FENCE_MS } from "../scripts/queue.ts";
 

@@ -31,7 +31,7 @@ import {
   UnexpectedReply,
 } from "../commands/script.ts";
 import { sendAcrossShards } from "../commands/split.ts";
-import type { Feature } from "../feature.ts";
+import type { Feature } from "../backend.ts";
 import { PRIMARY_ONLY } from "../scripts/primary.ts";
 import { NOTIFY, SEVERAL } from "../scripts/queue.ts";
 import { INDEX } from "../scripts/queue_index.ts";

@@ -1,7 +1,7 @@
 /** Adds time to the remaining lease of a lock, for the `@upstash/lock` API. */
 
 import { failing } from "../commands/failure.ts";
-import type { Feature } from "../feature.ts";
+import type { Feature } from "../backend.ts";
 import { setLeft } from "../leases.ts";
 import { notesOf } from "../scripts/held_since.ts";
 

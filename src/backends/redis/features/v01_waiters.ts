@@ -10,7 +10,7 @@
  */
 
 import { mayBeTestDouble } from "../clients/adapter.ts";
-import type { Feature } from "../feature.ts";
+import type { Feature } from "../backend.ts";
 import { leftoversOf } from "../recovery/leftovers.ts";
 import {
   acquireInTurn,
