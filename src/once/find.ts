@@ -170,8 +170,8 @@ async function acquireOrFind(
     return await acquire({ waitMs: 0, isTentative: true });
   } catch (error) {
     const shouldWait = error instanceof LockNotAcquiredError ||
-      (isSafeToRetry(error) || settings.start.isCut(error)) &&
-        clock.now() < until;
+      ((isSafeToRetry(error) || settings.start.isCut(error)) &&
+        clock.now() < until);
     if (!shouldWait) throw error;
   }
   // The lease must outlast a few round trips, because a grant that arrives after it is useless.

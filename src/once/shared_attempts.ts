@@ -101,7 +101,7 @@ export async function shareAttempt(
     // If the other caller gave up, this one may still have time.
     const hasGivenUp = outcome?.type === "taken" ||
       outcome?.type === "aborted" ||
-      outcome?.type === "overdue" && leftMs() > 0;
+      (outcome?.type === "overdue" && leftMs() > 0);
     if (!hasGivenUp) return outcome;
     baseline = other.progress.baseline ?? baseline;
   }

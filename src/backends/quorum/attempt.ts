@@ -103,7 +103,7 @@ export function collectVotes(
       // Too few servers are up to know whether the lock is taken.
       if (failed > most) throw failureOf("acquire", claim.key, outcomes);
       // The lock counts as taken if a majority has replied, but too many of them refused it.
-      const isRefused = refused > most || hasMajorityReplied && isCleaned;
+      const isRefused = refused > most || (hasMajorityReplied && isCleaned);
       return isRefused ? refusalOf(outcomes) : undefined;
     },
   }, claim.ttlMs).then(async (result) => {

@@ -235,8 +235,8 @@ async function pollQuorum(
         // A caller that has had a reply before also waits for unreachable servers to come back.
         const wasThere = hadReply || last !== undefined;
         const isRetryable = isSafeToRetry(error) ||
-          wasThere && hasNoReply(error) && !isLasting(error) &&
-            !quorum.isClosed?.();
+          (wasThere && hasNoReply(error) && !isLasting(error) &&
+            !quorum.isClosed?.());
         const isOver = terms.signal?.aborted || clock.now() >= until;
         if (!isRetryable || isOver) throw error;
         return undefined;

@@ -82,7 +82,7 @@ export class CleanUps {
    * are failing. Otherwise an outage would delay every call, and the calls would pile up here.
    */
   done(limitMs: number = Infinity): Promise<void> {
-    if (this.isEmpty || limitMs < Infinity && this.#failed.size > 0) {
+    if (this.isEmpty || (limitMs < Infinity && this.#failed.size > 0)) {
       return Promise.resolve();
     }
     return new Promise((resolve) => {

@@ -114,7 +114,7 @@ export class Subscription {
   get inbox(): string | undefined {
     const isUnreachable = this.#adapter.listen === undefined ||
       this.#state === "disconnected" ||
-      this.#state === "closed" && this.#isGivenUp;
+      (this.#state === "closed" && this.#isGivenUp);
     return isUnreachable ? undefined : this.#name;
   }
 

@@ -29,7 +29,7 @@ export class CallStart {
     const backend = this.#backend;
     // Remember the disconnect, because later errors from the same outage don't show it.
     this.#wasCut ||= isMarkedAsCut(error) ||
-      this.#wasConnected && !isConnected(backend);
+      (this.#wasConnected && !isConnected(backend));
     return hasNoReply(error) && !isLasting(error) && !backend.isClosed?.() &&
       (this.#wasCut || registryOf(backend).wasJustThere(this.at));
   }

@@ -93,7 +93,7 @@ export function isWorthResending(
   error: unknown,
   client: { isClosed?: (() => boolean) | undefined },
 ): boolean {
-  return hasNoReply(error) && !client.isClosed?.() || isSafeToRetry(error);
+  return (hasNoReply(error) && !client.isClosed?.()) || isSafeToRetry(error);
 }
 
 /** Whether a retry is known not to help. An unmarked error without a reply doesn't count. */

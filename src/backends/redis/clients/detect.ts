@@ -109,7 +109,7 @@ export function isPostgres(on: unknown): boolean {
   if (typeof on === "string") return /^postgres(ql)?:/i.test(on);
   const { query, unsafe, begin } = Object(on) as Record<string, unknown>;
   return typeof query === "function" ||
-    typeof unsafe === "function" && typeof begin === "function";
+    (typeof unsafe === "function" && typeof begin === "function");
 }
 
 /** Throws for an unsupported target. It shows only the type, because a URL may have a password. */

@@ -307,7 +307,7 @@ export function isMoving({ reply }: LockBackendError): boolean {
 /** Whether the server refused a command because its keys are in different slots. */
 export function isAboutSlots({ reply, cause }: LockBackendError): boolean {
   return reply === "CROSSSLOT" ||
-    reply === "ERR" && /slot/i.test(String(cause));
+    (reply === "ERR" && /slot/i.test(String(cause)));
 }
 
 /**

@@ -54,7 +54,7 @@ async function attempt(
   }
   // A client that sent the SET twice reports only the second reply.
   const isOurs = inText(first) === "OK" ||
-    first === null && await holderOf(redis, trial) === owner;
+    (first === null && await holderOf(redis, trial) === owner);
   if (!isOurs) return { reply: first };
   const second = await set(generateOwner());
   const leftMs = await remove(redis, trial, owner);

@@ -66,7 +66,7 @@ export class HoldNotes {
       const { heldMs = 0, owner, ttlMs } = claim;
       const leaseMs = leaseIn(owner)?.leaseMs;
       const isOther = leaseMs !== undefined && ttlMs !== leaseMs;
-      const isNeeded = heldMs > SHORT_MS || heldMs > 0 && isOther;
+      const isNeeded = heldMs > SHORT_MS || (heldMs > 0 && isOther);
       return isNeeded && now - notedAt > NOTE_MS / 2;
     });
     if (missing.length === 0) return;

@@ -55,7 +55,7 @@ export function gatherer(client: Commands): () => void {
   };
   return () => {
     if (++count === 1) afterMoment(client, end);
-    if (gathering !== undefined || count < 2 && last < 2) return;
+    if (gathering !== undefined || (count < 2 && last < 2)) return;
     if (client.status !== "ready") return;
     const { stream } = client;
     if (stream?.cork === undefined || stream.uncork === undefined) return;
