@@ -2,19 +2,20 @@
  * The rules for sending a command again after a `LockBackendError`. A backend marks each error with
  * its kind, and the rest of the library asks the functions in this file.
  *
- * | Kind of failure                  | Mark            | May have run | Who may send it again           |
- * | -------------------------------- | --------------- | ------------ | ------------------------------- |
- * | The server was not ready         | `asSafeToRetry` | no           | anyone                          |
- * | A grant was gone when it arrived | `asSafeToRetry` | yes, in vain | anyone                          |
- * | An open connection broke         | `asCut`         | yes          | a repeater, or a waiting call   |
- * | A timeout, or no connection      | `asOutage`      | yes          | a repeater, or a waiting call * |
- * | No reply for another reason      | none            | yes          | a repeater, or a waiting call * |
- * | The client is unsuitable         | `asLasting`     | yes          | a repeater, if it had no reply  |
- * | Any other error reply            | none            | in part      | nobody                          |
+ * | Kind of failure                  | Mark            | May have run | Who may send it again          |
+ * | -------------------------------- | --------------- | ------------ | ------------------------------ |
+ * | The server was not ready         | `asSafeToRetry` | no           | anyone                         |
+ * | A grant was gone when it arrived | `asSafeToRetry` | yes, in vain | anyone                         |
+ * | An open connection broke         | `asCut`         | yes          | a repeater, or a new waiter    |
+ * | A timeout, or no connection      | `asOutage`      | yes          | a repeater, or a new waiter *  |
+ * | No reply for another reason      | none            | yes          | a repeater, or a new waiter *  |
+ * | The client is unsuitable         | `asLasting`     | yes          | a repeater, if it got no reply |
+ * | Any other error reply            | none            | in part      | nobody                         |
  *
- * A repeater is code whose command does no harm if it runs twice, such as a read or the write of a
- * result. It asks `isWorthResending()`. In the rows with a star, a new call starts to wait only if
- * the server was there a moment ago: see `attempt/disconnects.ts`.
+ * A repeater is code whose command does no harm if it runs twice: a read, the write of a result, or
+ * a waiter that knows that the lock is taken. `isWorthResending()` is its rule. A new waiter is a
+ * call with `waitMs` that has had no reply yet. In the rows with a star, it continues only if the
+ * server was there a moment ago: see `attempt/disconnects.ts`.
  *
  * Renewals and clean-ups have schedules of their own, because they must keep trying for as long as
  * the lease lasts. The user may repeat a whole call if `error.isTransient`, which is `mayPass()`.
