@@ -27,13 +27,26 @@ export interface ParsedArguments {
   duration(name: string): number | undefined;
 }
 
+/** A subcommand and its arguments, split at the `--` that precedes a command. */
+interface Invocation {
+  readonly name: string;
+  readonly subcommand: Subcommand;
+  /** The arguments that are meant for lock-cli itself. */
+  readonly own: readonly string[];
+  /** The arguments after `--`, if there is one and the subcommand runs a command. */
+  readonly afterSeparator?: readonly string[];
+}
+
+/** The values of the options, by their long names. */
+type OptionValues = Record<string, unknown>;
+
 /** Moves the subcommand to the front if options precede it, as in `lock-cli --server URL run`. */
 export function putNameFirst(args: readonly string[]): readonly string[] {
   let at = 0;
   while (args[at]?.startsWith("-")) {
     const [written, value] = args[at].split("=", 2);
     const found = Object.entries(ALL_OPTIONS).find(([name, { short }]) =>
-      written === `--${name}` || short && written === `-${short}`
+      written === `--${name}` || (short && written === `-${short}`)
     );
     if (found === undefined) return args.slice(at);
     if (found[0] === "help" && at === args.length - 1) return args.slice(at);
@@ -78,9 +91,8 @@ function withSeparator(
   const line = tokens.find((token) =>
     token.kind === "option" && token.name === "command"
   );
-  if (at === undefined || line !== undefined && line.index < at) {
-    return undefined;
-  }
+  if (at === undefined) return undefined;
+  if (line !== undefined && line.index < at) return undefined;
   const before = toLine(args.slice(0, at));
   const after = toLine(args.slice(at));
   // A single argument that contains spaces is a shell command, as it is for flock(1).
@@ -106,26 +118,50 @@ export function readArguments(
   subcommand: Subcommand,
   args: readonly string[],
 ): ParsedArguments {
-  const { operands } = subcommand;
-  const [least, most] = subcommand.count ?? [operands.length, operands.length];
-  const hasCommand = takesCommand(subcommand);
-  const at = hasCommand ? args.indexOf("--") : -1;
-  const own = at < 0 ? [...args] : args.slice(0, at);
-  let command = at < 0 ? [] : args.slice(at + 1);
-  let parsed: { values: Record<string, unknown>; positionals: string[] };
-  const checkSeparator = () => {
-    const example = hasCommand && at < 0 &&
-      withSeparator(name, subcommand, own);
-    if (example) failUsage(`put -- or -c before the command: ${example}`);
+  const invocation = splitAtSeparator(name, subcommand, args);
+  const { values, positionals } = parseOrExplain(invocation);
+  let command = invocation.afterSeparator ?? [];
+  if (values.help !== true) {
+    requireOperands(invocation, positionals);
+    // Read the command first, because without `--` it would be reported as an extra operand.
+    command = readCommand(invocation, values);
+    checkOperands(invocation, positionals);
+    if (command[0] === "") failUsage("the command must not be empty");
+  }
+  return {
+    operands: positionals,
+    command,
+    has: (option) => values[option] === true,
+    text: (option) => values[option] as string | undefined,
+    all: (option) => values[option] as string[] | undefined,
+    duration: (option) => readDurationOption(option, values),
   };
+}
+
+function splitAtSeparator(
+  name: string,
+  subcommand: Subcommand,
+  args: readonly string[],
+): Invocation {
+  const at = takesCommand(subcommand) ? args.indexOf("--") : -1;
+  if (at < 0) return { name, subcommand, own: args };
+  const own = args.slice(0, at);
+  return { name, subcommand, own, afterSeparator: args.slice(at + 1) };
+}
+
+/** Parses lock-cli's own arguments, and turns the parser's errors into advice. */
+function parseOrExplain(
+  invocation: Invocation,
+): { values: OptionValues; positionals: string[] } {
+  const { name, subcommand, own } = invocation;
   try {
-    parsed = parseArgs({
-      args: own,
+    return parseArgs({
+      args: [...own],
       allowPositionals: true,
       options: toParserOptions(subcommand),
     });
   } catch (error) {
-    checkSeparator();
+    checkSeparator(invocation);
     // Only the first sentence helps the user. The rest is about `parseArgs()`.
     const [first] = redact((error as Error).message)
       .replace(
@@ -138,62 +174,95 @@ export function readArguments(
       `see lock-cli ${name} --help`;
     return failUsage(`${first}; ${advice}`);
   }
-  const { values, positionals } = parsed;
-  if (values.help !== true) {
-    if (positionals.length < least) {
-      const missing = operands[positionals.length];
-      const hint = name === "release" && missing === "TOKEN" ? USE_FREE : "";
-      failUsage(`${name} needs a ${missing}${hint}`);
+}
+
+/** Fails if the arguments seem to contain a command without `--` before it. */
+function checkSeparator(
+  { name, subcommand, own, afterSeparator }: Invocation,
+): void {
+  if (!takesCommand(subcommand) || afterSeparator !== undefined) return;
+  const example = withSeparator(name, subcommand, own);
+  if (example) failUsage(`put -- or -c before the command: ${example}`);
+}
+
+/** Fails if an operand is missing. */
+function requireOperands(
+  { name, subcommand }: Invocation,
+  positionals: readonly string[],
+): void {
+  const { operands, count } = subcommand;
+  const least = count?.[0] ?? operands.length;
+  if (positionals.length >= least) return;
+  const missing = operands[positionals.length];
+  const hint = name === "release" && missing === "TOKEN" ? USE_FREE : "";
+  failUsage(`${name} needs a ${missing}${hint}`);
+}
+
+/** Returns the command that follows `-c` or `--`. It is empty if the subcommand runs none. */
+function readCommand(
+  invocation: Invocation,
+  values: OptionValues,
+): readonly string[] {
+  const { name, subcommand, afterSeparator } = invocation;
+  const line = values.command as string | undefined;
+  if (line !== undefined) {
+    if (afterSeparator !== undefined) {
+      failUsage("pass the command with -c or after --, not both");
     }
-    const line = values.command as string | undefined;
-    if (line !== undefined) {
-      if (at >= 0) failUsage("pass the command with -c or after --, not both");
-      if (line.trim() === "") failUsage("-c needs a command");
-      checkSeparator();
-      command = ["/bin/sh", "-c", line];
-    }
-    if (hasCommand && command.length === 0) {
-      checkSeparator();
-      failUsage(`${name} needs a command after --`);
-    }
-    if (positionals.length > most) {
-      const extra = redact(positionals[most]);
-      const hint = hasCommand
-        ? "; put the command after --"
-        : operands[0] === "PATTERN"
-        ? `; quote the pattern so the shell does not expand it: ${name} 'a*'`
-        : "";
-      failUsage(`unexpected argument "${extra}"${hint}`);
-    }
-    const empty = positionals.indexOf("");
-    if (empty >= 0) {
-      // The last operand may be repeated.
-      const [what] = (operands[empty] ?? operands.at(-1)).split(":");
-      failUsage(`the ${what.toLowerCase()} must not be empty`);
-    }
-    if (command[0] === "") failUsage("the command must not be empty");
+    if (line.trim() === "") failUsage("-c needs a command");
+    checkSeparator(invocation);
+    return ["/bin/sh", "-c", line];
   }
-  return {
-    operands: positionals,
-    command,
-    has: (option) => values[option] === true,
-    text: (option) => values[option] as string | undefined,
-    all: (option) => values[option] as string[] | undefined,
-    duration(option) {
-      const text = values[option] as string | undefined;
-      if (text === undefined) return undefined;
-      const ms = readDuration(text) ?? failUsage(
-        `--${option} must be a time such as 250ms, 30s or 5m, got "${
-          redact(text)
-        }"`,
-      );
-      if (ms > LONGEST_MS) failUsage(`--${option} must be at most ten years`);
-      if (isLikeMs(option, text)) {
-        warnAboutUnit(option, ms, values.json === true);
-      }
-      return ms;
-    },
-  };
+  const command = afterSeparator ?? [];
+  if (takesCommand(subcommand) && command.length === 0) {
+    checkSeparator(invocation);
+    failUsage(`${name} needs a command after --`);
+  }
+  return command;
+}
+
+/** Fails if there are too many operands, or if one is empty. */
+function checkOperands(
+  invocation: Invocation,
+  positionals: readonly string[],
+): void {
+  const { operands, count } = invocation.subcommand;
+  const most = count?.[1] ?? operands.length;
+  if (positionals.length > most) {
+    const extra = redact(positionals[most]);
+    const hint = hintForExtraOperand(invocation);
+    failUsage(`unexpected argument "${extra}"${hint}`);
+  }
+  const empty = positionals.indexOf("");
+  if (empty >= 0) {
+    // The last operand may be repeated.
+    const [what] = (operands[empty] ?? operands.at(-1)).split(":");
+    failUsage(`the ${what.toLowerCase()} must not be empty`);
+  }
+}
+
+function hintForExtraOperand({ name, subcommand }: Invocation): string {
+  if (takesCommand(subcommand)) return "; put the command after --";
+  if (subcommand.operands[0] !== "PATTERN") return "";
+  return `; quote the pattern so the shell does not expand it: ${name} 'a*'`;
+}
+
+function readDurationOption(
+  option: string,
+  values: OptionValues,
+): number | undefined {
+  const text = values[option] as string | undefined;
+  if (text === undefined) return undefined;
+  const ms = readDuration(text) ?? failUsage(
+    `--${option} must be a time such as 250ms, 30s or 5m, got "${
+      redact(text)
+    }"`,
+  );
+  if (ms > LONGEST_MS) failUsage(`--${option} must be at most ten years`);
+  if (isLikeMs(option, text)) {
+    warnAboutUnit(option, ms, values.json === true);
+  }
+  return ms;
 }
 
 /**
