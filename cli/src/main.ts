@@ -9,7 +9,8 @@ import { labelFor, type LockRequest, LONGEST_LABEL } from "./lock/hold.ts";
 import { passesDescriptors } from "./child/inherited.ts";
 import { check } from "./commands/check.ts";
 import { forget } from "./commands/forget.ts";
-import { free, ls, show } from "./commands/inspect.ts";
+import { free } from "./commands/free.ts";
+import { ls, show } from "./commands/inspect.ts";
 import { after } from "./system/timers.ts";
 import { acquire, extend, release } from "./commands/manual.ts";
 import {

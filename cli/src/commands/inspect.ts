@@ -1,25 +1,18 @@
-/** The subcommands `ls`, `show` and `free`, which inspect locks or release one by force. */
-import { createInterface } from "node:readline";
+/** The subcommands `ls` and `show`, which inspect locks. */
 import { isatty } from "node:tty";
 
 import {
-  forceRelease,
   inspectLock,
   listLocks,
   LockBackendError,
   type LockInfo,
-  releaseAll,
 } from "@dreamer/utils/lock";
 
-import { codeOf } from "../child/command.ts";
-import { EXIT, Failure, failUsage } from "../failure.ts";
+import { EXIT, failUsage } from "../failure.ts";
 import { addExitCode, type LockState } from "../lock/once.ts";
-import process from "../system/process.ts";
 import {
-  hasNoExpiry,
   heldMsOf,
   nameOf,
-  NO_EXPIRY,
   report,
   showGuard,
   showHolder,
@@ -44,8 +37,6 @@ const RETRY_MS = 30;
 /** The limit for all those attempts together, because each may wait for a server that is down. */
 const RETRY_LIMIT_MS = 1_500;
 
-/** How many holders `inspectLock` lists. */
-const MOST_LISTED = 100;
 /** How many requests to send concurrently. Each one's timeout also runs while it is queued. */
 const BATCH_SIZE = 10;
 
@@ -105,7 +96,7 @@ export async function show(
  * Suggests `key` with or without the prefix `lock:`, which the library's `lockKey()` adds, if that
  * lock is held. Returns whether it made a suggestion.
  */
-async function suggestSimilarKey(
+export async function suggestSimilarKey(
   servers: Servers,
   key: string,
   json: boolean,
@@ -120,75 +111,10 @@ async function suggestSimilarKey(
 }
 
 /** Points to `forget` if the key has a stored result, because `free` doesn't remove that. */
-function suggestForget({ key, resultMs }: LockInfo): void {
+export function suggestForget({ key, resultMs }: LockInfo): void {
   if (resultMs === undefined) return;
   const command = `lock-cli forget ${toLine([key])}`;
   stderr.write(`lock-cli: to remove the stored result, use \`${command}\`\n`);
-}
-
-/** Releases one lock by force, after a confirmation. */
-export async function free(
-  servers: Servers,
-  key: string,
-  { json, yes }: { json: boolean; yes: boolean },
-): Promise<number> {
-  const before = await stateOf(servers, key);
-  // The user has probably named the data that a lock protects, instead of the lock.
-  if (hasNoExpiry(before) && await suggestSimilarKey(servers, key, json)) {
-    throw new Failure(EXIT.unavailable, `"${plain(key)}" ${NO_EXPIRY}`);
-  }
-  const { exitCode } = before;
-  const finished = exitCode === undefined
-    ? ""
-    : `; its job has ${showFinished(exitCode)}`;
-  if (before.held && !yes) {
-    if (!isatty(0)) {
-      failUsage("free needs confirmation: run it in a terminal, or pass --yes");
-    }
-    const state = `"${plain(key)}" is held by ${showHolder(before)}` +
-      (finished && `${finished}, and can run again if you free the lock`) +
-      (hasNoExpiry(before) ? `; it ${NO_EXPIRY}` : "");
-    const choice = await confirm(`${state}. Free it? [y/N] `);
-    if (choice === "interrupted") return codeOf("SIGINT");
-    if (choice !== "yes") return EXIT.notHeld;
-  }
-  const release = (id: string | undefined) =>
-    sendRequest(servers, () => forceRelease(servers.on, key, { id }));
-  const freed = (await inBatches(idsOf(before), release)).includes(true);
-  // On a quorum, the waiters may be on a server that hasn't replied yet.
-  if (freed) await releaseAll(servers.on);
-  const [name, holder] = [`"${plain(key)}"`, showHolder(before) + finished];
-  // A transaction can also have started while the user was confirming.
-  const mayBeGuarded = freed && servers.on.name === "postgres";
-  const state = mayBeGuarded ? await stateOf(servers, key) : undefined;
-  if (state?.isGuarded && state.remainingMs === 0) {
-    const { label, isGuarded, guardPid } = state;
-    if (json) {
-      print(jsonLine({ key, freed: false, label, isGuarded, guardPid }));
-    } else print(`ended the lease of ${name}, but ${showGuard(state)}\n`);
-    return EXIT.taken;
-  }
-  if (json) print(jsonLine({ key, freed, label: before.label, exitCode }));
-  else if (freed) print(`freed ${name}, which was held by ${holder}\n`);
-  else if (before.held) print(`${name} was already released by its holder\n`);
-  else print(`nobody holds ${name}\n`);
-  if (!json) suggestForget(before);
-  if (!before.held) await suggestSimilarKey(servers, key, json);
-  return freed ? 0 : EXIT.notHeld;
-}
-
-/**
- * The ids of the holds to release. Only those that we saw count, because someone else may have
- * acquired the lock since.
- */
-function idsOf({ held, id, holders }: LockInfo): (string | undefined)[] {
-  // We send a release that matches nobody. A lagging replica shows no holder, but rejects it.
-  if (!held) return [""];
-  if (holders === undefined) return [id];
-  // Without an id, all holders are released, including those that aren't listed.
-  return holders.length < MOST_LISTED
-    ? holders.map(({ id }) => id)
-    : [undefined];
 }
 
 /** Calls `send` for each item, a batch at a time, and returns the results in order. */
@@ -295,7 +221,7 @@ async function findByListing(
   return info.value;
 }
 
-function showFinished(exitCode: number): string {
+export function showFinished(exitCode: number): string {
   return `finished with exit code ${exitCode}`;
 }
 
@@ -311,15 +237,16 @@ export function tableOf(locks: readonly LockState[], width: number): string[] {
       ? nameOf(info)
       : `${showFinished(info.exitCode)}: ${nameOf(info)}`,
     heldFor(info),
-    info.isGuarded
-      ? "in transaction"
-      : info.remainingMs === undefined
-      ? "no expiry"
-      : showDuration(info.remainingMs),
+    showTimeLeft(info),
     info.waiting === undefined ? "" : `${info.waiting}`,
   ]);
   const header = ["KEY", "HOLDER", "HELD", "LEFT", "QUEUE"];
   return table([header, ...rows], width, [0, 1]);
+}
+
+function showTimeLeft({ isGuarded, remainingMs }: LockInfo): string {
+  if (isGuarded) return "in transaction";
+  return remainingMs === undefined ? "no expiry" : showDuration(remainingMs);
 }
 
 export function page(info: LockState): string[] {
@@ -376,26 +303,6 @@ function renewalOf(
   }
   // The server does not know whether that process has ended.
   return autoExtend ? "renewed while its process runs" : "not renewed";
-}
-
-type Choice = "yes" | "no" | "interrupted" | "closed";
-
-/** Prompts for confirmation at the terminal. Ctrl-C interrupts the prompt, and Ctrl-D closes it. */
-async function confirm(message: string): Promise<Choice> {
-  const { stdin: input, stderr: output } = process;
-  const prompt = createInterface({ input, output });
-  const choice = await new Promise<Choice>((resolve) => {
-    prompt.question(
-      message,
-      (text) => resolve(/^y(es)?$/i.test(text.trim()) ? "yes" : "no"),
-    );
-    prompt.on("SIGINT", () => resolve("interrupted"));
-    prompt.on("close", () => resolve("closed"));
-  });
-  // The user did not press Enter, so the line has to be ended.
-  if (choice === "interrupted" || choice === "closed") stderr.write("\n");
-  prompt.close();
-  return choice;
 }
 
 export function widthOf(): number {
