@@ -114,5 +114,7 @@ compdef _lock_cli ${NAME}
 
 /** The script for a shell; `undefined` if the shell is not supported. */
 export function completionFor(shell: string): string | undefined {
-  return shell === "bash" ? BASH : shell === "zsh" ? ZSH : undefined;
+  if (shell === "bash") return BASH;
+  if (shell === "zsh") return ZSH;
+  return undefined;
 }

@@ -45,8 +45,8 @@ function readIgnored(): string[] {
  * also passes that on to every program that it starts.
  */
 function wasStartedByNohup(): boolean {
-  return /(^|\/)nohup$/.test(process.env._ ?? "") ||
-    linux && isIn(ignoredBy(process.ppid), constants.signals.SIGHUP);
+  if (/(^|\/)nohup$/.test(process.env._ ?? "")) return true;
+  return linux && isIn(ignoredBy(process.ppid), constants.signals.SIGHUP);
 }
 
 function isIn(mask: bigint, signal: number): boolean {

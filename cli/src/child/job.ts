@@ -135,11 +135,8 @@ export class Job {
       ...all.filter((one) => !isInGroup(one)).map(({ pid }) => pid),
     ];
     const results = ids.map((id) => send(id, signal));
-    return results.includes("sent")
-      ? "sent"
-      : results.includes("denied")
-      ? "denied"
-      : "gone";
+    if (results.includes("sent")) return "sent";
+    return results.includes("denied") ? "denied" : "gone";
   }
 
   /** Searches for all processes of the command that are still running. */
@@ -167,10 +164,9 @@ export class Job {
 
   #isOwn({ pid, group, session, start, mark }: Process): boolean {
     const root = this.#root;
-    return mark?.startsWith(this.#mark) ||
-      this.#leadsGroup && (group === root || session === root) ||
-      (this.#found === undefined
-        ? pid === root
-        : this.#found.some((one) => one.pid === pid && one.start === start));
+    if (mark?.startsWith(this.#mark)) return true;
+    if (this.#leadsGroup && (group === root || session === root)) return true;
+    if (this.#found === undefined) return pid === root;
+    return this.#found.some((one) => one.pid === pid && one.start === start);
   }
 }

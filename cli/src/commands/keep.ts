@@ -178,6 +178,8 @@ function isRetryable(error: unknown): boolean {
 function isLockedOut({ reply, cause }: LockBackendError): boolean {
   // These fields refer to the server's source code. Unlike the message, they aren't translated.
   const { routine, file } = Object(cause);
-  return reply === "3D000" ||
-    reply === "42501" && (routine === "CheckMyDatabase" || file === "guc.c");
+  const isDatabaseMissing = reply === "3D000";
+  const isLoginDenied = reply === "42501" &&
+    (routine === "CheckMyDatabase" || file === "guc.c");
+  return isDatabaseMissing || isLoginDenied;
 }

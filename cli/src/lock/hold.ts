@@ -227,6 +227,15 @@ async function reportFailure(
   throw error;
 }
 
+/** Describes the caller's position in the queue, or the queue's length if it didn't wait. */
+function showQueue(
+  position: number | undefined,
+  info: LockInfo | undefined,
+): string {
+  if (position !== undefined) return `; position in the queue: ${position}`;
+  return info?.waiting ? `; ${info.waiting} waiting` : "";
+}
+
 /** Reports who holds the lock, unless the caller expects it to be taken. */
 function reportTaken(
   error: LockNotAcquiredError | RunByAnother,
@@ -249,12 +258,7 @@ function reportTaken(
     : undefined;
   const text = warning ??
     `"${plain(key)}" is taken: held by ${showHolderSince(info)}` +
-      (reached !== undefined
-        ? `; position in the queue: ${reached}`
-        // A call that didn't wait has no position.
-        : info?.waiting
-        ? `; ${info.waiting} waiting`
-        : "") +
+      showQueue(reached, info) +
       (hasNoExpiry(info) ? `; it ${NO_EXPIRY}` : "");
   const event = {
     event: "taken",

@@ -159,15 +159,16 @@ export class Waiting {
     );
   }
 
+  #holderName(): string | undefined {
+    if (this.#info?.held) return nameOf(this.#info);
+    return this.#position === undefined ? undefined : "somebody";
+  }
+
   #wait(): Wait {
     const info = this.#info;
     return {
       key: plain(info?.key ?? this.#key ?? this.#keys[0]),
-      holder: info?.held
-        ? nameOf(info)
-        : this.#position === undefined
-        ? undefined
-        : "somebody",
+      holder: this.#holderName(),
       heldMs: info?.heldMs,
       position: this.#position,
       waitedMs: this.ms,

@@ -108,9 +108,10 @@ function readSettings(
     const { variable, values } = setting;
     const inUrl = parameters.getAll(name).at(-1);
     // A Unix socket has no TLS, and an empty file name means that there is no file.
-    const isUnset = isSocket && variable?.startsWith("PGSSL") ||
-      inUrl === "" && !values?.length;
-    const value = inUrl || variable && !isUnset && process.env[variable];
+    const isTlsOnSocket = isSocket && variable?.startsWith("PGSSL");
+    const isEmptyFileName = inUrl === "" && !values?.length;
+    const isUnset = isTlsOnSocket || isEmptyFileName;
+    const value = inUrl || (variable && !isUnset && process.env[variable]);
     if (!value) continue;
     if (values?.includes(value) === false) {
       const source = inUrl ? `the parameter ${name}` : variable;
@@ -120,6 +121,17 @@ function readSettings(
     settings[name] = value;
   }
   return settings;
+}
+
+/** Names the setting that requires the server's certificate to be verified, if there is one. */
+function strictSettingOf(
+  settings: Settings,
+  cacert: string | undefined,
+): string | undefined {
+  // The client can't enforce channel binding, so the certificate has to authenticate the server.
+  if (settings.channel_binding === "require") return "channel_binding=require";
+  if (settings.sslrootcert === "system") return "sslrootcert=system";
+  return cacert && "--cacert";
 }
 
 function modeOf(
@@ -132,12 +144,7 @@ function modeOf(
   const named = sslmode === "allow" ? undefined : sslmode;
   const isNamedInUrl = named && parameters.getAll("sslmode").at(-1);
   const mode = ssl && !isNamedInUrl ? MODES_OF_SSL[ssl] : named;
-  // The client can't enforce channel binding, so the certificate has to authenticate the server.
-  const strict = settings.channel_binding === "require"
-    ? "channel_binding=require"
-    : sslrootcert === "system"
-    ? "sslrootcert=system"
-    : cacert && "--cacert";
+  const strict = strictSettingOf(settings, cacert);
   if (strict && (mode === "disable" || mode === "no-verify")) {
     failUsage(
       `${strict} requires certificate verification, ` +

@@ -110,9 +110,10 @@ export function unavailable(
   });
   const failed = `${names.join(", ")}: ${error ? reasonOf(error) : TIMED_OUT}`;
   // A request that waits for a connection only times out. The connection's error says why.
+  const whyNoReply = error?.reply === undefined ? disconnected[0] : undefined;
   const reasons = names.length > 1
     ? [failed, ...disconnected].join("; ")
-    : error?.reply === undefined && disconnected[0] || failed;
+    : whyNoReply ?? failed;
   return new Failure(EXIT.unavailable, reasons);
 }
 

@@ -55,9 +55,8 @@ export class Reporter {
 
   /** Reports only with `--verbose` or `--json`, and never with `--quiet`. */
   info(text: string, event: JsonEvent): void {
-    if (this.isVerbose || this.#json && !this.isQuiet) {
-      this.warn(text, event);
-    }
+    const wantsEvents = this.#json && !this.isQuiet;
+    if (this.isVerbose || wantsEvents) this.warn(text, event);
   }
 
   /** Reports only with `--verbose`. */

@@ -109,7 +109,8 @@ const WITHOUT_WIDTH = /\p{Mn}|\p{Me}|\p{Cf}/u;
 
 function widthOf(character: string): number {
   if (character < "\x7f") return 1;
-  return WITHOUT_WIDTH.test(character) ? 0 : WIDE.test(character) ? 2 : 1;
+  if (WITHOUT_WIDTH.test(character)) return 0;
+  return WIDE.test(character) ? 2 : 1;
 }
 
 /** How many columns `text` takes in a terminal. */
@@ -172,6 +173,9 @@ export function isTypo(typed: string, word: string): boolean {
   let start = 0;
   while (start < word.length && typed[start] === word[start]) start++;
   const [a, b] = [typed.slice(start), word.slice(start)];
-  return a.slice(1) === b || a === b.slice(1) || a.slice(1) === b.slice(1) ||
-    a.slice(2) === b.slice(2) && a[0] === b[1] && a[1] === b[0];
+  const isAdded = a.slice(1) === b;
+  const isOmitted = a === b.slice(1);
+  const isReplaced = a.slice(1) === b.slice(1);
+  const isSwapped = a.slice(2) === b.slice(2) && a[0] === b[1] && a[1] === b[0];
+  return isAdded || isOmitted || isReplaced || isSwapped;
 }
