@@ -8,32 +8,51 @@ import { until } from "../../tests/support/until.ts";
 import { createPacer } from "../src/commands/pace.ts";
 import { lockCli } from "./support/cli.ts";
 
-test("watch pauses for several times as long as its scan took", async () => {
-  const scanMs = 500;
+test("watch pauses for longer than usual on a server with many keys", async () => {
   await using server = await startRedis();
+  await server.command(
+    "EVAL",
+    'for i = 1, 100000 do redis.call("SET", i, "") end',
+    0,
+  );
   await using proxy = await startProxy(server.port);
-  proxy.delayReplies(scanMs);
-  const scans = () =>
-    proxy.requests.filter(([name]) => /^scan$/i.test(name)).length;
-  // This time precedes the first scan, so a busy machine can only lengthen what we measure.
-  let beforeScan = performance.now();
+  // With this delay, the pages of a scan take far longer than a busy machine adds to a round trip.
+  proxy.delayReplies(150);
+  const cursors = () =>
+    proxy.requests.filter(([name]) => /^scan$/i.test(name)).map(([, cursor]) =>
+      cursor
+    );
   await using _ = lockCli(["watch"], { env: { REDIS_URL: proxy.url } });
-  await until("it has scanned twice", () => {
-    if (scans() === 0) beforeScan = performance.now();
-    return scans() >= 2;
+  // This time precedes the scan's last page, so a busy machine can only lengthen what we measure.
+  let beforePause = performance.now();
+  await until("the second scan starts", () => {
+    if (cursors().length < 48) beforePause = performance.now();
+    return cursors().lastIndexOf("0") > 0;
   });
-  assert(performance.now() - beforeScan > 8 * scanMs);
+  assert(performance.now() - beforePause > 4_000);
 });
 
-test("the pause ignores one stalled scan, but follows a server that has grown", () => {
-  const pauseAfter = createPacer(undefined, true);
-  const [usual, stalled, ...later] = [5, 900, 900, 900].map(pauseAfter);
-  assertEquals(stalled, usual);
-  assert(later.at(-1)! > usual);
+/** Returns the pauses after scans of these durations. */
+async function pausesAfter(scansMs: number[], roundTripMs = 0) {
+  const pauseAfter = createPacer(() => Promise.resolve(roundTripMs));
+  const pauses: number[] = [];
+  for (const ms of scansMs) pauses.push(await pauseAfter(ms));
+  return pauses;
+}
+
+test("the pause ignores one stalled scan, but follows a server that has grown", async () => {
+  assertEquals(await pausesAfter([5, 900, 900, 900]), [
+    1_000,
+    1_000,
+    1_000,
+    9_000,
+  ]);
 });
 
-test("a slow poll doesn't lengthen the pause with --every, or if it is no scan", () => {
-  assertEquals(createPacer(200, true)(5_000), 200);
-  const pauseAfter = (tookMs: number) => createPacer(undefined, false)(tookMs);
-  assertEquals(pauseAfter(5_000), pauseAfter(1));
+test("a stall during the first scan causes only one short pause", async () => {
+  assertEquals(await pausesAfter([3_000, 5]), [5_000, 1_000]);
+});
+
+test("a small server that is far away is polled as often as a near one", async () => {
+  assertEquals(await pausesAfter([600, 450, 450], 150), [1_000, 1_000, 1_000]);
 });

@@ -1,26 +1,30 @@
-/** Decides how long `watch` pauses between two polls. */
+/** Decides how long `watch` pauses after a scan, which reads every key on the server. */
 
 /** The shortest pause, unless the user has chosen one. */
-const DEFAULT_MS = 1_000;
-/** A pause lasts this many times as long as a scan, which reads every key on the server. */
+export const DEFAULT_PAUSE_MS = 1_000;
+/** A pause lasts this many times as long as a scan. */
 const PAUSE_FACTOR = 10;
+/** Even a small server needs a few round trips. They show its distance, and not its load. */
+const FREE_ROUND_TRIPS = 5;
 /** Only the fastest of this many recent scans counts, because a stall can slow down any of them. */
 const RECENT_SCANS = 3;
+/** The longest pause until there have been that many scans. */
+const FIRST_PAUSE_MS = 5_000;
 
 /**
- * Returns a function that takes the duration of each poll, and returns the pause after it.
+ * Returns a function that takes the duration of each scan, and returns the pause after it.
  *
- * @param everyMs The value of `--every`, if it was given.
- * @param isScan Whether a poll scans the whole server.
+ * @param measureRoundTrip Returns how long a small request takes. It is called after a slow scan.
  */
 export function createPacer(
-  everyMs: number | undefined,
-  isScan: boolean,
-): (tookMs: number) => number {
-  if (everyMs !== undefined || !isScan) return () => everyMs ?? DEFAULT_MS;
-  let recentMs: number[] = [];
-  return (tookMs) => {
-    recentMs = [...recentMs, tookMs].slice(-RECENT_SCANS);
-    return Math.max(DEFAULT_MS, PAUSE_FACTOR * Math.min(...recentMs));
+  measureRoundTrip: () => Promise<number>,
+): (scanMs: number) => Promise<number> {
+  let recentPausesMs = [FIRST_PAUSE_MS];
+  return async (scanMs) => {
+    const isSlow = PAUSE_FACTOR * scanMs > DEFAULT_PAUSE_MS;
+    const travelMs = isSlow ? FREE_ROUND_TRIPS * await measureRoundTrip() : 0;
+    const pauseMs = PAUSE_FACTOR * (scanMs - travelMs);
+    recentPausesMs = [...recentPausesMs, pauseMs].slice(-RECENT_SCANS);
+    return Math.max(DEFAULT_PAUSE_MS, Math.min(...recentPausesMs));
   };
 }

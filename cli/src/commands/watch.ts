@@ -12,7 +12,7 @@ import {
   type View,
   widthOf,
 } from "./inspect.ts";
-import { createPacer } from "./pace.ts";
+import { createPacer, DEFAULT_PAUSE_MS } from "./pace.ts";
 import { after, LONGEST_TIMER_MS } from "../system/timers.ts";
 import process from "../system/process.ts";
 import { canRedraw, showHolder } from "../terminal/report.ts";
@@ -53,7 +53,16 @@ export async function watch(
       await inBatches(others, (key) => stateOf(servers, key)),
     );
   };
-  const pauseAfter = createPacer(everyMs, !isKey && !view.waiting);
+  const isPaced = everyMs === undefined && !isKey && !view.waiting;
+  const pauseAfter = createPacer(() => measureRoundTrip(servers, pattern));
+  const pollAndPace = async () => {
+    const startedAt = performance.now();
+    const locks = await poll();
+    const pauseMs = isPaced
+      ? await pauseAfter(performance.now() - startedAt)
+      : everyMs ?? DEFAULT_PAUSE_MS;
+    return { locks, pauseMs };
+  };
   let isFirst = true;
   /** Ends the current pause early. */
   let wake = () => {};
@@ -78,16 +87,15 @@ export async function watch(
   if (isLive) print(HIDE_CURSOR);
   try {
     while (ended === undefined) {
-      const startedAt = performance.now();
       // A signal stops the program immediately, even if the server is unresponsive.
-      const polling = isFirst ? poll() : withRetries(poll);
+      const polling = isFirst ? pollAndPace() : withRetries(pollAndPace);
       isFirst = false;
       // Each poll gets a new promise, because a long-lived one would retain every race's result.
       const isOver = new Promise<void>((resolve) => end = resolve);
-      const locks = await Promise.race([polling, isOver]);
+      const polled = await Promise.race([polling, isOver]);
       polling.catch(() => {});
-      if (locks === undefined || ended !== undefined) break;
-      const pauseMs = pauseAfter(performance.now() - startedAt);
+      if (polled === undefined || ended !== undefined) break;
+      const { locks, pauseMs } = polled;
       screen.show(locks);
       await new Promise<void>((done) => {
         const timer = setTimeout(done, Math.min(pauseMs, LONGEST_TIMER_MS));
@@ -101,6 +109,16 @@ export async function watch(
     if (isLive) print(SHOW_CURSOR);
   }
   return ended === "SIGINT" ? 0 : codeOf(ended ?? "");
+}
+
+/** Times the inspection of one key. An error reply takes a round trip too, so it is ignored. */
+async function measureRoundTrip(
+  servers: Servers,
+  key: string,
+): Promise<number> {
+  const startedAt = performance.now();
+  await stateOf(servers, key).catch(() => {});
+  return performance.now() - startedAt;
 }
 
 /** Kills lock-cli with `signal`, because `process.exit()` would wait for a blocked write. */
