@@ -276,6 +276,7 @@ test("a page whose scan has timed out says why locks may be missing", async () =
   const server = await servePage(lockPage(on));
   const tab = await browser.open(server.url);
   try {
+    await shows(tab, "The list is incomplete");
     await shows(tab, "Locks without waiters may be missing");
     await shows(tab, "search for its full key. (the server did not reply)");
   } finally {

@@ -79,11 +79,12 @@ export function whyMissing({ scanError }: View): string {
 
 /** Returns the text at the top of the page when nobody has waited long. */
 export function calmSummary(
-  { rows, total, waiting, pattern, isSearching }: View,
+  { rows, total, waiting, pattern, isSearching, scanError }: View,
   search: string,
   longestMs: number,
 ): [heading: string, details: string] {
   if (total === 0) {
+    if (scanError !== undefined) return ["The list is incomplete", ""];
     const none = search ? "No locks match your search" : "No locks found";
     return [
       isSearching ? "Searching for locks …" : none,
