@@ -162,14 +162,14 @@ function suggestCommand(name: string, args: readonly string[]): string {
   return `the commands are ${names.join(", ")}`;
 }
 
-/** Reads the servers, and prints any warnings about their URLs unless `--quiet` is given. */
-function addressesOf(parsed: ParsedArguments): Address[] {
+/** Reads the servers, and prints any warnings about their URLs unless `isQuiet`. */
+function addressesOf(parsed: ParsedArguments, isQuiet = false): Address[] {
   const addresses = readAddresses(
     ["server", "redis"].flatMap((name) =>
       (parsed.all(name) ?? []).map((url) => ({ option: `--${name}`, url }))
     ),
   );
-  if (parsed.has("quiet")) return addresses;
+  if (isQuiet) return addresses;
   for (const address of addresses) {
     if (!("warning" in address) || address.warning === undefined) continue;
     const message = `${address.name}: ${address.warning}`;
@@ -213,7 +213,7 @@ function readLockRequest(
   if (wait !== undefined && parsed.has("no-wait")) {
     failUsage("--wait and --no-wait cannot be used together");
   }
-  const addresses = addressesOf(parsed);
+  const addresses = addressesOf(parsed, parsed.has("quiet"));
   const keys = readKeys(parsed);
   return {
     addresses,
