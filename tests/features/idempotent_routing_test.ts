@@ -1,13 +1,16 @@
 /** A request doesn't conflict with itself if it passes several wrappers, or follows a redirect. */
-import { assertEquals } from "@std/assert";
+import { assert, assertEquals } from "@std/assert";
 import { Hono, type MiddlewareHandler, type Next } from "hono";
 import { timeout } from "hono/timeout";
+import { AsyncLocalStorage } from "node:async_hooks";
 
 import { redis } from "@dreamer/utils/lock";
 import { idempotent } from "@dreamer/utils/lock/http";
 import { memory } from "@dreamer/utils/lock/memory";
 import { useBackends } from "../support/backends.ts";
 import { neverCalled } from "../support/errors.ts";
+import { FakeClock } from "../support/fake_clock.ts";
+import { countAlive } from "../support/garbage.ts";
 import {
   counter,
   type Handler,
@@ -124,6 +127,74 @@ test("an inner wrapper protects its handler after a time limit has ended the out
   finish();
   await running;
   assertEquals([during, await retry()], [IN_PROGRESS, "200 paid again"]);
+});
+
+test("a retry that reaches only the inner wrapper finds its run, whatever became of the outer one", async () => {
+  const endings = [
+    () => new Response(null, { status: 504 }),
+    () => Promise.reject(new Error("timeout")),
+  ];
+  for (const end of endings) {
+    const on = memory();
+    const { handler, started, finish } = slow();
+    const outer = wrap(on, async (request) => {
+      await Promise.race([wrap(on, wrap(on, handler))(request), started]);
+      return await end();
+    });
+    await Promise.allSettled([outer(post("k"))]);
+    const retry = (waitMs: number) =>
+      summary(wrap(on, counter(), { waitMs })(post("k")));
+    const during = await retry(0);
+    finish();
+    assertEquals([during, await retry(60_000)], [
+      IN_PROGRESS,
+      "200 paid again",
+    ]);
+  }
+});
+
+test("of two wrappers, the one with the longer `keep` decides", async () => {
+  for (const [outer, inner] of [[0, 600], [1, 600], [600, 1], [600, 0]]) {
+    const clock = new FakeClock();
+    const on = memory({ clock });
+    await wrap(on, wrap(on, counter(), { keep: inner }), { keep: outer })(
+      post("k"),
+    );
+    await clock.advance(500_000);
+    assertEquals(await send(wrap(on, neverCalled), post("k")), [
+      "200 run 1 again",
+    ]);
+  }
+});
+
+test("a handler can't repeat work by calling its own wrapper, or an inner one twice", async () => {
+  const on = memory();
+  let runs = 0;
+  const own: Handler = wrap(
+    on,
+    (request) => ++runs === 1 ? own(request) : new Response(),
+  );
+  assertEquals(await send(own, post("own")), [IN_PROGRESS]);
+
+  const inner = wrap(on, counter());
+  const outer = wrap(on, async (request) => {
+    await inner(request);
+    return await inner(request);
+  });
+  assertEquals(await twice(outer), [IN_PROGRESS, "200 run 1 again"]);
+});
+
+test("the async context of a handler, which its timers retain, doesn't keep the request alive", async () => {
+  const requests: WeakRef<Request>[] = [];
+  const contexts: unknown[] = [];
+  const handle = wrap(memory(), (request) => {
+    requests.push(new WeakRef(request));
+    contexts.push(AsyncLocalStorage.snapshot());
+    return new Response();
+  });
+  for (let i = 0; i < 50; i++) await handle(post(`k${i}`));
+  const alive = await countAlive(requests);
+  assert(alive < contexts.length / 2, `${alive} requests are left`);
 });
 
 test("a retry with the same Request object is not taken for an inner wrapper", async () => {

@@ -8,10 +8,15 @@
 
 import { awaitersNow, type Call } from "../../core/handle/awaits.ts";
 
+/** A call while it runs. A timer keeps its frames alive, so they must not keep a finished request. */
+interface Frame {
+  run: Call | undefined;
+}
+
 /** The part of an `AsyncLocalStorage` that we use. It stores the calls around the current one. */
 interface Context {
-  getStore(): readonly Call[] | undefined;
-  run<T>(store: readonly Call[], fn: () => T): T;
+  getStore(): readonly Frame[] | undefined;
+  run<T>(store: readonly Frame[], fn: () => T): T;
 }
 
 /** How Bun provides its modules without an import, which would fail on other platforms. */
@@ -33,9 +38,15 @@ function createContext(): Context | undefined {
 }
 
 /** Starts `run` in such a way that `callersAmong()` can find it. */
-export function callVisibly(run: Call): Promise<unknown> {
-  if (context === undefined) return run.call();
-  return context.run([...context.getStore() ?? [], run], run.call);
+export async function callVisibly(run: Call): Promise<unknown> {
+  if (context === undefined) return await run.call();
+  const around = context.getStore()?.filter((it) => it.run !== undefined) ?? [];
+  const frame: Frame = { run };
+  try {
+    return await context.run([...around, frame], run.call);
+  } finally {
+    frame.run = undefined;
+  }
 }
 
 /** Returns the `candidates` that have called the current function. It may miss one, but adds none. */
@@ -44,5 +55,6 @@ export function callersAmong<C extends { readonly run: Call }>(
 ): C[] {
   if (candidates.length === 0) return [];
   if (context === undefined) return awaitersNow(candidates);
-  return candidates.filter(({ run }) => context.getStore()?.includes(run));
+  const around = context.getStore()?.map(({ run }) => run) ?? [];
+  return candidates.filter(({ run }) => around.includes(run));
 }

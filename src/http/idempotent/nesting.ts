@@ -1,51 +1,86 @@
-/**
- * Keeps a request that passes several wrappers from finding its own lock.
- *
- * An inner wrapper uses another key for its lock. It can't just call its handler, because a time
- * limit between the two wrappers can end the outer one's protection while that handler still runs.
- */
+/** Keeps a request that passes several wrappers from finding its own lock. */
 
 import { clientOf, type LockTarget } from "../../connect.ts";
 import { isBackend } from "../../core/backend/backend.ts";
 import type { Call } from "../../core/handle/awaits.ts";
 import { perObject } from "../../core/util/per_object.ts";
 import { callersAmong, callVisibly } from "./callers.ts";
-import { type Job, withSuffix } from "./outcome.ts";
+import { InnerRun } from "./inner_run.ts";
+import { type Job, outcomeOf, type RequestOutcome } from "./outcome.ts";
+import { runHandler } from "./run.ts";
+
+/** A handler, and the arguments that it gets after the request. */
+type Invocation = readonly [handler: unknown, ...rest: unknown[]];
 
 /** A wrapper whose handler is running. */
 interface Wrapper {
   readonly job: Job;
+  readonly invocation: Invocation;
   readonly run: Call;
-  /** How many wrappers with the same lock are around it. */
-  readonly depth: number;
 }
 
-/** The wrappers whose handlers have each request. */
+/** The wrappers whose handlers have each request, in the order in which they started. */
 const wrappersOf = /* @__PURE__ */ perObject((_: Request) =>
   new Set<Wrapper>()
 );
 
-/** Returns `job` with a key that no outer wrapper holds, and makes it visible to inner ones. */
-export function nest(request: Request, job: Job): Job {
-  const running = wrappersOf(request);
-  const rivals = [...running].filter((it) => isSameLock(it.job, job));
-  // A retry can reuse the object of a running request, and has to find that one's lock. So another
-  // wrapper is around this one only if its handler has called it.
-  const outer = callersAmong(rivals).at(-1);
-  const depth = outer === undefined ? 0 : outer.depth + 1;
-
+/** Returns a job that inner wrappers can find while its handler runs. */
+export function createJob(
+  request: Request,
+  invocation: Invocation,
+  parts: Omit<Job, "inner">,
+): Job {
   const handle = async () => {
-    const run: Call = { call: async () => await job.handle() };
-    const wrapper = { job, run, depth };
-    running.add(wrapper);
+    const run = { call: async () => await parts.handle() };
+    const wrapper = { job, invocation, run };
+    wrappersOf(request).add(wrapper);
     try {
       return await callVisibly(run) as Response;
     } finally {
-      running.delete(wrapper);
+      wrappersOf(request).delete(wrapper);
     }
   };
-  const visible = { ...job, handle };
-  return depth === 0 ? visible : withSuffix(visible, `inner:${depth}`);
+  const job: Job = { ...parts, handle, inner: new InnerRun() };
+  return job;
+}
+
+/**
+ * Returns the job of the wrapper around `job` that has the same lock, if there is one. A retry can
+ * reuse the object of a running request, and gets nothing here, because it has to find that lock taken.
+ */
+export function findOuter(
+  request: Request,
+  invocation: Invocation,
+  job: Job,
+): Job | undefined {
+  const rivals = [...wrappersOf(request)].filter((it) =>
+    isSameLock(it.job, job)
+  );
+  const isRetry = rivals.some((it) =>
+    isSameInvocation(it.invocation, invocation)
+  );
+  if (isRetry) return undefined;
+  const outer = callersAmong(rivals).at(-1)?.job;
+  return outer?.inner.isFree ? outer : undefined;
+}
+
+/** Runs the handler of `job` under the lock of `outer`, which also stores the response. */
+export async function runInside(outer: Job, job: Job): Promise<RequestOutcome> {
+  const { handle, identity, settings, inner } = job;
+  const running = runHandler(handle, identity, settings);
+  const finished = outer.inner.track(
+    running.then((run) => inner.combineWith(run)),
+  );
+  settings.waitUntil(finished);
+  const run = await running;
+  // Unless work continues further inside, the outer wrapper must not take this run to be unfinished.
+  if (!inner.isRunning) await finished;
+  return outcomeOf(run);
+}
+
+function isSameInvocation(one: Invocation, other: Invocation): boolean {
+  return one.length === other.length &&
+    one.every((part, at) => part === other[at]);
 }
 
 function isSameLock(one: Job, other: Job): boolean {

@@ -6,13 +6,7 @@
  */
 
 import { isAt } from "./location.ts";
-import {
-  find,
-  type Job,
-  type RequestOutcome,
-  runOrFind,
-  withSuffix,
-} from "./outcome.ts";
+import { find, type Job, type RequestOutcome, runOrFind } from "./outcome.ts";
 import type { Entry } from "./stored.ts";
 
 /** How many redirects `fetch()` follows. The limit keeps a loop from storing ever more of them. */
@@ -47,4 +41,10 @@ async function passOver(
   if (isRetry) return undefined;
   // The request may be misusing the key, so it must not run unless a later redirect leads to it.
   return await find(next);
+}
+
+/** Gives a job a further key. No client can choose that key, because its own colons are escaped. */
+function withSuffix(job: Job, suffix: string): Job {
+  const key = `${job.identity.key}:${suffix}`;
+  return { ...job, identity: { ...job.identity, key } };
 }
