@@ -9,13 +9,16 @@
  * | An open connection broke         | `asCut`         | yes          | a repeater, or a new waiter    |
  * | A timeout, or no connection      | `asOutage`      | yes          | a repeater, or a new waiter *  |
  * | No reply for another reason      | none            | yes          | a repeater, or a new waiter *  |
- * | The client is unsuitable         | `asLasting`     | yes          | a repeater, if it got no reply |
+ * | The client or quorum is unusable | `asLasting`     | yes          | a repeater, if it got no reply |
  * | Any other error reply            | none            | in part      | nobody                         |
  *
  * A repeater is code whose command does no harm if it runs twice: a read, the write of a result, or
  * a waiter that knows that the lock is taken. `isWorthResending()` is its rule. A new waiter is a
  * call with `waitMs` that has had no reply yet. In the rows with a star, it continues only if the
  * server was there a moment ago: see `attempt/disconnects.ts`.
+ *
+ * One error has two marks: if postgres.js closes its own connection, that is a cut and is also
+ * treated as safe to retry. `backends/postgres/failure.ts` says why.
  *
  * Renewals and clean-ups have schedules of their own, because they must keep trying for as long as
  * the lease lasts. The user may repeat a whole call if `error.isTransient`, which is `mayPass()`.
