@@ -30,7 +30,7 @@ export async function audit(admin: pg.Client): Promise<void> {
   const now = "extract(epoch FROM clock_timestamp())::float8 * 1000";
   await admin.query(`
     CREATE SCHEMA audit;
-    CREATE UNLOGGED TABLE audit.log (seq bigserial, x xid8 DEFAULT pg_current_xact_id(), t float8 DEFAULT ${now},
+    CREATE UNLOGGED TABLE audit.log (seq bigserial, x bigint DEFAULT txid_current(), t float8 DEFAULT ${now},
       id text, kind text, owner text, ticket bigint, was jsonb, holders jsonb);
     CREATE FUNCTION audit.on_locks() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
       INSERT INTO audit.log (id, kind, was, holders) VALUES (coalesce(NEW.id, OLD.id), TG_OP,
