@@ -111,7 +111,7 @@ $$;
 CREATE OR REPLACE FUNCTION dreamer_lock.sweep(a text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE request jsonb := a::jsonb; now_ms float8 := dreamer_lock.ms();
   idle_ms float8 := coalesce((request->>'idleMs')::float8, 60000);
-  for_ms float8 := coalesce((request->>'forMs')::float8, 200);
+  for_ms float8 := coalesce((request->>'forMs')::float8, 150);
   -- After this long, no delayed request can still arrive.
   late_ms float8 := coalesce((request->>'lateMs')::float8, 600000);
   bookmark record; step record;
