@@ -46,7 +46,7 @@ testFew([
     await using server = await startSmallPostgres();
     const { code, stdout } = await check(server);
     assertEquals(code, 0);
-    assertMatch(stdout, /^warning {2}durability\n.*\nSafe: 1 warning, 9 ok/s);
+    assertMatch(stdout, /^warning {2}durability\n.*\nSafe: 1 warning, 10 ok/s);
   }],
 
   ["the verdict is not Safe if a check could not run", async () => {

@@ -34,6 +34,7 @@ const SAMPLES = [{
     new Response(null, { status: 308, headers: { Location: "/v2/pay" } }),
   entry:
     '40000 {"fingerprint":"dbed5aaa36b6caf264aed24d43c4cda91e4b882edb3c4ef805a5c45810c70166","status":308,"headers":[["location","/v2/pay"]],"base64":""}',
+  added: ',"destination":"/v2/pay"',
   replay: "308  again",
 }, {
   key: "events",
@@ -62,12 +63,15 @@ test("the entries of 0.7.0 are replayed", async () => {
   }
 });
 
-test("new entries are the same as those of 0.7.0", async () => {
+test("new entries are the same as those of 0.7.0, apart from a member that it ignores", async () => {
   await using server = await startRedis();
   const client = (args: string[]) => server.command(...args);
-  for (const { key, body, respond, entry } of SAMPLES) {
+  for (const { key, body, respond, entry, added = "" } of SAMPLES) {
     await send(wrap(client, respond), post(key, { body }));
     const written = String(await server.command("GET", resultKeyOf(key)));
-    assertEquals(written.replace(/^[\da-f]{32} /, ""), entry);
+    assertEquals(
+      written.replace(/^[\da-f]{32} /, ""),
+      entry.replace(/}$/, `${added}}`),
+    );
   }
 });

@@ -38,6 +38,7 @@ after(() => resources[Symbol.asyncDispose]());
 const CLIENT_CODES: [name: RegExp, codes: string[]][] = [
   [/^ioredis Cluster/, ["client-timeouts"]],
   [/^ioredis/, ["client-failover", "client-timeouts"]],
+  [/^redis5? sentinel/, ["client-errors", "client-version"]],
   [/^redis/, ["client-errors"]],
   [/^bun/, ["client-version"]],
   [/^pg/, ["client-errors", "client-timeouts"]],

@@ -1,4 +1,4 @@
-/** The list in docs/clients.md matches the clients that this folder tests. */
+/** The table in docs/clients.md matches the clients that this folder tests. */
 import { assertEquals, assertStringIncludes } from "@std/assert";
 import { readFileSync } from "node:fs";
 
@@ -6,22 +6,22 @@ import { allClients } from "../support/clients.ts";
 import { allClusterClients } from "../support/cluster_clients.ts";
 import { test } from "../support/test.ts";
 
-/** How the page names each client: in the list of all clients, and among those that poll. */
-const TITLES: Record<string, [tested: string, polling: string]> = {
-  "ioredis": ["ioredis 5 and 6", "ioredis"],
-  "ioredis5": ["ioredis 5 and 6", "ioredis"],
-  "redis": ["node-redis 3 to 6", "node-redis 6"],
-  "redis5": ["node-redis 3 to 6", "node-redis 5"],
-  "redis4": ["node-redis 3 to 6", "node-redis 4"],
-  "redis3": ["node-redis 3 to 6", "node-redis 3"],
-  "redis pool": ["node-redis 3 to 6", "node-redis pools"],
-  "upstash": ["@upstash/redis 1", "@upstash/redis"],
-  "bun": ["Bun's `RedisClient`", "Bun"],
-  "glide": ["Valkey GLIDE 2", "Valkey GLIDE"],
-  "deno-redis": ["@db/redis", "@db/redis"],
-  "deno-redis pool": ["@db/redis", "@db/redis"],
-  "function": ["custom clients", "custom clients"],
-  "minimal": ["custom clients", "custom clients"],
+/** The row of each client, its versions there, and how the row would name it as one that polls. */
+const ROWS: Record<string, [title: string, versions: string, kind?: string]> = {
+  "ioredis": ["ioredis", "5 and 6"],
+  "ioredis5": ["ioredis", "5 and 6"],
+  "redis": ["node-redis", "3 to 6", "version 6"],
+  "redis5": ["node-redis", "3 to 6", "version 5"],
+  "redis4": ["node-redis", "3 to 6", "version 4"],
+  "redis3": ["node-redis", "3 to 6", "version 3"],
+  "redis pool": ["node-redis", "3 to 6", "a pool"],
+  "upstash": ["@upstash/redis", "1."],
+  "bun": ["Bun's `RedisClient`", "1.4"],
+  "glide": ["Valkey GLIDE", "2"],
+  "deno-redis": ["@db/redis", "0.41"],
+  "deno-redis pool": ["@db/redis", "0.41"],
+  "function": ["Any other client", "–"],
+  "minimal": ["Any other client", "–"],
 };
 
 test("docs/clients.md lists each tested client, and whether its waiters are notified", () => {
@@ -29,16 +29,13 @@ test("docs/clients.md lists each tested client, and whether its waiters are noti
     new URL("../../docs/clients.md", import.meta.url),
     "utf8",
   );
-  const paragraph = (start: string) =>
-    page.split("\n\n").find((it) => it.startsWith(start))!.replaceAll(
-      "\n",
-      " ",
-    );
   for (const { name, isNotified } of [...allClients, ...allClusterClients]) {
-    const [tested, polling] = TITLES[name.replace(/ cluster$/i, "")];
-    assertStringIncludes(paragraph("The test suite runs"), tested);
+    const [title, tested, kind = "poll"] = ROWS[name.replace(/ cluster$/i, "")];
+    const row = page.split("\n").find((it) => it.startsWith(`| [${title}]`))!;
+    const [, , versions, waiters] = row.split("|").map((cell) => cell.trim());
+    assertStringIncludes(versions, tested);
     assertEquals(
-      paragraph("Waiters poll").includes(polling),
+      waiters === "Poll" || waiters.includes(kind),
       !isNotified,
       name,
     );
