@@ -4,7 +4,7 @@ import { Hono, type MiddlewareHandler, type Next } from "hono";
 import { timeout } from "hono/timeout";
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import { redis } from "@dreamer/utils/lock";
+import { forgetResult, redis } from "@dreamer/utils/lock";
 import { idempotent } from "@dreamer/utils/lock/http";
 import { memory } from "@dreamer/utils/lock/memory";
 import { useBackends } from "../support/backends.ts";
@@ -14,6 +14,7 @@ import { countAlive } from "../support/garbage.ts";
 import {
   counter,
   type Handler,
+  lockOf,
   post,
   send,
   slow,
@@ -314,3 +315,44 @@ test("a relative Location starts from the address that sent it, on whichever hos
     "200 run 2",
   ]);
 });
+
+test("a response behind redirects is replayed for its whole keep, even if theirs is shorter", async () => {
+  const clock = new FakeClock();
+  const handler = redirecting(308, { "/old": "/pay/", "/pay/": "/pay" });
+  const keep = ({ ok }: Response) => ok ? 3_600 : 60;
+  const handle = wrap(memory({ clock }), handler, { keep });
+  await send(handle, post("k", {}, "/old"), post("k", {}, "/pay/"));
+  await clock.advance(50_000);
+  assertEquals(await send(handle, post("k")), ["200 run 3"]);
+  await clock.advance(3_599_000);
+  assertEquals(await send(handle, post("k")), ["200 run 3 again"]);
+  await clock.advance(2_000);
+  assertEquals(await send(handle, post("k")), ["200 run 4"]);
+});
+
+test("a redirect is replayed for its whole keep, even if that of the response behind it is shorter", async () => {
+  const clock = new FakeClock();
+  const handler = redirecting(308, { "/old": "/pay" });
+  const keep = ({ ok }: Response) => ok ? 60 : 3_600;
+  const handle = wrap(memory({ clock }), handler, { keep });
+  await send(handle, post("k", {}, "/old"), post("k"));
+  await clock.advance(3_599_000);
+  assertEquals(await send(handle, post("k", {}, "/old")), ["308 run 1 again"]);
+});
+
+onEachBackend(
+  "a response is found although its redirect ended while the handler ran",
+  async (here, there, key) => {
+    await wrap(here, redirecting(308, { "/old": "/pay" }))(
+      post(key, {}, "/old"),
+    );
+    const pay = async () => {
+      assert(await forgetResult(here, lockOf(key)));
+      return new Response("paid");
+    };
+    await wrap(here, pay, { keep: Infinity })(post(key));
+    assertEquals(await send(wrap(there, neverCalled), post(key)), [
+      "200 paid again",
+    ]);
+  },
+);

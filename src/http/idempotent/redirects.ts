@@ -5,6 +5,7 @@
  * response from the new address is therefore stored under a further key.
  */
 
+import { prolongResult } from "../../once/prolong.ts";
 import { isAt } from "./location.ts";
 import { find, type Job, type RequestOutcome, runOrFind } from "./outcome.ts";
 import type { Entry } from "./stored.ts";
@@ -16,13 +17,14 @@ const MAX_REDIRECTS = 20;
 export async function runOrFindAfterRedirects(
   job: Job,
 ): Promise<RequestOutcome> {
-  let outcome = await runOrFind(job);
+  let current = job;
+  let outcome = await runOrFind(current);
   for (let count = 1; count <= MAX_REDIRECTS; count++) {
     if (outcome.type !== "found") break;
-    const next = await passOver(
-      outcome.entry,
-      withSuffix(job, `redirect:${count}`),
-    );
+    // No client can choose this key, because its own colons are escaped.
+    const key = `${job.identity.key}:redirect:${count}`;
+    current = jobBehind(current, outcome.entry, key);
+    const next = await passOver(outcome.entry, current);
     if (next === undefined) break;
     outcome = next;
   }
@@ -43,8 +45,17 @@ async function passOver(
   return await find(next);
 }
 
-/** Gives a job a further key. No client can choose that key, because its own colons are escaped. */
-function withSuffix(job: Job, suffix: string): Job {
-  const key = `${job.identity.key}:${suffix}`;
-  return { ...job, identity: { ...job.identity, key } };
+/**
+ * Returns the job that continues under `key`, after `job` has found `redirect`. A retry reaches its
+ * response only through the redirects before it, so they are kept at least as long.
+ */
+function jobBehind(job: Job, redirect: Entry, key: string): Job {
+  const { on, identity, settings } = job;
+  const onFinalRun = async (keepMs: number) => {
+    await prolongResult(on, identity.key, redirect, keepMs).catch(
+      settings.report,
+    );
+    await job.onFinalRun?.(keepMs);
+  };
+  return { ...job, identity: { ...identity, key }, onFinalRun };
 }
