@@ -4,14 +4,15 @@
  */
 
 /** Whether `fetch()` has decompressed the body, so that `Content-Encoding` no longer describes it. */
-export function isDecompressed({ url, status, headers }: Response): boolean {
+export function isDecompressed(response: Response): boolean {
+  const { url, headers } = response;
   const encoding = headers.get("Content-Encoding")?.toLowerCase();
   // Only a response of `fetch()` has a URL.
   if (!url || encoding === undefined) return false;
 
   const isGzipOrBrotli = encoding === "gzip" || encoding === "br";
   // Deno doesn't decompress the response to a request for a range.
-  if ("Deno" in globalThis) return isGzipOrBrotli && status !== 206;
+  if ("Deno" in globalThis) return isGzipOrBrotli && !isByteRange(response);
   const names = encoding.split(",").map((name) => name.trim());
   if ("Bun" in globalThis) {
     const compressions = names.filter((name) => name !== "identity");
@@ -21,6 +22,11 @@ export function isDecompressed({ url, status, headers }: Response): boolean {
   if (isCloudflare) return isGzipOrBrotli;
   // Only Node decompresses a body that has been compressed several times.
   return names.every(isSupported);
+}
+
+/** Some APIs also use the status 206 for a page of a list, which needs no request for a range. */
+function isByteRange({ status, headers }: Response): boolean {
+  return status === 206 && /^bytes /i.test(headers.get("Content-Range") ?? "");
 }
 
 /** Whether the `fetch()` of Bun or Node supports this encoding. */

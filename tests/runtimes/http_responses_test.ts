@@ -58,7 +58,9 @@ const RESPONSES: Record<string, () => Response> = {
 
 const provider = createServer(({ url, headers }, response) => {
   const encoding = decodeURIComponent(url!.slice(1));
-  response.writeHead(headers.range === undefined ? 200 : 206, {
+  const range = headers["x-content-range"];
+  if (range !== undefined) response.setHeader("Content-Range", range);
+  response.writeHead(range === undefined ? 200 : 206, {
     ...TYPE,
     "Content-Encoding": encoding,
     "Content-Length": ENCODED[encoding].length,
@@ -152,8 +154,10 @@ async function assertUndamaged(
   assertEquals(await receive(protectedHandler), replay, "the replay");
 }
 
-function encoded(encoding: string, status = 200): Handler {
-  const headers = { ...TYPE, "Content-Encoding": encoding };
+function encoded(encoding: string, range?: string): Handler {
+  const headers = new Headers({ ...TYPE, "Content-Encoding": encoding });
+  if (range !== undefined) headers.set("Content-Range", range);
+  const status = range === undefined ? 200 : 206;
   return () =>
     new Response(new Uint8Array(ENCODED[encoding]), { status, headers });
 }
@@ -175,8 +179,16 @@ for (const encoding of Object.keys(ENCODED)) {
     assertUndamaged(forwarded(encoding), encoded(encoding)));
 }
 
-test("a forwarded range of a compressed response arrives undamaged", () =>
+test("a forwarded range of a compressed response arrives undamaged", () => {
+  const range = `bytes 0-${ENCODED.gzip.length - 1}/*`;
+  return assertUndamaged(
+    forwarded("gzip", { "Range": "bytes=0-", "X-Content-Range": range }),
+    encoded("gzip", range),
+  );
+});
+
+test("a forwarded page of a list arrives undamaged, although its status is 206", () =>
   assertUndamaged(
-    forwarded("gzip", { Range: "bytes=0-" }),
-    encoded("gzip", 206),
+    forwarded("gzip", { "X-Content-Range": "0-9/100" }),
+    encoded("gzip", "0-9/100"),
   ));
