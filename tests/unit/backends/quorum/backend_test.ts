@@ -324,7 +324,7 @@ for (const isWrittenBack of [true, false]) {
       for (const on of members) on.raiseFence = () => Promise.resolve("done");
     }
     const on = redlock(members);
-    // By their own clocks, the first majority issues 100 and 50, and the second 51 and 40.
+    // By their own clocks, the first majority issues the tokens 100 and 50, and the second 51 and 40.
     away.add(2);
     const a = await acquireLock(on, "k", { fencing: true });
     assertEquals(a.fencingToken, 100);
