@@ -14,6 +14,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { clients, type OpenClient } from "../../tests/support/clients.ts";
+import { FakeTimers } from "../../tests/support/fake_timers.ts";
 import { runtime } from "../../tests/support/process.ts";
 import {
   type RedisServer,
@@ -90,35 +91,31 @@ async function run(key: string, label: string): Promise<Cli> {
 const invoke = (...args: string[]) => callShared(args, { env });
 
 test("ls continues while the server replies, unless it has a time limit", async () => {
-  const { setTimeout } = globalThis;
+  const clock = FakeTimers.install({ toFake: ["setTimeout", "clearTimeout"] });
+  using _clock = { [Symbol.dispose]: () => clock.uninstall() };
   let finishedScans = 0;
-  // The scan seems to take a minute, because timers run 200 times faster below.
   const on = Object.assign(memory(), {
+    // Only the scan advances the clock, by a minute in all.
     async *scan() {
       yield "found";
       for (let i = 0; i < 30; i++) {
-        await new Promise((done) => setTimeout(done, 10));
+        await clock.tickAsync(2_000);
         yield `other:${i}`;
       }
       finishedScans++;
     },
   });
-  await using _ = await acquireLock(on, "found");
+  await using _ = await acquireLock(on, "found", { ttl: 3_600 });
   const servers = { on, names: ["here"], connectionError() {} };
-  const find = async (limitMs?: number) =>
-    (await locksOf(servers, "*", { all: false, waiting: false }, limitMs)).map((
-      { key },
-    ) => key);
-  const fast = (then: () => void, ms = 0) => setTimeout(then, ms / 200);
-  Object.assign(globalThis, { setTimeout: fast });
-  try {
-    assertEquals(await find(), ["found"]);
-    assertEquals(finishedScans, 1);
-    assertEquals(await find(5_000), ["found"]);
-    assertEquals(finishedScans, 1, "ls must not wait for the whole scan");
-  } finally {
-    Object.assign(globalThis, { setTimeout });
-  }
+  const view = { all: false, waiting: false };
+  const find = async (limitMs?: number) => {
+    const locks = await locksOf(servers, "*", view, limitMs);
+    return locks.map(({ key }) => key);
+  };
+  assertEquals(await find(), ["found"]);
+  assertEquals(finishedScans, 1);
+  assertEquals(await find(5_000), ["found"]);
+  assertEquals(finishedScans, 1, "ls must not wait for the whole scan");
 });
 
 test("ls and watch show how long a lock with several holders has been held", async () => {
