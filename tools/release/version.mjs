@@ -18,6 +18,7 @@ const PLACES = [
   ...["", "cli/", "nest/"].flatMap((folder) =>
     ["package.json", "deno.json"].map((file) => [folder + file, IN_MANIFEST])
   ),
+  ["deno/deno.json", IN_MANIFEST],
   ["package-lock.json", IN_MANIFEST],
   ["package-lock.json", /^ {6}"version": "(.*)"/m],
   ["cli/src/main.ts", /^export const VERSION = "(.*)"/m],
