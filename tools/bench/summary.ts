@@ -1,6 +1,6 @@
-/** Generates the comparison in the README: the chart, its caption and the table. */
+/** Generates the comparison in the README: the chart, its caption and three figures. */
 import { chartOf } from "./chart.ts";
-import { NOT_MEASURED, rowsToTable, textOf } from "./harness.ts";
+import { NOT_MEASURED, textOf } from "./harness.ts";
 import type { RuntimeResults } from "./results.ts";
 import {
   EQUIVALENTS,
@@ -22,7 +22,7 @@ const isOurs = ({ lock }: Row): boolean => lock === "ours";
 export function summaryOf(measured: RuntimeResults): Record<string, string> {
   return {
     caption: captionOf(measured),
-    headline: rowsToTable(headline(measured)),
+    headline: headlineOf(measured),
   };
 }
 
@@ -57,23 +57,19 @@ function captionOf(measured: RuntimeResults): string {
     ? "lower with this library"
     : "higher with this library";
   return wrap(
-    `For ${setup.windowMs / 1_000} seconds, ${setup.processes} processes ` +
-      `compete for one lock. Each holds it for ${setup.holdMs} ms and then ` +
-      "immediately requests it again. The other libraries poll, which " +
-      "favors the process that has just released the lock. Throughput is " +
+    `Here, ${setup.processes} processes compete for one lock. Throughput is ` +
       `${verdict}: we reach ${Math.round(ours)} acquisitions per second, and ` +
       `the fastest of the others reaches ${Math.round(best)}.`,
   );
 }
 
 /** Puts this library next to the best of the others, whichever is ahead. */
-function headline(measured: RuntimeResults): Row[] {
-  const row = (
-    label: string,
+function headlineOf(measured: RuntimeResults): string {
+  const compare = (
     report: string,
     column: string,
     [isThisLibrary, isOther] = [isOurs, isPeer],
-  ): Row => {
+  ) => {
     const lowest = (isIncluded: (row: Row) => boolean) => {
       const values = valuesOf(
         rowsOf(measured, report).filter(isIncluded),
@@ -81,39 +77,23 @@ function headline(measured: RuntimeResults): Row[] {
       );
       return values.length === 0 ? "–" : textOf(Math.min(...values));
     };
-    return {
-      "": label,
-      "this library": lowest(isThisLibrary),
-      "best of the others": lowest(isOther),
-    };
+    return { ours: lowest(isThisLibrary), best: lowest(isOther) };
   };
-  const [ofIoredis] = valuesOf(
-    rowsOf(measured, "size").filter(({ lock }) => lock === "client: ioredis 6"),
-    "gzipped, kB",
-  );
+  const idle = compare("contended_idle", "commands/s");
+  const free = compare("uncontended", "relative to bare", [
+    ({ lock, client }) =>
+      lock === "ours, withLock, waitMs" && client === "ioredis 6",
+    ({ lock }) => String(lock) in EQUIVALENTS,
+  ]);
+  const size = compare("size", "gzipped, kB", [
+    ({ lock }) => lock === "ours, withLock",
+    isPeer,
+  ]);
   return [
-    row(
-      "Commands per second for 100 idle waiters",
-      "contended_idle",
-      "commands/s",
-    ),
-    row(
-      `Size in your bundle, in kB, minified and gzipped (ioredis adds ${ofIoredis?.toFixed()})`,
-      "size",
-      "gzipped, kB",
-      [({ lock }) => lock === "ours, withLock", isPeer],
-    ),
-    row(
-      "Time for a free lock, relative to a plain `SET` and delete",
-      "uncontended",
-      "relative to bare",
-      [
-        ({ lock, client }) =>
-          lock === "ours, withLock, waitMs" && client === "ioredis 6",
-        ({ lock }) => String(lock) in EQUIVALENTS,
-      ],
-    ),
-  ];
+    `100 idle waiters send **${idle.ours} commands per second**. With the best of the others, they send ${idle.best}.`,
+    `A free lock takes **${free.ours} times as long** as a plain \`SET\` and delete. The fastest of the others takes ${free.best} times as long.`,
+    `\`withLock\` adds **${size.ours} kB** to a minified and gzipped bundle. The smallest of the others adds ${size.best} kB.`,
+  ].map((item) => `- ${wrap(item, 78).replaceAll("\n", "\n  ")}`).join("\n");
 }
 
 /** Returns the numbers in a column. A subject that failed has none. */
