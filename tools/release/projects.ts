@@ -26,14 +26,24 @@ export const ENTRY_POINTS: Record<string, string> = Object.fromEntries(
   ) => [posix.join("@dreamer/utils", name), join(ROOT, path)]),
 );
 
+/**
+ * Returns the working copy, with its uncommitted changes, as a git URL and as a clone. Packing and
+ * publishing change files for a moment, so they must not happen where other tests run.
+ */
+export async function cloneWorkingCopy(): Promise<
+  { git: string; clone: string }
+> {
+  const git = await commit();
+  const clone = join(temporary, "clone");
+  await run(temporary, "git", ["clone", git.replace("git+", ""), clone]);
+  return { git, clone };
+}
+
 /** Returns the working copy, with its uncommitted changes, as a git URL and as an npm tarball. */
 export async function packWorkingCopy(): Promise<
   { git: string; tarball: string }
 > {
-  const git = await commit();
-  // Packing changes package.json for a moment, so it must not happen beside other tests.
-  const clone = join(temporary, "clone");
-  await run(temporary, "git", ["clone", git.replace("git+", ""), clone]);
+  const { git, clone } = await cloneWorkingCopy();
   const tarball = await pack(clone);
   await run(clone, "git", ["diff", "--exit-code"]);
   return { git, tarball };

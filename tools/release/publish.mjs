@@ -2,13 +2,14 @@
  * Publishes all packages to JSR and npm, starting with the library because the others depend on it.
  * It skips what is already published, so a release that failed half-way can be run again.
  *
- *     node tools/release/publish.mjs --dry-run   # shows what would be published
- *     node tools/release/publish.mjs             # in CI, from the tag v0.2.0: see release.yml
+ *     node tools/release/publish.mjs --dry-run    # shows what would be published
+ *     node tools/release/publish.mjs              # in CI, from a tag: see release.yml
+ *     node tools/release/publish.mjs --npm-only   # for the first release: see CONTRIBUTING.md
  *
  * The repository's URL is added here instead of in the manifests, so that a fork gets its own URL
  * automatically. npm links to that URL, and uses it to verify the provenance.
  */
-import { spawnSync } from "node:child_process";
+import { execFileSync, spawnSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
@@ -16,10 +17,14 @@ import { parseArgs } from "node:util";
 
 import { installDeno, ROOT } from "../install.mjs";
 import { membersOf } from "../members.mjs";
+import { PAGES, toPublished } from "./pages.mjs";
 import { versions } from "./version.mjs";
 
-const { "dry-run": isDryRun } = parseArgs({
-  options: { "dry-run": { type: "boolean", default: false } },
+const { "dry-run": isDryRun, "npm-only": isNpmOnly } = parseArgs({
+  options: {
+    "dry-run": { type: "boolean", default: false },
+    "npm-only": { type: "boolean", default: false },
+  },
 }).values;
 const {
   GITHUB_SERVER_URL: host = "https://github.com",
@@ -28,15 +33,20 @@ const {
   GITHUB_REF_NAME: tag,
 } = process.env;
 const [{ version }] = versions();
+// Only a dry run can lack the name of the repository.
+const repositoryUrl = `${host}/${repository ?? "owner/name"}`;
 
 try {
   // CI does a dry run before the tests, so that a wrong tag is noticed immediately.
   if (!isDryRun || refType === "tag") checkEnvironment();
+  if (!isDryRun) checkCommitted();
   const deno = await installDeno();
-  for (const folder of [".", ...membersOf(ROOT)]) {
-    publishToJSR(deno, folder);
-    publishToNpm(folder);
-  }
+  withFiles(preparePages(), () => {
+    for (const folder of [".", ...membersOf(ROOT)]) {
+      if (!isNpmOnly) publishToJSR(deno, folder);
+      publishToNpm(folder);
+    }
+  });
 } catch (error) {
   console.error(`The release failed: ${error.message}`);
   process.exitCode = 1;
@@ -57,38 +67,65 @@ function checkEnvironment() {
   }
 }
 
+/** Replaces the same check of `deno publish`, which would object to the prepared pages. */
+function checkCommitted() {
+  const changes = execFileSync("git", ["status", "--porcelain"], { cwd: ROOT });
+  if (changes.length === 0) return;
+  throw new Error(`Commit or discard these changes first:\n${changes}`);
+}
+
+/** Returns the text to publish for each page, by its path. */
+function preparePages() {
+  const release = { repositoryUrl, tag: `v${version}` };
+  return Object.fromEntries(
+    PAGES.map((page) => [page, toPublished(page, read(page), release)]),
+  );
+}
+
 function publishToJSR(deno, folder) {
   const config = join(folder, "deno.json");
-  const flags = isDryRun ? ["--dry-run", "--allow-dirty"] : [];
-  run(deno, ["publish", "--config", config, ...flags]);
+  const flags = isDryRun ? ["--dry-run"] : [];
+  run(deno, ["publish", "--config", config, "--allow-dirty", ...flags]);
 }
 
 function publishToNpm(folder) {
-  const path = join(ROOT, folder, "package.json");
-  const before = readFileSync(path, "utf8");
-  const manifest = JSON.parse(before);
+  const file = join(folder, "package.json");
+  const manifest = JSON.parse(read(file));
   const name = `${manifest.name}@${version}`;
   if (isOnNpm(name)) {
     console.log(`${name} is already on npm`);
     return;
   }
-  if (repository) {
-    const url = `${host}/${repository}`;
-    manifest.repository = { type: "git", url: `git+${url}.git` };
-    if (folder !== ".") manifest.repository.directory = folder;
-    manifest.bugs = { url: `${url}/issues` };
-  }
+  manifest.repository = { type: "git", url: `git+${repositoryUrl}.git` };
+  if (folder !== ".") manifest.repository.directory = folder;
+  manifest.bugs = { url: `${repositoryUrl}/issues` };
   const flags = [
     ...isDryRun ? ["--dry-run"] : [],
     // Without this tag, `npm install` would choose a release candidate.
     ...version.includes("-") ? ["--tag", "next"] : [],
   ];
-  writeFileSync(path, JSON.stringify(manifest, null, 2) + "\n");
-  try {
+  withFiles({ [file]: JSON.stringify(manifest, null, 2) + "\n" }, () => {
     run("npm", ["publish", ...flags], join(ROOT, folder));
+  });
+}
+
+/** Gives files the texts in `textByFile` while `action` runs, and then restores them. */
+function withFiles(textByFile, action) {
+  const before = Object.keys(textByFile).map((file) => [file, read(file)]);
+  try {
+    for (const [file, text] of Object.entries(textByFile)) write(file, text);
+    action();
   } finally {
-    writeFileSync(path, before);
+    for (const [file, text] of before) write(file, text);
   }
+}
+
+function read(file) {
+  return readFileSync(join(ROOT, file), "utf8");
+}
+
+function write(file, text) {
+  writeFileSync(join(ROOT, file), text);
 }
 
 function isOnNpm(name) {

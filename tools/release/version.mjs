@@ -2,7 +2,7 @@
  * Shows the version that all packages share, or sets it in every file that contains it.
  *
  *     node tools/release/version.mjs
- *     node tools/release/version.mjs 0.3.0
+ *     node tools/release/version.mjs 2.1.0
  */
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -58,7 +58,7 @@ if (process.argv[1] === fileURLToPath(import.meta.url)) {
   const [, , version] = process.argv;
   if (version !== undefined && !/^\d+\.\d+\.\d+(-[\w.]+)?$/.test(version)) {
     console.error(
-      `The version must look like 0.3.0 or 1.0.0-rc.1, got "${version}"`,
+      `The version must look like 2.1.0 or 3.0.0-rc.1, got "${version}"`,
     );
     process.exit(2);
   }

@@ -51,7 +51,12 @@ const EXTRAS = {
 const testFiles = filesIn(".").filter((file) => file.endsWith("_test.ts"));
 checkArguments();
 // With an empty cache, the quick type check takes long on one core, so it must not come last.
-const jobs = [...checkJobs("quick"), ...testJobs(), ...checkJobs("slow")];
+const jobs = [
+  ...checkJobs("quick"),
+  ...testJobs(),
+  ...checkJobs("slow"),
+  ...checkJobs("full"),
+];
 
 try {
   await installMissing();

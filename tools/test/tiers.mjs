@@ -128,6 +128,8 @@ export const CHECKS = [
       manifest,
     )
   ),
+
+  check("full", "rehearsal", "deno run -A tools/release/try_publish.ts"),
 ];
 
 function check(tier, name, command, ...paths) {

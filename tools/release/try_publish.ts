@@ -1,0 +1,33 @@
+/** Rehearses a release of all three packages in a clone of the working copy, with dry runs only. */
+import { assertRejects } from "@std/assert";
+import { delimiter, dirname, join } from "node:path";
+import process from "node:process";
+
+import { ROOT } from "../install.mjs";
+import { membersOf } from "../members.mjs";
+import { cloneWorkingCopy, run } from "./projects.ts";
+
+/** A version that npm doesn't have, because the release skips what is already there. */
+const VERSION = "999.0.0";
+
+const { clone } = await cloneWorkingCopy();
+await run(clone, "node", ["tools/release/version.mjs", VERSION]);
+await run(clone, "git", ["add", "--update"]);
+
+for (const folder of [".", ...membersOf(ROOT)]) {
+  await assertRejects(
+    () => run(join(clone, folder), "npm", ["publish", "--dry-run"]),
+    Error,
+    "Publish with tools/release/publish.mjs",
+  );
+}
+
+// npm checks the pages again, so this passes only if the tool has prepared them.
+await run(clone, "node", ["tools/release/publish.mjs", "--dry-run"], {
+  GITHUB_REPOSITORY: "owner/name",
+  GITHUB_REF_TYPE: "tag",
+  GITHUB_REF_NAME: `v${VERSION}`,
+  // This saves the clone from installing its own Deno.
+  PATH: dirname(Deno.execPath()) + delimiter + process.env.PATH,
+});
+await run(clone, "git", ["diff", "--exit-code"]);
