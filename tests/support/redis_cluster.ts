@@ -14,8 +14,8 @@ export interface RedisCluster extends AsyncDisposable {
   command(...args: (string | number)[]): Promise<unknown[]>;
   /** Sends a command to the master that serves `key`. */
   commandFor(key: string, ...args: (string | number)[]): Promise<unknown>;
-  /** Starts migrating the slot of `key` to the next master. */
-  move(key: string): Promise<Move>;
+  /** Starts migrating the slot of `key` to the master with that index, or else to the next. */
+  move(key: string, index?: number): Promise<Move>;
 }
 
 /** The migration of a slot between two masters, with the same steps as in `redis-cli`. */
@@ -28,8 +28,14 @@ export interface Move {
   finish(): Promise<void>;
 }
 
-/** Starts a Cluster, and resolves once every slot is served. */
-export async function startCluster(): Promise<RedisCluster> {
+/**
+ * Starts a Cluster, and resolves once every slot is served.
+ *
+ * @param firstSlots Where the range of each master starts. By default, the ranges are equally long.
+ */
+export async function startCluster(
+  firstSlots = [0, 1, 2].map((i) => Math.ceil(i * SLOTS / 3)),
+): Promise<RedisCluster> {
   const masters = await Promise.all([0, 1, 2].map(startNode));
   const stop = async () => {
     await Promise.all(masters.map((master) => master.stop()));
@@ -41,7 +47,7 @@ export async function startCluster(): Promise<RedisCluster> {
   const slotOf = async (key: string) =>
     Number(await masters[0].command("CLUSTER", "KEYSLOT", key));
   const masterOf = (slot: number) =>
-    moved.get(slot) ?? Math.floor(slot * 3 / SLOTS);
+    moved.get(slot) ?? firstSlots.findLastIndex((first) => first <= slot);
   const cluster: RedisCluster = {
     masters,
     urls: masters.map(({ url }) => url),
@@ -70,9 +76,9 @@ export async function startCluster(): Promise<RedisCluster> {
       });
       return reply;
     },
-    async move(key) {
+    async move(key, index) {
       const slot = await slotOf(key);
-      const toIndex = (masterOf(slot) + 1) % masters.length;
+      const toIndex = index ?? (masterOf(slot) + 1) % masters.length;
       const [from, to] = [masters[masterOf(slot)], masters[toIndex]];
       const [fromId, toId] = await Promise.all(
         [from, to].map((it) => it.command("CLUSTER", "MYID").then(String)),
@@ -120,7 +126,7 @@ export async function startCluster(): Promise<RedisCluster> {
     },
   };
   try {
-    await join(masters);
+    await join(masters, firstSlots);
   } catch (error) {
     await stop();
     throw error;
@@ -158,11 +164,13 @@ export async function meet(
   await node.command("CLUSTER", "MEET", other.host, other.port, bus);
 }
 
-async function join(masters: readonly RedisServer[]): Promise<void> {
+async function join(
+  masters: readonly RedisServer[],
+  firstSlots: readonly number[],
+): Promise<void> {
   const [first] = masters;
   for (const [i, master] of masters.entries()) {
-    const from = Math.ceil(i * SLOTS / 3);
-    const to = Math.ceil((i + 1) * SLOTS / 3);
+    const [from, to] = firstSlots.slice(i);
     await master.command("CLUSTER", "ADDSLOTS", ...slotRange(from, to));
     // Give each master a different epoch, so that they don't have to resolve a collision first.
     await master.command("CLUSTER", "SET-CONFIG-EPOCH", i + 1);

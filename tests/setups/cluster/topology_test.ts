@@ -110,6 +110,41 @@ test(
   { allowTimers: "a subscription outlives its last waiter by a second" },
 );
 
+for (const name of ["redis4", "redis5", "redis"]) {
+  test(`${name}: a lock is renewed and released after its master has left the Cluster`, async () => {
+    const { createCluster } = await import(name) as typeof import("redis");
+    await using shrinking = await startCluster([
+      0,
+      slotOf("k"),
+      slotOf("k") + 1,
+    ]);
+    const [first, leaving, last] = shrinking.masters;
+    await leaving.command(
+      "CONFIG",
+      "SET",
+      "cluster-allow-replica-migration",
+      "no",
+    );
+    const client = createCluster({ rootNodes: [{ url: first.url }] });
+    await client.on("error", () => {}).connect();
+    try {
+      const lock = await acquireLock(client, "k", { ttl: 600 });
+      // The slot becomes the end of a range whose start the client already knows.
+      await (await shrinking.move("k", 0)).finish();
+      const id = String(await leaving.command("CLUSTER", "MYID"));
+      for (const it of [first, last]) await it.command("CLUSTER", "FORGET", id);
+      await leaving.command("CLUSTER", "RESET", "SOFT");
+      await until(
+        "the client has found the new master",
+        () => lock.extend().then(() => true, () => false),
+      );
+      assertEquals(await lock.release(), true);
+    } finally {
+      await client.disconnect();
+    }
+  });
+}
+
 for (const name of isFull ? ["ioredis", "ioredis5"] : ["ioredis"]) {
   test(`${name}: a release on a new connection reports a loss, unless it was sent twice`, async () => {
     const { Cluster } = await import(name) as typeof import("ioredis");
