@@ -8,6 +8,7 @@ import { Redis as UpstashRedis } from "@upstash/redis";
 import { Batch, ClusterBatch } from "@valkey/valkey-glide";
 import { Redis } from "ioredis";
 import { AsyncLocalStorage } from "node:async_hooks";
+import { createClient } from "redis";
 
 import {
   acquireLock,
@@ -21,6 +22,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { postgres } from "@dreamer/utils/lock/postgres";
 import { freePort } from "../support/ports.ts";
 import { type RedisServer, startRedis } from "../support/redis_server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
@@ -332,3 +334,32 @@ test(
     }
   },
 );
+
+test("a client behind a proxy that forwards its members can wait for a lock", async () => {
+  const ioredis = new Redis(server.url);
+  const nodeRedis = await createClient({ url: server.url }).connect();
+  try {
+    for (const client of [ioredis, nodeRedis]) {
+      const get = (_: object, name: string) => Reflect.get(client, name);
+      const lazy = new Proxy({}, { get }) as LockTarget;
+      const holder = await acquireLock(client, "lazy");
+      const waiting = withLock(lazy, "lazy", () => "ran", { waitMs: 30_000 });
+      await until("it waits", () => server.command("EXISTS", "{lazy}:line"));
+      await holder.release();
+      assertEquals(await waiting, "ran");
+    }
+  } finally {
+    ioredis.disconnect();
+    nodeRedis.destroy();
+  }
+});
+
+test("a proxy that returns a function for every name is refused as such", async () => {
+  for (const target of [{}, () => {}]) {
+    const lazy = new Proxy(target, { get: () => async () => {} }) as never;
+    const message = "pass the client itself, got a proxy";
+    await assertRejects(() => acquireLock(lazy, "k"), TypeError, message);
+    assertThrows(() => redis(lazy), TypeError, message);
+    assertThrows(() => postgres(lazy), TypeError, message);
+  }
+});

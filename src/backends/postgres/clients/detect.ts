@@ -1,5 +1,6 @@
 /** Recognises a PostgreSQL client by its methods, and creates its adapter. */
 
+import { refuseProxy } from "../../../core/backend/proxies.ts";
 import { kindOf, wrongType } from "../../../core/common/checks.ts";
 import { refuseOrm } from "../../shared/orms.ts";
 import type { PostgresAdapter } from "./adapter.ts";
@@ -36,6 +37,7 @@ export function adapterOf(client: PostgresClient): PostgresAdapter {
     }
   }
   const action = "use PostgreSQL for locks";
+  refuseProxy(action, client);
   refuseOrm(action, client);
   const isOne = isSingle || has("query", "connect");
   wrongType(

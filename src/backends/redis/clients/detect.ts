@@ -1,6 +1,7 @@
 /** Recognizes a supported client by its methods, and explains what to pass instead of another value. */
 
 import type { Backend } from "../../../core/backend/backend.ts";
+import { refuseProxy } from "../../../core/backend/proxies.ts";
 import { isClass, kindOf, wrongType } from "../../../core/common/checks.ts";
 import { isOrm, refuseOrm } from "../../shared/orms.ts";
 import { bun, type BunClient } from "./bun.ts";
@@ -115,6 +116,7 @@ export function isPostgres(on: unknown): boolean {
 /** Throws for an unsupported target. It shows only the type, because a URL may have a password. */
 export function notATarget(name: string, value: unknown): never {
   const action = "use this client";
+  refuseProxy(action, value);
   refuseOrm(action, value);
   if (isPostgres(value)) wrongType(action, POSTGRES_RULE, value, kindOf(value));
   const rule = `${name} must be a Redis client (ioredis, node-redis, ` +
