@@ -68,10 +68,11 @@ export function nodeRedis(nodeRedisClient: NodeRedisClient): RedisAdapter {
     return byCluster(adapter, client, scanNode);
   }
   if (isPlain(client)) {
-    const { setIfAbsent, evalSha } = command((args) =>
+    // Include EVAL, whose typed reply would take more promises, and so be overtaken by later ones.
+    const { setIfAbsent, eval: evalInFull, evalSha } = command((args) =>
       client.sendCommand!(args)
     );
-    Object.assign(adapter, { setIfAbsent, evalSha });
+    Object.assign(adapter, { setIfAbsent, eval: evalInFull, evalSha });
   }
   const { commandsQueueMaxLength: most, disableOfflineQueue } =
     client.options ?? {};

@@ -29,6 +29,8 @@ export interface Script<Result, Keys = Names, Args = Names> extends Source {
   readonly keys?: Keys;
   readonly args?: Args;
   readonly decode: (reply: unknown) => Result;
+  /** Whether to send the text, because later commands would overtake a retry after NOSCRIPT. */
+  readonly isSentInFull?: boolean;
 }
 
 /**
@@ -142,7 +144,7 @@ export function runThen<Result, Keys extends Names, Args extends Names, Then>(
     return then(result);
   };
   const { sha, lua } = script;
-  if (redis.evalSha === undefined) {
+  if (script.isSentInFull || redis.evalSha === undefined) {
     return callAsync(() => redis.eval(lua, keys, args)).then(decoded, fail);
   }
   if (sha === undefined) {
