@@ -10,7 +10,11 @@ import {
   type Hold,
 } from "../../core/backend/backend.ts";
 import { timeoutError } from "../../core/backend/timeout.ts";
-import { hasNoReply, isSafeToRetry } from "../../core/common/retries.ts";
+import {
+  hasNoReply,
+  isRefusedLogin,
+  isSafeToRetry,
+} from "../../core/common/retries.ts";
 import { onAbort, reasonOf, type Signal } from "../../core/util/aborts.ts";
 import { whenLate } from "../../core/util/clock.ts";
 import { perObject } from "../../core/util/per_object.ts";
@@ -43,12 +47,13 @@ export function avoid(server: Backend): void {
 }
 
 /**
- * Avoids `server` if `error` shows that it is unresponsive or not ready. Returns whether the error
- * shows that.
+ * Avoids `server` if `error` shows that it is unresponsive, is not ready, or refuses the login.
+ * Returns whether the error shows that.
  */
 export function noteFailure(server: Backend, error: unknown): boolean {
   // Any other kind of error is the reason of an aborted signal.
-  const isUnresponsive = hasNoReply(error) || isSafeToRetry(error);
+  const isUnresponsive = hasNoReply(error) || isSafeToRetry(error) ||
+    isRefusedLogin(error);
   if (isUnresponsive) avoid(server);
   return isUnresponsive;
 }

@@ -7,11 +7,14 @@
  * one succeeds, the server is back, and all the others are sent.
  */
 
+import { isRefusedLogin } from "../../core/common/retries.ts";
 import { systemClock, whenLate, within } from "../../core/util/clock.ts";
 
 /** The first and the longest pause between two turns. */
 const FIRST_PAUSE_MS = 10;
 const LAST_PAUSE_MS = 200;
+/** The pause after a refused login. */
+const LOGIN_PAUSE_MS = 2_000;
 /** A try counts as failed after this long without a reply. A later success still counts. */
 const TIMEOUT_MS = 1_000;
 
@@ -35,6 +38,8 @@ export class CleanUps {
   readonly #failed = new Set<CleanUp>();
   readonly #onDone = new Set<() => void>();
   #isTakingTurns = false;
+  /** Whether the latest failure was a refused login. */
+  #isLoginRefused = false;
 
   /** @param isClosed Returns whether the client was closed. */
   constructor(isClosed: () => boolean) {
@@ -108,7 +113,8 @@ export class CleanUps {
     try {
       await within(systemClock, TIMEOUT_MS, () => sent);
       return true;
-    } catch {
+    } catch (error) {
+      this.#isLoginRefused = isRefusedLogin(error);
       this.#failed.delete(cleanUp);
       if (this.#isOpen(cleanUp)) this.#failed.add(cleanUp);
       if (!this.#isTakingTurns) void this.#takeTurns();
@@ -121,6 +127,7 @@ export class CleanUps {
     this.#isTakingTurns = true;
     let pauseMs = FIRST_PAUSE_MS;
     while (this.#failed.size > 0) {
+      if (this.#isLoginRefused) pauseMs = LOGIN_PAUSE_MS;
       await new Promise<void>((wake) => systemClock.setTimer(wake, pauseMs));
       pauseMs = Math.min(2 * pauseMs, LAST_PAUSE_MS);
       this.#giveUpExpired();

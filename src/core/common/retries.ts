@@ -10,6 +10,7 @@
  * | A timeout, or no connection      | `asOutage`      | yes          | a repeater, or a new waiter *  |
  * | No reply for another reason      | none            | yes          | a repeater, or a new waiter *  |
  * | The client or quorum is unusable | `asLasting`     | yes          | a repeater, if it got no reply |
+ * | The server refused the login     | none            | no           | a queued waiter, for a while   |
  * | Any other error reply            | none            | in part      | nobody                         |
  *
  * A repeater is code whose command does no harm if it runs twice: a read, the write of a result, or
@@ -120,6 +121,18 @@ export function hasNoReply(error: unknown): error is Failure {
 export function isAboutKey(error: unknown): boolean {
   return isFailure(error) &&
     (error.reply === "WRONGTYPE" || error.reply === "NOPERM");
+}
+
+/** Matches the codes with which Redis and PostgreSQL refuse a login. */
+const REFUSED_LOGIN = /^(?:WRONGPASS|NOAUTH|28000|28P01)\b/;
+
+/**
+ * Whether the server refused a login, according to our error or to that of a client. Whoever tries
+ * again has to do so slowly, because many failed logins can lock the account.
+ */
+export function isRefusedLogin(error: unknown): boolean {
+  const { reply, code, message } = Object(error);
+  return REFUSED_LOGIN.test(reply ?? code ?? message);
 }
 
 /** Whether `asCut()` marked the error. Most clients only show a disconnect through their state. */
