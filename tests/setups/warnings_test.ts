@@ -1,4 +1,4 @@
-/** The first lock warns about a server that evicts locks or is a writable replica. */
+/** Warnings about a server that evicts locks or is a writable replica, and about a hidden loss. */
 import { assertEquals, assertMatch, assertThrows } from "@std/assert";
 import { Redis } from "ioredis";
 
@@ -7,6 +7,7 @@ import { concurrently } from "../support/concurrently.ts";
 import { documentedUser } from "../support/documented_user.ts";
 import { spawnScript } from "../support/process.ts";
 import { majorVersion, startRedis } from "../support/redis_server.ts";
+import { test } from "../support/test.ts";
 
 const PROGRAM = new URL("../support/programs/warned_user.ts", import.meta.url);
 const POLICY = ["--maxmemory-policy", "volatile-lru"];
@@ -84,4 +85,18 @@ concurrently(({ test }) => {
     const send = () => Promise.resolve();
     assertThrows(() => redis(send, wrong), TypeError, "must be a boolean");
   });
+});
+
+test("a lost lock behind a thrown redirect warns once, and the caller gets its redirect", async () => {
+  await using user = spawnScript(
+    new URL("../support/programs/redirecter.ts", import.meta.url),
+  );
+  const { redirected, warnings } = await user.next("done");
+  assertEquals(redirected, [true, false, true, true, true]);
+  const [warning, ...others] = warnings as string[];
+  assertMatch(
+    warning,
+    /"first".*If that is a redirect, throw it after the call/,
+  );
+  assertEquals(others, []);
 });
