@@ -2,8 +2,14 @@
 import { assertEquals, assertRejects } from "@std/assert";
 import { Cluster, Redis } from "ioredis";
 
-import { acquireLock, listLocks, type LockTarget } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  listLocks,
+  LockBackendError,
+  type LockTarget,
+} from "@dreamer/utils/lock";
 import { slotOf } from "../../../src/backends/redis/clients/slots.ts";
+import { definedIn } from "../../examples/page_code.ts";
 import { allClusterClients } from "../../support/cluster_clients.ts";
 import { startProxy } from "../../support/proxy.ts";
 import {
@@ -50,6 +56,30 @@ test("ioredis lists the locks of all masters even before it has connected", asyn
     }
   }
 });
+
+test(
+  "with the manual's listener, ioredis locks nothing in database 0 after a failed SELECT",
+  async () => {
+    const keepDatabase = await definedIn<(client: Cluster) => void>(
+      "clients.md",
+      "keepDatabase",
+      {},
+    );
+    // A Cluster of Redis refuses every database but 0.
+    const client = new Cluster([cluster.urls[0]], { redisOptions: { db: 2 } });
+    keepDatabase(client.on("error", () => {}));
+    try {
+      await assertRejects(
+        () => acquireLock(client, "astray"),
+        LockBackendError,
+      );
+      assertEquals(await cluster.commandFor("astray", "EXISTS", "astray"), 0);
+    } finally {
+      client.disconnect();
+    }
+  },
+  { allowTimers: "the client was about to reconnect" },
+);
 
 test("node-redis 4 sends each script to the master of its key", async () => {
   const { createCluster } = await import("redis4");
