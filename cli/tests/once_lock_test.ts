@@ -29,7 +29,7 @@ test("once finishes even if the read of the other run's exit code gets no reply"
   );
 });
 
-test("once runs the command if --keep ends just after its attempt was refused", async () => {
+test("once runs the command if it finds the lock taken, and the previous run's --keep ends right afterwards", async () => {
   const on = memory();
   const kept = await acquireLock(on, "k", { ttl: 600 });
   const acquire = () => acquireLock(on, "k").finally(() => kept.release());

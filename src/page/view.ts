@@ -31,6 +31,6 @@ export interface Row extends LockInfo {
 }
 
 /** Returns the holders of any kind of lock as a list. */
-export function holdersOf(lock: LockInfo): readonly Partial<LockHolder>[] {
+export function listHolders(lock: LockInfo): readonly Partial<LockHolder>[] {
   return lock.holders ?? (lock.held ? [lock] : []);
 }

@@ -11,7 +11,7 @@ const read = (file: string) =>
 const [scope] = JSON.parse(read("package.json")).name.split("/");
 const moved = (text: string): string => withScope(text, scope, "@elsewhere");
 
-test("another scope renames all three packages, even in a regular expression", () => {
+test("another scope renames all three packages, and the name that the version tool searches for", () => {
   assertEquals(
     ["", "cli/", "nest/"].map((folder) =>
       JSON.parse(moved(read(`${folder}deno.json`))).name

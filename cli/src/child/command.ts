@@ -175,7 +175,7 @@ export async function start(
     async waitForSignal() {
       // On a machine with hundreds of processes, a search would make a short run a third slower.
       if (!mayHaveNew(watchdog?.pid)) return;
-      // The first search comes before the wait, because it could use all of it on a busy machine.
+      // Search once before the wait starts, because on a busy machine one search can outlast `SIGNAL_MS`.
       if (job.probe() === "gone") return;
       await waitUntil(() => job.probe() === "gone", SIGNAL_MS);
     },

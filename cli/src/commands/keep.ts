@@ -45,8 +45,7 @@ export async function keep(
     // We check now, because afterwards a lost lock looks the same as a short lease that expired.
     const before = await lossOf(confirm(on, lock));
     if (isTakenAway(before)) return before;
-    // We try only once, because a second request can't shorten a lease. If there is no reply, the
-    // lock still lasts long enough.
+    // We try only once to shorten the lease, because after a failure it still lasts long enough.
     const loss = await lossOf(shorten(on, lock, endsAt));
     return isTakenAway(loss) ? loss : undefined;
   }

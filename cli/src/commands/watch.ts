@@ -77,7 +77,7 @@ export async function watch(
   for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) {
     process.on(signal, () => {
       stop(signal);
-      // A full pipe may never be read.
+      // This timer forces the exit, because the last output can be stuck in a pipe that nobody reads.
       setTimeout(() => dieOf(signal), OUTPUT_MS);
     });
   }

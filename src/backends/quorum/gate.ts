@@ -43,8 +43,9 @@ const FIRST_MS = 3;
 /** The longest pause. A server reserves the lock for the waiter with the turn for longer. */
 const LAST_MS = 100;
 /**
- * Once the pauses are longer than this, the holder is a process that takes no turns, because it
- * runs version 0.1 or never waits. The waiter then has the servers reserve the lock for it.
+ * The pause between two attempts doubles each time. Once it is longer than this, the holder must be
+ * a process that takes no turns, because it runs version 0.1 or never waits. The waiter then
+ * has the servers reserve the lock for it.
  */
 const SOON_MS = 10;
 

@@ -7,7 +7,11 @@ import { type Lease, leaseStatus, type Margin, validMs } from "./lease.ts";
 export interface HoldTerms extends Margin {
   /** Whether to renew the lock in the background. */
   readonly autoExtend: boolean;
-  /** The longest time between two renewals. It applies if it is less than a third of the lease. */
+  /**
+   * The longest time between two renewals. It applies if it is less than a third of the lease. Don't
+   * build an option on it: only `compat/verbs.ts` sets it, overwriting any earlier value, and
+   * `resume()` drops it.
+   */
   readonly maxRenewalPeriodMs?: number | undefined;
   /** After how many milliseconds the hold ends, however often the lock was renewed. */
   readonly maxHoldMs: number;

@@ -2,7 +2,7 @@
  * Lists whose entries store their own index, so that removing an entry needs no search.
  *
  * They replace `Set`, because V8 keeps the removed entries of a busy set alive until the next full
- * garbage collection.
+ * garbage collection. `busy_map.ts` has the measured cost.
  */
 
 /** An entry that can be in one such list at a time. */

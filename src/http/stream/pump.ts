@@ -10,18 +10,18 @@ const PATIENCE_MS = 30_000;
 const CHUNKS_PER_TURN = 256;
 
 /** The options that decide when to give up on a client or a body. */
-type Terms = Pick<LockOptions, "ttl" | "ttlMs" | "graceMs">;
+type LeaseOptions = Pick<LockOptions, "ttl" | "ttlMs" | "graceMs">;
 
 /** Copies `source` to `relay` until it ends. It cancels `source` only after the lock is lost. */
 export async function pump(
   source: ReadableStreamDefaultReader<Uint8Array>,
   relay: Relay,
   lock: DistributedLock,
-  terms: Terms,
+  options: LeaseOptions,
 ): Promise<void> {
   const { signal } = lock;
   const cancel = () => void source.cancel(signal.reason).catch(() => {});
-  const patienceMs = patienceOf(terms);
+  const patienceMs = patienceOf(options);
   const stopWatchingClient = relay.watchClient(patienceMs);
   const stopWatchingLock = afterLoss(signal, patienceMs, cancel);
   try {
@@ -29,7 +29,7 @@ export async function pump(
       const { done, value } = await source.read();
       if (done) return;
       // Reading drives the work, which must not continue beside the next holder.
-      if (signal.aborted && !isStillLocked(lock, signal, terms)) {
+      if (signal.aborted && !isStillLocked(lock, signal, options)) {
         return cancel();
       }
       await relay.send(value);
@@ -48,7 +48,9 @@ export async function pump(
  * Returns how long to wait for a stuck client or body. A short `ttl` says that a holder which has
  * stopped must not block the key for long, so it shortens this time too.
  */
-function patienceOf({ ttl = Infinity, ttlMs = ttl * 1_000 }: Terms): number {
+function patienceOf(
+  { ttl = Infinity, ttlMs = ttl * 1_000 }: LeaseOptions,
+): number {
   return Math.min(ttlMs, PATIENCE_MS);
 }
 
@@ -73,7 +75,7 @@ function afterLoss(
 function isStillLocked(
   lock: DistributedLock,
   signal: AbortSignal,
-  { graceMs = 0 }: Terms,
+  { graceMs = 0 }: LeaseOptions,
 ): boolean {
   if (signal.reason.reason === "max-hold" || graceMs > 0) return true;
   return driversOf(lock).some((driver) => driver.isDraining);

@@ -2,7 +2,7 @@
 
 import { renewalPeriodMs } from "../../core/hold/renewal_plan.ts";
 import type { LockHolder } from "../../inspect.ts";
-import { holdersOf, type Row } from "../view.ts";
+import { listHolders, type Row } from "../view.ts";
 
 /** Shown as the name of a holder or waiter that has no label. */
 export const UNLABELLED = "(no label)";
@@ -52,7 +52,7 @@ const OVERDUE_PERIODS = 1.35;
 /** Merges the server's latest reply into what is known about the lock. */
 export function learn(before: Known | undefined, row: SeenRow): Known {
   const { at } = row;
-  const holds = holdersOf(row).map((holder) =>
+  const holds = listHolders(row).map((holder) =>
     holdOf(row, holder, before?.holds)
   );
   const ended = (before?.holds ?? [])

@@ -83,7 +83,7 @@ test.sideBySide(
   () => timersEnd(),
 );
 
-test("a waiter that one master skips is not notified through another", async () => {
+test("a waiter that isn't subscribed at its key's master gets neither the lock nor a notification", async () => {
   const [{ open }] = clusterClients;
   await using it = await open(cluster.urls);
   const on = redis(it.client as IoredisClient);

@@ -12,14 +12,16 @@ import { inText } from "../clients/text.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { noteProgress } from "../commands/progress.ts";
 
-/**
- * The result of the check. The client is `proven`, or it has a `fault`, or its `reply` to the first
- * SET granted nothing. That reply is either `null`, from a test double that treats every lock as
- * taken, or a value that SET never returns.
- */
+/** The result of the check. */
 export type Proof =
+  /** The client honours NX and the expiry. */
   | { readonly proven: true }
+  /** The client can't be used for locks, for this reason. */
   | { readonly fault: string }
+  /**
+   * The first SET granted nothing. Its reply was `null`, from a test double that treats every lock as
+   * taken, or else a value that SET never returns.
+   */
   | { readonly reply: unknown };
 
 /** The expiry of the temporary key, in case we fail to delete it. */
@@ -52,7 +54,7 @@ async function attempt(
     // Clients that take callbacks return such values.
     return { fault: `it returned ${first} for SET` };
   }
-  // A client that sent the SET twice reports only the second reply.
+  // A client that sent the SET twice reports only the second reply, so `null` can still be our grant.
   const isOurs = inText(first) === "OK" ||
     (first === null && await holderOf(redis, trial) === owner);
   if (!isOurs) return { reply: first };

@@ -129,46 +129,60 @@ test("waiters repeat their requests immediately after a failed release", async (
   await held(waiting);
 });
 
-/** The commands that can be lost, their methods, and the longest delay that each may cause. */
+/** Each row has the test's name, the affected method, and whether the server executes the command. */
 const LOSSES = [
-  ["an attempt", "tryAcquire", 2 * LOST_MS],
-  ["a request", "enqueue", 2 * LOST_MS],
-  ["a release", "release", LOST_MS],
+  ["waiters are served soon after an attempt is lost", "tryAcquire", false],
+  [
+    "waiters are served soon after the reply to an attempt is lost",
+    "tryAcquire",
+    true,
+  ],
+  ["waiters are served soon after a request is lost", "enqueue", false],
+  [
+    "waiters are served soon after the reply to a request is lost",
+    "enqueue",
+    true,
+  ],
+  ["waiters are served soon after a release is lost", "release", false],
+  [
+    "waiters are served soon after the reply to a release is lost",
+    "release",
+    true,
+  ],
 ] as const;
 
-for (const [what, name, limitMs] of LOSSES) {
-  for (const isDone of [false, true]) {
-    test(`${what} ${isDone ? "whose reply is" : "that is"} lost costs a bounded delay`, async () => {
-      const { clock, on, queue, wait } = start();
-      let isLost = false;
-      const lose = <Args extends unknown[], T>(
-        send: (...args: Args) => Promise<T>,
-      ) =>
-      (...args: Args): Promise<T> => {
-        if (isLost) return send(...args);
-        isLost = true;
-        if (isDone) void send(...args);
-        return never();
-      };
-      // Use a short lease, so that a lock whose release is lost expires soon.
-      const options = { ttl: 1, waitMs: Infinity };
-      const before = name === "tryAcquire" ? undefined : await wait(options);
-      if (name === "tryAcquire") replace(on, name, lose);
-      if (name === "enqueue") replace(queue, name, lose);
-      let served = 0;
-      for (const waiting of [wait(options), wait(options)]) {
-        void waiting.then(async (lock) => {
-          served++;
-          assert(await lock.release());
-        });
-      }
-      await settle();
-      if (name === "release") replace(queue, name, lose);
-      void before?.release();
-      await clock.advance(limitMs);
-      assertEquals([isLost, served], [true, 2]);
-    });
-  }
+for (const [title, name, isDone] of LOSSES) {
+  test(title, async () => {
+    const limitMs = name === "release" ? LOST_MS : 2 * LOST_MS;
+    const { clock, on, queue, wait } = start();
+    let isLost = false;
+    const lose = <Args extends unknown[], T>(
+      send: (...args: Args) => Promise<T>,
+    ) =>
+    (...args: Args): Promise<T> => {
+      if (isLost) return send(...args);
+      isLost = true;
+      if (isDone) void send(...args);
+      return never();
+    };
+    // Use a short lease, so that a lock whose release is lost expires soon.
+    const options = { ttl: 1, waitMs: Infinity };
+    const before = name === "tryAcquire" ? undefined : await wait(options);
+    if (name === "tryAcquire") replace(on, name, lose);
+    if (name === "enqueue") replace(queue, name, lose);
+    let served = 0;
+    for (const waiting of [wait(options), wait(options)]) {
+      void waiting.then(async (lock) => {
+        served++;
+        assert(await lock.release());
+      });
+    }
+    await settle();
+    if (name === "release") replace(queue, name, lose);
+    void before?.release();
+    await clock.advance(limitMs);
+    assertEquals([isLost, served], [true, 2]);
+  });
 }
 
 test("a backend that throws instead of rejecting leaves nobody waiting", async () => {
