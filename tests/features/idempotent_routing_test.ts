@@ -4,12 +4,12 @@ import { Hono, type MiddlewareHandler, type Next } from "hono";
 import { timeout } from "hono/timeout";
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import { forgetResult, redis } from "@dreamer/utils/lock";
+import { forgetResult, LockBackendError, redis } from "@dreamer/utils/lock";
 import { idempotent } from "@dreamer/utils/lock/http";
 import { memory } from "@dreamer/utils/lock/memory";
 import { useBackends } from "../support/backends.ts";
 import { neverCalled } from "../support/errors.ts";
-import { FakeClock } from "../support/fake_clock.ts";
+import { FakeClock, settle } from "../support/fake_clock.ts";
 import { countAlive } from "../support/garbage.ts";
 import {
   counter,
@@ -22,6 +22,7 @@ import {
   twice,
   wrap,
 } from "../support/idempotent.ts";
+import { assertPending } from "../support/pending.ts";
 import { startRedis } from "../support/redis_server.ts";
 import { sleep } from "../support/sleep.ts";
 import { test } from "../support/test.ts";
@@ -152,6 +153,33 @@ test("a retry that reaches only the inner wrapper finds its run, whatever became
       "200 paid again",
     ]);
   }
+});
+
+test("the `waitUntil` of an inner wrapper gets a promise that lasts for its run", async () => {
+  const on = memory();
+  const { handler, started, finish } = slow();
+  const runs: Promise<void>[] = [];
+  const inner = wrap(on, handler, { waitUntil: (run) => runs.push(run) });
+  const responding = wrap(on, inner)(post("k"));
+  await started;
+  assertEquals(runs.length, 1);
+  await assertPending(runs[0]);
+  finish();
+  await Promise.all([responding, runs[0]]);
+});
+
+test("a middleware can call an inner wrapper again after a 5xx", async () => {
+  const on = memory();
+  const statuses = [503, 200];
+  const inner = wrap(
+    on,
+    () => new Response("paid", { status: statuses.shift()! }),
+  );
+  const outer = wrap(on, async (request) => {
+    await inner(request);
+    return await inner(request);
+  });
+  assertEquals(await twice(outer), ["200 paid", "200 paid again"]);
 });
 
 test("of two wrappers, the one with the longer `keep` decides", async () => {
@@ -356,3 +384,61 @@ onEachBackend(
     ]);
   },
 );
+
+/** Stores a redirect from /old to /pay for a minute. `handle` keeps other responses for an hour. */
+async function afterRedirect() {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const errors: unknown[] = [];
+  const handle = wrap(on, redirecting(308, { "/old": "/pay" }), {
+    keep: ({ ok }) => ok ? 3_600 : 60,
+    onError: (error) => errors.push(error),
+  });
+  await handle(post("k", {}, "/old"));
+  return { clock, on, results: on.results!, handle, errors };
+}
+
+const DENIED = new LockBackendError("k", "denied", undefined, "NOPERM");
+
+test("a redirect is prolonged even if the server is slow to write it", async () => {
+  const { clock, results, handle } = await afterRedirect();
+  const { write } = results;
+  results.write = (hold, result) => settle().then(() => write(hold, result));
+  assertEquals(await send(handle, post("k")), ["200 run 2"]);
+  await clock.advance(600_000);
+  assertEquals(await send(handle, post("k")), ["200 run 2 again"]);
+});
+
+test("if a redirect can't be prolonged, `onError` gets the error and the client its response", async () => {
+  const { results, handle, errors } = await afterRedirect();
+  const { write } = results;
+  results.write = (hold, result) =>
+    hold.key === lockOf("k") ? Promise.reject(DENIED) : write(hold, result);
+  assertEquals(await send(handle, post("k")), ["200 run 2"]);
+  assertEquals(errors, [DENIED]);
+});
+
+test("an expired redirect doesn't overwrite the response that has replaced it", async () => {
+  const { clock, on } = await afterRedirect();
+  const { handler, started, finish } = slow();
+  const paying = wrap(on, handler)(post("k"));
+  await started;
+  await clock.advance(61_000);
+  const refund = wrap(on, counter(), { keep: 60 });
+  const sendRefund = () => summary(refund(post("k", {}, "/refund")));
+  const first = await sendRefund();
+  finish();
+  await paying;
+  assertEquals([first, await sendRefund()], RUNS_ONCE);
+});
+
+test("the client gets 503 if the lock server fails during the search behind a redirect", async () => {
+  const { results, handle, errors } = await afterRedirect();
+  const { read } = results;
+  results.read = (key) =>
+    key === lockOf("k") ? read(key) : Promise.reject(DENIED);
+  assertEquals(await send(handle, post("k", {}, "/other")), [
+    "503 IDEMPOTENCY_UNAVAILABLE",
+  ]);
+  assertEquals(errors, [DENIED]);
+});

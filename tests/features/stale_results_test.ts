@@ -2,17 +2,21 @@
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
+  acquireLock,
   forceRelease,
   inspectLock,
   LockLostError,
   once,
   type OnceOptions,
+  releaseAll,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { aborted } from "../support/aborted.ts";
 import { useBackends } from "../support/backends.ts";
-import { wrong } from "../support/errors.ts";
+import { neverCalled, wrong } from "../support/errors.ts";
 import { FakeClock, settle } from "../support/fake_clock.ts";
 import { test } from "../support/test.ts";
+import { withClock } from "../support/with_clock.ts";
 
 const { onEachBackend } = useBackends();
 
@@ -63,10 +67,46 @@ onEachBackend(
   },
 );
 
-test("a process that is frozen before its refresh gets the lock refreshes in its next call", async () => {
+/** Returns a backend on a fake clock, whose key "k" has the stale result "old". */
+async function withStaleResult() {
   const clock = new FakeClock();
-  const on = memory({ clock });
+  const events: string[] = [];
+  const on = memory({ clock, onEvent: ({ type }) => events.push(type) });
   await once(on, "k", () => "old", ALWAYS_STALE);
+  return { clock, on, there: withClock(on, clock), events };
+}
+
+test("a refresh that releaseAll() has cancelled doesn't replace the old result", async () => {
+  const { on, there } = await withStaleResult();
+  let hasStopped = false;
+  await once(on, "k", async ({ signal }) => {
+    await aborted(signal);
+    hasStopped = true;
+    return "half of it";
+  }, ALWAYS_STALE);
+  await settle();
+  await releaseAll(on, { abortAfterMs: 0 });
+  assert(hasStopped);
+  assertEquals(await once<string>(there, "k", neverCalled), "old");
+});
+
+test("no refresh is reported as failed while another process has the lock", async () => {
+  const { on, there, events } = await withStaleResult();
+  await using _ = await acquireLock(there, "k");
+  assertEquals(await once(on, "k", () => "new", ALWAYS_STALE), "old");
+  await settle();
+  assertEquals(events.includes("refresh-failed"), false);
+});
+
+test("if only the release of a refresh notices the loss, the next call waits for the new result", async () => {
+  const { on, there } = await withStaleResult();
+  await once(on, "k", () => forceRelease(there, "k"), ALWAYS_STALE);
+  await settle();
+  assertEquals(await once(on, "k", () => "new", ALWAYS_STALE), "new");
+});
+
+test("a process that is frozen before its refresh gets the lock refreshes in its next call", async () => {
+  const { clock, on } = await withStaleResult();
   const { tryAcquire } = on;
   on.tryAcquire = (claim) => {
     on.tryAcquire = tryAcquire;

@@ -1,8 +1,11 @@
 /** The late vote of a slow server is kept only while the lock is held. */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
-import { LockLostError } from "@dreamer/utils/lock";
+import { acquireLock, LockLostError, redlock } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
 import { settle } from "../../../support/fake_clock.ts";
+import { startRedis } from "../../../support/redis_server.ts";
+import { test } from "../../../support/test.ts";
 import { testQuorum } from "./fixtures.ts";
 
 testQuorum("a late vote is kept while the lock is held", async (q) => {
@@ -91,3 +94,20 @@ testQuorum(
     assertEquals(await q.count(), 0);
   },
 );
+
+test("a vote on Redis is sent in full, because its release could overtake a retry after NOSCRIPT", async () => {
+  await using server = await startRedis();
+  const commands: string[] = [];
+  const client = (words: string[]) => {
+    if (words.includes("second")) commands.push(words[0]);
+    return server.command(...words);
+  };
+  const refusing = memory();
+  const quorum = redlock([client, refusing, memory()]);
+  // One server refuses both keys, so that each attempt has to wait for Redis.
+  await using _taken = await acquireLock(refusing, ["first", "second"]);
+  // A client's first attempt is part of a check, which is always sent in full.
+  await using _first = await acquireLock(quorum, "first");
+  await using _second = await acquireLock(quorum, "second");
+  assertEquals(commands, ["EVAL"]);
+});
