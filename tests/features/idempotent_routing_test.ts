@@ -56,6 +56,16 @@ test("a request can pass the same middleware twice", async () => {
   assertEquals(await twice(app.fetch), RUNS_ONCE);
 });
 
+test("a request can pass the same wrapper again with a further argument", async () => {
+  const count = counter();
+  const route = (request: Request, isRouted?: boolean): ReturnType<Handler> =>
+    isRouted ? count(request) : handle(request, true);
+  const handle: typeof route = idempotent(memory(), route, {
+    caller: () => "ann",
+  });
+  assertEquals(await twice(handle), RUNS_ONCE);
+});
+
 /** Returns a middleware for Hono that creates a wrapper for each request. */
 function protectOn(on = memory()): MiddlewareHandler {
   return (c, next) => wrap(on, () => next().then(() => c.res))(c.req.raw);
@@ -115,6 +125,12 @@ test("an inner wrapper with another caller or server stores its response as usua
   }
 });
 
+test("a request can pass two wrappers with one for another server between them", async () => {
+  const on = memory();
+  const handle = wrap(on, wrap(memory(), wrap(on, counter())));
+  assertEquals(await twice(handle), RUNS_ONCE);
+});
+
 test("an inner wrapper protects its handler after a time limit has ended the outer one", async () => {
   const on = memory();
   const { handler, started, finish } = slow();
@@ -129,6 +145,19 @@ test("an inner wrapper protects its handler after a time limit has ended the out
   finish();
   await running;
   assertEquals([during, await retry()], [IN_PROGRESS, "200 paid again"]);
+});
+
+test("a time limit inside two wrappers responds while a third one still runs", async () => {
+  const on = memory();
+  const { handler, started, finish } = slow();
+  const limited = wrap(on, async (request) => {
+    await Promise.race([wrap(on, handler)(request), started]);
+    return new Response("timeout", { status: 504 });
+  });
+  const handle = wrap(on, limited, { waitMs: 60_000 });
+  assertEquals(await send(handle, post("k")), ["504 timeout"]);
+  finish();
+  assertEquals(await send(handle, post("k")), ["200 paid again"]);
 });
 
 test("a retry that reaches only the inner wrapper finds its run, whatever became of the outer one", async () => {
@@ -280,6 +309,16 @@ for (const status of [307, 308]) {
   );
 }
 
+test("a client can follow 20 redirects, as fetch() does", async () => {
+  const paths = Array.from({ length: 21 }, (_, at) => `/${at}`);
+  const routes = Object.fromEntries(
+    paths.slice(1).map((to, at) => [paths[at], to]),
+  );
+  const handle = wrap(memory(), redirecting(307, routes));
+  const requests = paths.map((path) => post("k", {}, path));
+  assertEquals((await send(handle, ...requests)).at(-1), "200 run 21");
+});
+
 test("a client can follow a redirect that changes only the host", async () => {
   const handle = wrap(
     memory(),
@@ -310,6 +349,14 @@ test("a redirect doesn't free its key for other requests", async () => {
   assertEquals(await send(handle, post("k:redirect:1", {}, "/receipt")), [
     "200 run 3",
   ]);
+});
+
+test("the Location of any other status doesn't let the key be used there", async () => {
+  for (const status of [201, 303]) {
+    const handle = wrap(memory(), redirecting(status, { "/pay": "/receipt" }));
+    await handle(post("k"));
+    assertEquals(await send(handle, post("k", {}, "/receipt")), [KEY_REUSED]);
+  }
 });
 
 test("a redirect to its own address, or to an invalid one, is replayed", async () => {
@@ -385,41 +432,43 @@ onEachBackend(
   },
 );
 
-/** Stores a redirect from /old to /pay for a minute. `handle` keeps other responses for an hour. */
-async function afterRedirect() {
+/** Stores two redirects that lead to /pay, for a minute. `handle` keeps other responses for an hour. */
+async function afterRedirects() {
   const clock = new FakeClock();
   const on = memory({ clock });
   const errors: unknown[] = [];
-  const handle = wrap(on, redirecting(308, { "/old": "/pay" }), {
+  const handler = redirecting(308, { "/old": "/pay/", "/pay/": "/pay" });
+  const handle = wrap(on, handler, {
     keep: ({ ok }) => ok ? 3_600 : 60,
     onError: (error) => errors.push(error),
   });
-  await handle(post("k", {}, "/old"));
+  await send(handle, post("k", {}, "/old"), post("k", {}, "/pay/"));
   return { clock, on, results: on.results!, handle, errors };
 }
 
 const DENIED = new LockBackendError("k", "denied", undefined, "NOPERM");
 
-test("a redirect is prolonged even if the server is slow to write it", async () => {
-  const { clock, results, handle } = await afterRedirect();
+test("redirects are prolonged before the client gets its response, even if the writes are slow", async () => {
+  const { clock, results, handle } = await afterRedirects();
   const { write } = results;
   results.write = (hold, result) => settle().then(() => write(hold, result));
-  assertEquals(await send(handle, post("k")), ["200 run 2"]);
-  await clock.advance(600_000);
-  assertEquals(await send(handle, post("k")), ["200 run 2 again"]);
+  assertEquals(await send(handle, post("k")), ["200 run 3"]);
+  // A serverless platform may freeze the process as soon as it has responded.
+  clock.stall(600_000);
+  assertEquals(await send(handle, post("k")), ["200 run 3 again"]);
 });
 
 test("if a redirect can't be prolonged, `onError` gets the error and the client its response", async () => {
-  const { results, handle, errors } = await afterRedirect();
+  const { results, handle, errors } = await afterRedirects();
   const { write } = results;
   results.write = (hold, result) =>
     hold.key === lockOf("k") ? Promise.reject(DENIED) : write(hold, result);
-  assertEquals(await send(handle, post("k")), ["200 run 2"]);
+  assertEquals(await send(handle, post("k")), ["200 run 3"]);
   assertEquals(errors, [DENIED]);
 });
 
 test("an expired redirect doesn't overwrite the response that has replaced it", async () => {
-  const { clock, on } = await afterRedirect();
+  const { clock, on } = await afterRedirects();
   const { handler, started, finish } = slow();
   const paying = wrap(on, handler)(post("k"));
   await started;
@@ -433,7 +482,7 @@ test("an expired redirect doesn't overwrite the response that has replaced it", 
 });
 
 test("the client gets 503 if the lock server fails during the search behind a redirect", async () => {
-  const { results, handle, errors } = await afterRedirect();
+  const { results, handle, errors } = await afterRedirects();
   const { read } = results;
   results.read = (key) =>
     key === lockOf("k") ? read(key) : Promise.reject(DENIED);

@@ -11,6 +11,7 @@ import {
   releaseAll,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { pause } from "../../src/core/util/clock.ts";
 import { aborted } from "../support/aborted.ts";
 import { useBackends } from "../support/backends.ts";
 import { neverCalled, wrong } from "../support/errors.ts";
@@ -90,6 +91,33 @@ test("a refresh that releaseAll() has cancelled doesn't replace the old result",
   assertEquals(await once<string>(there, "k", neverCalled), "old");
 });
 
+test("a refresh doesn't run if another one ends between its read and its attempt", async () => {
+  const { on, there } = await withStaleResult();
+  const results = on.results!;
+  const { read } = results;
+  let runs = 0;
+  results.read = async (key) => {
+    results.read = read;
+    const stored = await read(key);
+    await once(there, key, () => ++runs, ALWAYS_STALE);
+    await settle();
+    return stored;
+  };
+  await once(on, "k", () => ++runs, ALWAYS_STALE);
+  await settle();
+  assertEquals(runs, 1);
+});
+
+test("a refresh keeps its lock until a slow server has stored the result", async () => {
+  const { clock, on, there } = await withStaleResult();
+  const { write } = on.results!;
+  on.results!.write = (hold, result) =>
+    pause(clock, 100).then(() => write(hold, result));
+  await once(on, "k", () => "new", ALWAYS_STALE);
+  await clock.advance(200);
+  assertEquals(await once<string>(there, "k", neverCalled), "new");
+});
+
 test("no refresh is reported as failed while another process has the lock", async () => {
   const { on, there, events } = await withStaleResult();
   await using _ = await acquireLock(there, "k");
@@ -103,6 +131,19 @@ test("if only the release of a refresh notices the loss, the next call waits for
   await once(on, "k", () => forceRelease(there, "k"), ALWAYS_STALE);
   await settle();
   assertEquals(await once(on, "k", () => "new", ALWAYS_STALE), "new");
+});
+
+test("while one call waits for a refresh, later calls still get the old result", async () => {
+  const { clock, on, there } = await withStaleResult();
+  await once(on, "k", () => forceRelease(there, "k"), ALWAYS_STALE);
+  await settle();
+  const get = () =>
+    once(on, "k", () => pause(clock, 100).then(() => "new"), ALWAYS_STALE);
+  const first = get();
+  await settle();
+  const later = get();
+  await clock.advance(100);
+  assertEquals([await first, await later], ["new", "old"]);
 });
 
 test("a process that is frozen before its refresh gets the lock refreshes in its next call", async () => {
@@ -121,6 +162,8 @@ test("once() refuses both spellings of a duration, and invalid values", async ()
   const invalid: [OnceOptions, ErrorConstructor, string][] = [
     [{ keep: 1, keepMs: 1 }, TypeError, "pass either keep or keepMs"],
     [{ stale: 0, staleMs: 1 }, TypeError, "pass either stale or staleMs"],
+    [{ keep: -1 }, RangeError, "keep must be at least 0"],
+    [{ stale: wrong(() => 1) }, TypeError, "stale must be a number"],
     [{ keepMs: -1 }, RangeError, "keepMs must be at least 0"],
     [{ staleMs: wrong("1") }, TypeError, "staleMs must be a number"],
     [{ waitUntil: wrong({}) }, TypeError, "waitUntil must be a function"],
