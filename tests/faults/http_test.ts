@@ -1,6 +1,6 @@
 /**
  * `lock/http` through a lost reply and a failover. A handler runs a second time only where
- * `docs/http.md` says that it can.
+ * the manual says that it can.
  */
 import { assert, assertEquals } from "@std/assert";
 

@@ -3,16 +3,15 @@
  * versions read them, so their format must not change.
  */
 
-import { checkKey, kindOf, wrongType } from "../../core/common/checks.ts";
-import { lockKey } from "../../core/common/keys.ts";
+import { type Bytes, toLatin1 } from "../../idempotency/shared/bytes.ts";
 import {
-  type Bytes,
-  concat,
-  copyOfBody,
-  readBody,
-  toLatin1,
-} from "../messages.ts";
-import { sha256 } from "./sha256.ts";
+  callerOf,
+  hashOf,
+  isPlainKey,
+  lockKeyOf,
+  unquote,
+} from "../../idempotency/shared/keys.ts";
+import { copyOfBody, readBody } from "../messages.ts";
 
 /** The header in which a client sends its key. */
 export const HEADER = "Idempotency-Key";
@@ -41,9 +40,11 @@ export async function identify(
   callerId: unknown,
   maxBytes: number,
 ): Promise<Identity | "invalid-key" | "too-large"> {
-  const caller = callerOf(callerId);
-  const idempotencyKey = parseKey(request.headers.get(HEADER) ?? "");
-  if (idempotencyKey === undefined) return "invalid-key";
+  const rule =
+    "must be a string or a safe integer, or false to run unprotected";
+  const caller = callerOf(callerId, "the result of caller", rule);
+  const idempotencyKey = unquote(request.headers.get(HEADER) ?? "") ?? "";
+  if (!isPlainKey(idempotencyKey)) return "invalid-key";
   if (request.bodyUsed) {
     const why = "its body has been read. Call idempotent() before a validator";
     throw new TypeError(`Cannot identify a request: ${why}`);
@@ -60,32 +61,6 @@ export async function identify(
   };
 }
 
-/** Returns the key in an `Idempotency-Key` header, or `undefined` if it is invalid. */
-function parseKey(header: string): string | undefined {
-  const quoted = /^"((?:[^"\\]|\\["\\])*)"$/.exec(header)?.[1];
-  const key = header.startsWith('"') ? quoted?.replace(/\\(.)/g, "$1") : header;
-  return /^[ -~]{1,255}$/.test(key ?? "") ? key : undefined;
-}
-
-/** Returns the result of the option `caller` as a string. A rounded number could be another's id. */
-function callerOf(id: unknown): string {
-  if (typeof id === "bigint" || Number.isSafeInteger(id)) return String(id);
-  const [action, name] = ["identify a caller", "the result of caller"];
-  if (typeof id !== "string") {
-    const rule =
-      "must be a string or a safe integer, or false to run unprotected";
-    wrongType(action, `${name} ${rule}`, id, kindOf(id));
-  }
-  checkKey(action, id, name, kindOf(id));
-  return id;
-}
-
-/** Builds the lock's key. It has only a hash of `caller`, which may be a secret. */
-async function lockKeyOf(caller: string, key: string): Promise<string> {
-  const hash = await sha256(new TextEncoder().encode(caller));
-  return lockKey("idempotency", hash.slice(0, 32), encodeURIComponent(key));
-}
-
 /** Hashes what a request asks for. It leaves out the host, which can differ between servers. */
 function fingerprintOf(
   { method, url, headers }: Request,
@@ -94,14 +69,8 @@ function fingerprintOf(
   const { pathname, search } = new URL(url);
   const target = pathname + search;
   const boundary = BOUNDARY.exec(headers.get("Content-Type") ?? "")?.[1];
-  if (boundary === undefined) {
-    return sha256(concat([toJSONBytes([method, target]), body]));
-  }
+  if (boundary === undefined) return hashOf([method, target], body);
   // A client chooses a new boundary each time it sends a form, so hash only the parts.
   const parts = toLatin1(body).split(`--${boundary}`);
-  return sha256(toJSONBytes([method, target, parts]));
-}
-
-function toJSONBytes(value: unknown): Bytes {
-  return new TextEncoder().encode(JSON.stringify(value));
+  return hashOf([method, target, parts]);
 }

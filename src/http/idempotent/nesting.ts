@@ -4,17 +4,29 @@ import { clientOf, type LockTarget } from "../../connect.ts";
 import { isBackend } from "../../core/backend/backend.ts";
 import type { Call } from "../../core/handle/awaits.ts";
 import { perObject } from "../../core/util/per_object.ts";
+import { InnerRun } from "../../idempotency/shared/inner_run.ts";
+import {
+  type Job,
+  type JobOutcome,
+  outcomeOf,
+} from "../../idempotency/shared/outcome.ts";
 import { callersAmong, callVisibly } from "./callers.ts";
-import { InnerRun } from "./inner_run.ts";
-import { type Job, outcomeOf, type RequestOutcome } from "./outcome.ts";
+import type { Identity } from "./identity.ts";
+import type { HandlerSettings } from "./options.ts";
 import { runHandler } from "./run.ts";
+
+/** The job of a request. */
+export interface RequestJob extends Job<Response> {
+  readonly identity: Identity;
+  readonly settings: HandlerSettings;
+}
 
 /** A handler, and the arguments that it gets after the request. */
 type Invocation = readonly [handler: unknown, ...rest: unknown[]];
 
 /** A wrapper whose handler is running. */
 interface Wrapper {
-  readonly job: Job;
+  readonly job: Job<Response>;
   readonly invocation: Invocation;
   readonly run: Call;
 }
@@ -28,8 +40,11 @@ const wrappersOf = /* @__PURE__ */ perObject((_: Request) =>
 export function createJob(
   request: Request,
   invocation: Invocation,
-  parts: Omit<Job, "inner">,
-): Job {
+  parts: Omit<RequestJob, "inner" | "run"> & {
+    readonly handle: () => Response | Promise<Response>;
+  },
+): RequestJob {
+  const { on, identity, settings } = parts;
   const handle = async () => {
     const run = { call: async () => await parts.handle() };
     const wrapper = { job, invocation, run };
@@ -40,7 +55,14 @@ export function createJob(
       wrappersOf(request).delete(wrapper);
     }
   };
-  const job: Job = { ...parts, handle, inner: new InnerRun() };
+  const run = () => runHandler(handle, identity, settings);
+  const job: RequestJob = {
+    on,
+    identity,
+    settings,
+    run,
+    inner: new InnerRun(),
+  };
   return job;
 }
 
@@ -51,8 +73,8 @@ export function createJob(
 export function findOuter(
   request: Request,
   invocation: Invocation,
-  job: Job,
-): Job | undefined {
+  job: Job<Response>,
+): Job<Response> | undefined {
   const rivals = [...wrappersOf(request)].filter((it) =>
     isSameLock(it.job, job)
   );
@@ -65,9 +87,12 @@ export function findOuter(
 }
 
 /** Runs the handler of `job` under the lock of `outer`, which also stores the response. */
-export async function runInside(outer: Job, job: Job): Promise<RequestOutcome> {
-  const { handle, identity, settings, inner } = job;
-  const running = runHandler(handle, identity, settings);
+export async function runInside(
+  outer: Job<Response>,
+  job: Job<Response>,
+): Promise<JobOutcome<Response>> {
+  const { settings, inner } = job;
+  const running = job.run();
   const finished = outer.inner.track(
     running.then((run) => inner.combineWith(run)),
   );
@@ -83,7 +108,7 @@ function isSameInvocation(one: Invocation, other: Invocation): boolean {
     one.every((part, at) => part === other[at]);
 }
 
-function isSameLock(one: Job, other: Job): boolean {
+function isSameLock(one: Job<Response>, other: Job<Response>): boolean {
   return one.identity.key === other.identity.key &&
     serverOf(one.on) === serverOf(other.on);
 }

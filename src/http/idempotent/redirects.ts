@@ -5,18 +5,23 @@
  * response from the new address is therefore stored under a further key.
  */
 
+import {
+  find,
+  type JobOutcome,
+  runOrFind,
+} from "../../idempotency/shared/outcome.ts";
+import type { StoredEntry } from "../../idempotency/shared/run.ts";
 import { prolongResult } from "../../once/prolong.ts";
 import { isAt } from "./location.ts";
-import { find, type Job, type RequestOutcome, runOrFind } from "./outcome.ts";
-import type { Entry } from "./stored.ts";
+import type { RequestJob } from "./nesting.ts";
 
 /** How many redirects `fetch()` follows. The limit keeps a loop from storing ever more of them. */
 const MAX_REDIRECTS = 20;
 
 /** Like `runOrFind()`, but passes over the stored redirects that have led the client here. */
 export async function runOrFindAfterRedirects(
-  job: Job,
-): Promise<RequestOutcome> {
+  job: RequestJob,
+): Promise<JobOutcome<Response>> {
   let current = job;
   let outcome = await runOrFind(current);
   for (let count = 1; count <= MAX_REDIRECTS; count++) {
@@ -33,9 +38,9 @@ export async function runOrFindAfterRedirects(
 
 /** Continues with `next`, or returns `undefined` unless `entry` is a redirect that came before it. */
 async function passOver(
-  entry: Entry,
-  next: Job,
-): Promise<RequestOutcome | undefined> {
+  entry: StoredEntry,
+  next: RequestJob,
+): Promise<JobOutcome<Response> | undefined> {
   const { url, fingerprint } = next.identity;
   if (entry.destination === undefined) return undefined;
   if (isAt(url, entry.destination)) return await runOrFind(next);
@@ -49,7 +54,11 @@ async function passOver(
  * Returns the job that continues under `key`, after `job` has found `redirect`. A retry reaches its
  * response only through the redirects before it, so they are kept at least as long.
  */
-function jobBehind(job: Job, redirect: Entry, key: string): Job {
+function jobBehind(
+  job: RequestJob,
+  redirect: StoredEntry,
+  key: string,
+): RequestJob {
   const { on, identity, settings } = job;
   const onFinalRun = async (keepMs: number) => {
     await prolongResult(on, identity.key, redirect, keepMs).catch(

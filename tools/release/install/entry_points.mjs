@@ -8,6 +8,7 @@ import { once, redis, withLock } from "@dreamer/utils/lock";
 import { checkSetup } from "@dreamer/utils/lock/check";
 import { diagnostics, lockChannels } from "@dreamer/utils/lock/diagnostics";
 import { idempotent, streamWithLock } from "@dreamer/utils/lock/http";
+import { runIdempotent } from "@dreamer/utils/lock/idempotency";
 import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
@@ -51,6 +52,15 @@ const post = (body) =>
 assert.deepEqual(await (await post("30")).json(), { payment: 1 });
 assert.deepEqual(await (await post("30")).json(), { payment: 1 });
 assert.equal((await post("40")).status, 422);
+
+const payOut = (payload) =>
+  runIdempotent(client, () => ++payments, {
+    caller: "queue",
+    key: id,
+    payload,
+  });
+assert.deepEqual([await payOut(30), await payOut(30)], [2, 2]);
+await assert.rejects(payOut(40), { name: "IdempotencyError", status: 422 });
 
 const body = new TransformStream();
 const streamed = await streamWithLock(

@@ -1,7 +1,7 @@
 /** Computes SHA-256 with whichever function of the platform suits the size of the input. */
 
 import { endWithRequest } from "../../core/util/platform.ts";
-import type { Bytes } from "../messages.ts";
+import type { Bytes } from "./bytes.ts";
 
 /** The longest input that may block the process while it is hashed. */
 const SHORT_BYTES = 65_536;

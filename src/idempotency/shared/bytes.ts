@@ -1,0 +1,33 @@
+/** Joins and converts bytes. */
+
+/** A `Uint8Array<ArrayBuffer>`, written so that Deno 2.0 and 2.1 understand it too. */
+export type Bytes = ReturnType<typeof Uint8Array.of>;
+
+/** Joins chunks. A `Blob` could do that too, but takes several times as long for a small body. */
+export function concat(chunks: readonly Uint8Array[]): Bytes {
+  const all = new Uint8Array(
+    chunks.reduce((sum, { length }) => sum + length, 0),
+  );
+  let offset = 0;
+  for (const chunk of chunks) {
+    all.set(chunk, offset);
+    offset += chunk.length;
+  }
+  return all;
+}
+
+/** Returns a string with one character for each byte. */
+export function toLatin1(bytes: Uint8Array): string {
+  let text = "";
+  for (let at = 0; at < bytes.length; at += 8_192) {
+    const part = bytes.subarray(at, at + 8_192);
+    text += Reflect.apply(String.fromCharCode, undefined, part);
+  }
+  return text;
+}
+
+/** Decodes a stored body. */
+export function fromBase64(base64: string): Bytes {
+  const latin1 = atob(base64);
+  return new Uint8Array(latin1.length).map((_, at) => latin1.charCodeAt(at));
+}
