@@ -42,6 +42,12 @@ export async function installOrms() {
   await install(join(ROOT, "tests", "orms"), "the ORMs", ["--ignore-scripts"]);
 }
 
+/** Installs BullMQ, tRPC and the MCP SDK, for the recipes of `runIdempotent()`. */
+export async function installConsumers() {
+  const folder = join(ROOT, "tests", "consumers");
+  await install(folder, "BullMQ, tRPC and the MCP SDK", ["--ignore-scripts"]);
+}
+
 /** Installs the few packages that the demo needs. */
 export async function installDemoPackages() {
   await install(join(ROOT, "tools", "demo", "packages"), "the demo's packages");

@@ -1,4 +1,4 @@
-/** The recipe of `docs/http.md` does its work once in a NestJS controller. */
+/** The recipe of the manual does its work once in a NestJS controller. */
 import { GatewayTimeoutException, Module } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
 import { ExpressAdapter } from "@nestjs/platform-express";

@@ -1,4 +1,4 @@
-/** The scenarios that the recipe for each framework in `docs/http.md` must pass. */
+/** The scenarios that the recipe for each framework in the manual must pass. */
 import { assertEquals, assertNotEquals, assertRejects } from "@std/assert";
 import { once } from "node:events";
 import { createServer, type RequestListener } from "node:http";

@@ -1,5 +1,5 @@
-/** The recipes of `docs/http.md` do their work once. The one for NestJS is tested in `nest/tests`. */
-import { assertEquals, assertRejects } from "@std/assert";
+/** The recipes of the manual do their work once. The one for NestJS is tested in `nest/tests`. */
+import { assertEquals } from "@std/assert";
 // @ts-types="@types/express"
 import express from "express";
 import { fastify } from "fastify";
@@ -11,7 +11,10 @@ import { toNodeHandler } from "srvx/node";
 import { payments as expressPayments } from "../../examples/frameworks/express.ts";
 import { addPayments } from "../../examples/frameworks/fastify.ts";
 import { payments as honoPayments } from "../../examples/frameworks/hono.ts";
-import { receive } from "../../examples/frameworks/webhook.ts";
+import {
+  receive,
+  type WebhookEvent,
+} from "../../examples/frameworks/webhook.ts";
 import { test } from "../support/test.ts";
 import {
   LIMIT_MS,
@@ -59,23 +62,27 @@ testFramework("Fastify", async () => {
 
 const order = { amount: 30 };
 
+/** Returns the status that a framework sends for a delivery. */
+const deliver = (event: WebhookEvent) =>
+  receive(event).then(() => 200, (error) => error.status ?? 500);
+
 test("a webhook handles an event once, even if its deliveries overlap or differ", async () => {
   using work = new Work();
   const finish = work.holdFirst();
-  const first = receive({ id: "repeated", order });
+  const first = deliver({ id: "repeated", order });
   await work.untilStarted();
-  assertEquals(await receive({ id: "repeated", order }), 409);
+  const second = deliver({ id: "repeated", order });
   finish();
-  assertEquals(await first, 200);
-  assertEquals(await receive({ id: "repeated", order: { amount: 31 } }), 200);
+  assertEquals([await first, await second], [200, 200]);
+  assertEquals(await deliver({ id: "repeated", order: { amount: 31 } }), 200);
   assertEquals(work.runs, 1);
 });
 
 test("a webhook handles an event again after a failure, and refuses one without an id", async () => {
   using work = new Work();
   work.failFirst();
-  await assertRejects(() => receive({ id: "failed", order }));
-  assertEquals(await receive({ id: "failed", order }), 200);
-  assertEquals(await receive({ order }), 400);
+  assertEquals(await deliver({ id: "failed", order }), 500);
+  assertEquals(await deliver({ id: "failed", order }), 200);
+  assertEquals(await deliver({ order }), 400);
   assertEquals(work.runs, 2);
 });

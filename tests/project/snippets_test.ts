@@ -73,7 +73,9 @@ test("a test uses each example", () => {
     readdirSync(join(ROOT, folder)).filter((name) => name.endsWith(".ts")).map((
       name,
     ) => join(folder, name));
-  const tests = ["tests/examples", "nest/tests"].flatMap(filesIn).map(read)
+  const tests = ["tests/examples", "tests/consumers", "nest/tests"].flatMap(
+    filesIn,
+  ).map(read)
     .join();
   const examples = ["examples", "nest/examples"].flatMap(filesIn);
   assertEquals(

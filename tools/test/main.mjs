@@ -39,6 +39,7 @@ const EXTRAS = {
   browser: install.installBrowser,
   workerd: install.installWorkerd,
   orms: install.installOrms,
+  consumers: install.installConsumers,
   compiler: install.installCompiler,
   pgbouncer: install.installPgBouncer,
   openssl: install.installOpenSsl,

@@ -62,6 +62,12 @@ export const FOLDERS = {
     needs: ["orms"],
     isPinned: true,
   },
+  "tests/consumers": {
+    tier: "slow",
+    runtimes: ["bun"],
+    needs: ["consumers"],
+    isPinned: true,
+  },
   "tests/clients/bun": { tier: "slow", runtimes: ["bun"], isPinned: true },
   "tests/stress/simulation": {
     tier: "slow",
@@ -84,6 +90,15 @@ const sources = inPackages("mod.ts", "src");
 const entryPoints = packages
   .flatMap((member) => doorsOf(ROOT, member).map(({ path }) => path));
 
+/** These need packages that Deno doesn't see, so tsc checks their types. */
+const CHECKED_BY_TSC = [
+  "tests/orms",
+  "tests/consumers",
+  "examples/queue_consumer.ts",
+  "examples/frameworks/mcp.ts",
+  "examples/frameworks/trpc.ts",
+];
+
 /** Commands that pass if they exit with 0. */
 export const CHECKS = [
   check("quick", "types", "deno check -q", ...sources, "tests/types"),
@@ -96,20 +111,13 @@ export const CHECKS = [
   check(
     "slow",
     "test-types",
-    "deno check -q examples tools",
-    ...inPackages("tests").flatMap(filesIn).filter((file) =>
-      !isIn(file, "tests/orms")
+    "deno check -q tools",
+    ...["examples", ...inPackages("tests")].flatMap(filesIn).filter((file) =>
+      !CHECKED_BY_TSC.some((path) => isIn(file, path))
     ),
   ),
-  {
-    ...check(
-      "slow",
-      "orm-types",
-      "node node_modules/typescript/bin/tsc --project",
-      "tests/orms/tsconfig.check.json",
-    ),
-    needs: ["orms", "compiler"],
-  },
+  checkWithTsc("orm-types", "orms"),
+  checkWithTsc("consumer-types", "consumers"),
   check("slow", "doc-types", "deno check -q --doc", ...sources),
   check("slow", "broken-files", "node tools/test/broken_files.mjs"),
   check("slow", "install", "deno run -A tools/release/try_install.ts"),
@@ -135,4 +143,14 @@ export const CHECKS = [
 function check(tier, name, command, ...paths) {
   const [runtime, ...args] = command.split(" ");
   return { tier, name, runtime, args: [...args, ...paths] };
+}
+
+/** Checks the types in a `folder` of `tests` that has packages of its own. */
+function checkWithTsc(name, folder) {
+  const command = "node node_modules/typescript/bin/tsc --project";
+  const project = `tests/${folder}/tsconfig.check.json`;
+  return {
+    ...check("slow", name, command, project),
+    needs: [folder, "compiler"],
+  };
 }
