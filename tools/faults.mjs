@@ -26,7 +26,7 @@ const PROCESSES = [
   "tests/stress/comparison/client_process.ts",
   "tests/stress/soak/worker_process.ts",
 ];
-const PAGES = ["docs/benchmarks.md", "README.md"];
+const PAGES = ["docs/faults.md", "README.md"];
 
 await installBenchPackages();
 await installRedis();

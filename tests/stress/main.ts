@@ -14,7 +14,7 @@ import { sites, soak } from "./soak/soak.ts";
 import { section, summary } from "./comparison/table.ts";
 import { describe, failureOf } from "./comparison/verdict.ts";
 
-const PAGE = new URL("../../docs/benchmarks.md", import.meta.url);
+const PAGE = new URL("../../docs/faults.md", import.meta.url);
 const README = new URL("../../README.md", import.meta.url);
 
 const options = parseArgs({

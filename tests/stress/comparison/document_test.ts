@@ -10,6 +10,8 @@ import { test } from "../../support/test.ts";
 
 const BEGIN = "<!-- begin: npm run faults -- --write -->";
 
+const scoresIn = (results: Results) => summary(results).match(/\d+ of \d+/g);
+
 test("a new section replaces the one between the markers, and nothing else", () => {
   const page = `# Guarantees\n\n${BEGIN}\n\nfirst\n\n<!-- end -->\n\n## More\n`;
   assertEquals(withSection(page, "second"), page.replace("first", "second"));
@@ -22,7 +24,7 @@ test("the summary counts what each library took part in", () => {
       scenario,
     ) => [scenario, { ours: undefined, redlock: undefined }]),
   );
-  assertStringIncludes(summary(results), "| 0 of 0 | 0 of 0 |");
+  assertEquals(scoresIn(results), ["0 of 0", "0 of 0"]);
 });
 
 test("the summary doesn't score the faults that only fencing survives", () => {
@@ -41,6 +43,6 @@ test("the summary doesn't score the faults that only fencing survives", () => {
       [it, { ours: resultWith(0), redlock: resultWith(5) }] as const
     ),
   ]);
-  assertStringIncludes(summary(results), "| 1 of 1 | 1 of 1 |");
-  assertStringIncludes(summary(results), "In 2 more faults");
+  assertEquals(scoresIn(results), ["1 of 1", "1 of 1"]);
+  assertStringIncludes(summary(results), "In 2 more,");
 });

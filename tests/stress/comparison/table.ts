@@ -63,21 +63,14 @@ export function section(results: Results, servers: string): string {
 /** The summary for the README. */
 export function summary(results: Results): string {
   const fenced = [...results.keys()].filter((it) => it.needsFencing).length;
-  const names = Object.keys([...results.values()][0] ?? {});
-  return `We put each library through the same faults, such as a paused process, a server
-restart and a failover. A library passes if there is never a second holder,
-no process crashes, the holder keeps its lock through a survivable fault, and the next client gets the lock.
-Faults that don't apply to a library are not counted.
-
-${
-    table(names.map((name) => name.replace("ours", "this library")), [
-      names.map((name) => passedBy(name, results)),
-    ])
-  }
-
-In ${fenced} more faults, no lock can prevent a second holder, but our
-[fencing tokens](docs/fencing.md) let the database reject the first holder's writes. See the
-[results for each fault](docs/benchmarks.md#seen-under-faults).`;
+  const ours = passedBy("ours", results);
+  const [best] = Object.keys([...results.values()][0] ?? {})
+    .filter((name) => !name.startsWith("ours"))
+    .map((name) => passedBy(name, results))
+    .sort((a, b) => parseInt(b) - parseInt(a));
+  return `On Redis, this library passes ${ours} [tests with a fault](docs/faults.md), such as a pause, a
+restart or a failover. The best of the others passes ${best}. In ${fenced} more, only
+[fencing tokens](docs/fencing.md) keep your data safe.`;
 }
 
 /**
