@@ -1,7 +1,12 @@
 /** A new handle of a custom owner doesn't lose its lock to a release that was sent before. */
 import { assert, assertEquals } from "@std/assert";
 
-import { DistributedLock, type LockTarget, redis } from "@dreamer/utils/lock";
+import {
+  DistributedLock,
+  type IoredisClient,
+  type LockTarget,
+  redis,
+} from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
 import { createClient } from "redis";
 import { clients } from "../support/clients.ts";
@@ -38,11 +43,13 @@ for (const { name, open } of clients) {
     });
   }
 
-  test(`${name}: an attempt is refused if its owner's release passes the lock to a waiter`, async () => {
+  test(`${name}: an attempt is refused if its owner's release passes the lock to a waiter, even in a stall`, async () => {
     await using it = await open(server.url);
-    const [first, second] = [1, 2].map(() => handle(it.client));
-    await start(first, it.client);
+    const other = redis(it.client as IoredisClient);
+    const [first, second] = [it.client, other].map((on) => handle(on));
+    await start(first, other);
     await server.command("ZADD", "{k}:line", 1, "60000 0 waiter");
+    await server.command("CLIENT", "PAUSE", 1_500);
     const results = await Promise.all([first.release(), second.acquire()]);
     assertEquals(results, [true, false]);
     assertEquals(await server.command("GET", "k"), "waiter");
@@ -68,4 +75,19 @@ test("a release and an attempt through two backends of one client keep their ord
     ioredis.disconnect();
     nodeRedis.destroy();
   }
+});
+
+test("a quorum's vote doesn't overtake its owner's release", async () => {
+  await using it = await clients[0].open(server.url);
+  const on = redis(it.client as IoredisClient);
+  await start(handle(on), on);
+  const vote = {
+    key: "k",
+    owner: OWNER,
+    ttlMs: 60_000,
+    isChosen: true,
+    isVote: true,
+  };
+  await Promise.all([on.release(vote), on.tryAcquire(vote)]);
+  assertEquals(await server.command("GET", "k"), OWNER);
 });
