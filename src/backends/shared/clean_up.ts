@@ -13,8 +13,8 @@ import { systemClock, whenLate, within } from "../../core/util/clock.ts";
 /** The first and the longest pause between two turns. */
 const FIRST_PAUSE_MS = 10;
 const LAST_PAUSE_MS = 200;
-/** The pause after a refused login. */
-const LOGIN_PAUSE_MS = 2_000;
+/** The pause after a refused login. A retry still has to fit into the wait of `releaseAll()`. */
+const LOGIN_PAUSE_MS = 1_000;
 /** A try counts as failed after this long without a reply. A later success still counts. */
 const TIMEOUT_MS = 1_000;
 

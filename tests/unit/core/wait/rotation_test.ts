@@ -66,3 +66,13 @@ test("all queues of a process share about one login a second", async () => {
   await clock.advance(20_000);
   assert(logins.length > 10 && logins.length <= 20, String(logins));
 });
+
+test("if the client closes after a refused login, its waiters learn of that login", async () => {
+  const { clock, on, queue, waiting, refuse } = await withWaiter("WRONGPASS");
+  refuse();
+  await clock.advance(2_000);
+  on.isClosed = () => true;
+  queue.enqueue = () => Promise.reject(new LockBackendError("k", "Closed"));
+  await clock.advance(2_000);
+  assertEquals(Object(await outcomeOf(waiting)).reply, "WRONGPASS");
+});
