@@ -5,8 +5,8 @@
  *
  *     await queue.add("payout", { id: "7f3a", account: "ann", cents: 3_000 }, { attempts: 5 });
  *
- * If the process dies right after a payment, the next worker makes it again. So pass the id on to
- * your payment provider.
+ * If the process dies right after a payment, or Redis is then down for longer than `ttl`, the next
+ * worker makes it again. So pass the id on to your payment provider.
  */
 import { releaseAll } from "@dreamer/utils/lock";
 import {
@@ -68,9 +68,12 @@ const worker = new Worker("payouts", handle, {
 });
 worker.on("error", (error) => console.error(error.message));
 
+// Longer than ttl, so that a result is still stored if the lock server is restarting.
+const abortAfterMs = Number(process.env.ABORT_AFTER_MS ?? 60_000);
+
 async function shutDown(): Promise<void> {
   await worker.close(); // first, because releaseAll() refuses every further job
-  await releaseAll(locks, { abortAfterMs: 5_000 });
+  await releaseAll(locks, { abortAfterMs });
   locks.disconnect();
   connection.disconnect();
 }

@@ -7,13 +7,14 @@ import { locks, pay } from "./shop.ts";
 
 const inputSchema = z.object({ invoice: z.string(), amount: z.number() });
 
-/** Adds the tool to the server of a `user` who has logged in. */
-export function addPayTool(server: McpServer, user: string): void {
+/** Adds the tool for a user of `company`. All its users share its invoices, and therefore their keys. */
+export function addPayTool(server: McpServer, company: string): void {
   server.registerTool("pay_invoice", { inputSchema }, async (input) => {
     const id = await runIdempotent(locks, async () => (await pay(input)).id, {
-      caller: `pay_invoice:${user}`,
+      caller: `pay_invoice:${company}`,
       key: input.invoice,
       payload: [input.amount],
+      keep: 365 * 86_400, // for as long as an invoice can be paid
     });
     return { content: [{ type: "text", text: `Payment ${id} was made` }] };
   });

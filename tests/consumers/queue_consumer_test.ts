@@ -17,11 +17,12 @@ async function startSite() {
   const { host, port } = queueServer;
   const queue = new Queue("payouts", { connection: { host, port } });
   const workers: Script[] = [];
-  const startWorker = (paymentMs: number) => {
+  const startWorker = (paymentMs: number, env = {}) => {
     const worker = startExample("queue_consumer.ts", {
       REDIS_URL: queueServer.url,
       LOCKS_URL: lockServer.url,
       PAYMENT_MS: String(paymentMs),
+      ...env,
     });
     workers.push(worker);
     return worker;
@@ -111,7 +112,8 @@ test("a SIGTERM with 200 jobs waiting fails none, and each is paid once", async 
 test("a payment that outlasts abortAfterMs is stored, and not repeated", async () => {
   await using site = await startSite();
   await site.add("a");
-  await shutDown(await whoPrints([site.startWorker(7_000)], "paying a"));
+  const worker = site.startWorker(2_000, { ABORT_AFTER_MS: "50" });
+  await shutDown(await whoPrints([worker], "paying a"));
   await site.add("a");
   site.startWorker(0);
   assertEquals(await site.outcomeOf(2), PAID_ONCE);

@@ -26,7 +26,7 @@ test("an MCP tool pays once, and tells the model about a changed amount", async 
   using work = new Work();
   const info = { name: "shop", version: "1.0.0" };
   const [server, client] = [new McpServer(info), new Client(info)];
-  addPayTool(server, "ann");
+  addPayTool(server, "acme");
   const [near, far] = InMemoryTransport.createLinkedPair();
   await Promise.all([server.connect(far), client.connect(near)]);
   const pay = (amount: number) =>
