@@ -62,13 +62,6 @@ export async function openRedis(): Promise<FilledServer> {
   };
 }
 
-/** The defaults of PostgreSQL, where the tests' servers have other values. */
-const DEFAULTS = {
-  shared_buffers: "128MB",
-  max_wal_size: "1GB",
-  autovacuum_naptime: "1min",
-};
-
 /** Runs a statement, and returns its first value. */
 type Run = (sql: string) => Promise<unknown>;
 
@@ -76,7 +69,7 @@ export async function openPostgres(): Promise<FilledServer> {
   const { postgres } = await loadEntryPoint<
     typeof import("../../src/postgres.ts")
   >("src/postgres");
-  const server = await startDurableServer(DEFAULTS);
+  const server = await startDurableServer();
   const pool = await openPool(server.url, 3);
   const admin = await openPool(server.url.replace("lock@", "postgres@"), 2);
   const run: Run = async (sql) =>

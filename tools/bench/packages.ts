@@ -141,7 +141,10 @@ export interface IdempotencyAdapterPackage {
 
 export interface PgPool {
   readonly totalCount: number;
-  query(sql: string): Promise<{ rows: Record<string, unknown>[] }>;
+  query(
+    sql: string,
+    values?: unknown[],
+  ): Promise<{ rows: Record<string, unknown>[]; rowCount: number | null }>;
   connect(): Promise<{ query(sql: string): Promise<unknown>; release(): void }>;
   end(): Promise<void>;
 }

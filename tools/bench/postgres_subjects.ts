@@ -1,31 +1,44 @@
-/** The ways to lock a key in PostgreSQL: this library, and the server's advisory locks. */
+/** The ways to lock a key in PostgreSQL: this library, a bare lease, and the server's advisory locks. */
 import type { LockTarget } from "../../mod.ts";
 import type { PostgresClient } from "../../src/postgres.ts";
 import { startPostgres } from "../../tests/support/postgres_server.ts";
 import { runtime } from "../../tests/support/process.ts";
+import { TTL_MS } from "./harness.ts";
 import { load, type PgPackage, type PgPool } from "./packages.ts";
 
 /** One way to lock a key. */
 export interface Subject {
   readonly name: string;
-  /** Waits for the lock on `key`, and releases it. */
+  /** Acquires `key`, and releases it. All subjects except the bare lease wait if it is taken. */
   hold(key: string): Promise<void>;
+  /** Returns how many connections it has needed for its holders and waiters. */
+  connections(): number;
 }
 
-const WAIT = { waitMs: 60_000 };
+/** The defaults of PostgreSQL, where the tests' servers have other values. */
+const DEFAULTS = {
+  autovacuum_naptime: "1min",
+  fsync: "on",
+  full_page_writes: "on",
+  max_wal_size: "1GB",
+  shared_buffers: "128MB",
+};
+
+/** Keeps a pool from closing its connections while other subjects have their turns. */
+export const KEEP_CONNECTIONS = { idleTimeoutMillis: 0 };
 
 /** Starts a server that flushes each commit to disk, as one in production does. */
-export function startDurableServer(
-  settings: Record<string, string> = {},
-): ReturnType<typeof startPostgres> {
-  return startPostgres({
-    settings: { fsync: "on", full_page_writes: "on", ...settings },
-  });
+export function startDurableServer(): ReturnType<typeof startPostgres> {
+  return startPostgres({ settings: DEFAULTS });
 }
 
-export async function openPool(url: string, max: number): Promise<PgPool> {
+export async function openPool(
+  url: string,
+  max: number,
+  options: object = {},
+): Promise<PgPool> {
   const { default: { Pool } } = await load<PgPackage>("pg");
-  return new Pool({ connectionString: url, max });
+  return new Pool({ connectionString: url, max, ...options });
 }
 
 /**
@@ -39,21 +52,54 @@ export function loadEntryPoint<Module>(path: string): Promise<Module> {
 }
 
 /** Returns `withLock` with `waitMs` on any backend. */
-export async function ours(name: string, target: LockTarget): Promise<Subject> {
+export async function ours(
+  target: LockTarget,
+  more: { localTurns?: number } = {},
+): Promise<Subject["hold"]> {
   const { withLock } = await loadEntryPoint<typeof import("../../mod.ts")>(
     "mod",
   );
-  return { name, hold: (key) => withLock(target, key, () => {}, WAIT) };
+  const options = { waitMs: 60_000, ...more };
+  return (key) => withLock(target, key, () => {}, options);
 }
 
-export async function oursOnPostgres(pool: PgPool): Promise<Subject> {
+export async function oursOnPostgres(
+  pool: PgPool,
+  more: { localTurns?: number } = {},
+): Promise<Subject> {
   const { postgres } = await loadEntryPoint<
     typeof import("../../src/postgres.ts")
   >("src/postgres");
-  return await ours(
-    "ours on PostgreSQL",
-    postgres(pool as unknown as PostgresClient),
-  );
+  return {
+    name: "ours on PostgreSQL",
+    hold: await ours(postgres(pool as unknown as PostgresClient), more),
+    // One more connection listens for notifications.
+    connections: () => pool.totalCount + 1,
+  };
+}
+
+/** Returns the smallest lock that expires and survives a crash, and creates its table. */
+export async function bareLease(pool: PgPool): Promise<Subject> {
+  await pool.query(`CREATE TABLE leases (
+    key text COLLATE "C" PRIMARY KEY, owner text NOT NULL, until timestamptz NOT NULL)`);
+  const acquire =
+    `INSERT INTO leases VALUES ($1, $2, now() + interval '${TTL_MS} ms')
+    ON CONFLICT (key) DO UPDATE SET owner = excluded.owner, until = excluded.until
+    WHERE leases.until < now()`;
+  const release = "DELETE FROM leases WHERE key = $1 AND owner = $2";
+  return {
+    name: "bare lease",
+    async hold(key) {
+      const owner = crypto.randomUUID();
+      for (const sql of [acquire, release]) {
+        const { rowCount } = await pool.query(sql, [key, owner]);
+        if (rowCount !== 1) {
+          throw new Error("The lease was not acquired, or was lost");
+        }
+      }
+    },
+    connections: () => pool.totalCount,
+  };
 }
 
 /** Returns the advisory lock of a session, and that of a transaction. */
@@ -68,28 +114,31 @@ export function advisoryLocks(pool: PgPool): Subject[] {
   };
   const call = (name: string, key: string) =>
     `SELECT ${name}(hashtextextended('${key}', 0))`;
+  const connections = () => pool.totalCount;
   return [{
     name: "pg_advisory_lock",
     hold: (key) =>
       execute(call("pg_advisory_lock", key), call("pg_advisory_unlock", key)),
+    connections,
   }, {
     name: "pg_advisory_xact_lock",
     hold: (key) =>
       execute("BEGIN", call("pg_advisory_xact_lock", key), "COMMIT"),
+    connections,
   }];
 }
 
-/** Returns the locks per second that one loop for each of `keys` achieves. */
+/** Returns the locks per second that `callers` achieve together, each calling `hold` in a loop. */
 export async function measureRate(
-  { hold }: Subject,
-  keys: readonly string[],
+  hold: () => Promise<void>,
+  callers: number,
   ms: number,
 ): Promise<number> {
   const startedAt = performance.now();
   let count = 0;
-  await Promise.all(keys.map(async (key) => {
+  await Promise.all(Array.from({ length: callers }, async () => {
     while (performance.now() < startedAt + ms) {
-      await hold(key);
+      await hold();
       count++;
     }
   }));

@@ -31,7 +31,10 @@ const NAMES: Readonly<Record<string, string>> = {
   "once()": "**`once()`**",
   "bare": "the bare commands",
   "bare queue": "a bare queue in Redis",
+  "bare lease": "the bare lease",
   "ours on PostgreSQL": "**@dreamer/utils** on PostgreSQL",
+  "ours on PostgreSQL, localTurns: 0":
+    "**@dreamer/utils** on PostgreSQL, `localTurns: 0`",
   "ours on Redis": "**@dreamer/utils** on Redis",
   "pg_advisory_lock": "`pg_advisory_lock`, in a session",
   "pg_advisory_xact_lock": "`pg_advisory_xact_lock`, in a transaction",

@@ -55,11 +55,18 @@ export function tablesOf(measured: RuntimeResults): Record<string, string> {
         "commands per lock": row["commands per lock"] ?? "–",
       })),
     ),
-    postgres: rowsToTable(
+    postgres_free: rowsToTable(
       rows("postgres").map((row) => ({
         lock: nameOf(row.lock),
-        "uncontended ms": row.ms,
-        "acquired/s by 32 callers": row["acquisitions/s"],
+        ms: row.ms,
+        "time relative to the lease": row["time relative to lease"],
+      })),
+    ),
+    postgres_contended: rowsToTable(
+      rows("postgres").map((row) => ({
+        lock: nameOf(row.lock),
+        "acquired/s": rateOf(row),
+        "rate relative to the lease": row["rate relative to lease"],
         connections: row.connections,
       })),
     ),
@@ -146,8 +153,8 @@ function webBlock(measured: RuntimeResults): string {
 function postgresKeysBlock(measured: RuntimeResults): string {
   const setup = setupOf(measured, "postgres_keys");
   if (setup === undefined) return NOT_MEASURED;
-  const method = `In one process, ${setup.keys} callers each acquire and ` +
-    "immediately release their own key, over and over. All locks go " +
+  const method = `In one process, ${setup.callers} callers each acquire and ` +
+    "immediately release a new random key, over and over. All locks go " +
     `through the same \`pg\` pool of ${setup.poolSize} connections, and this ` +
     "library uses `withLock` with `waitMs`. The figures are medians of " +
     `${setup.rounds} turns of ${setup.windowMs} ms.`;
@@ -155,7 +162,7 @@ function postgresKeysBlock(measured: RuntimeResults): string {
     rowsOf(measured, "postgres_keys").map((row) => ({
       lock: nameOf(row.lock),
       "locks/s": row["locks/s"],
-      "relative to `pg_advisory_lock`": row["relative to pg_advisory_lock"],
+      "rate relative to the lease": row["relative to lease"],
     })),
   );
   return `${wrap(method)}\n\n${table}`;
