@@ -9,9 +9,9 @@ import process from "node:process";
 
 import { lockPage } from "../src/page.ts";
 import { createSampleLocks } from "./demo/sample_locks.ts";
-import { startBrowser } from "../tests/support/browser.ts";
-import { servePage } from "../tests/support/page_server.ts";
-import { until } from "../tests/support/until.ts";
+import { startBrowser } from "../tests/support/web/browser.ts";
+import { servePage } from "../tests/support/web/page_server.ts";
+import { until } from "../tests/support/time/until.ts";
 import { installBrowser, ROOT } from "./install.mjs";
 
 await installBrowser();

@@ -10,7 +10,7 @@ import process from "node:process";
 
 import { lockCli, PROGRAM, ROOT } from "../cli/tests/support/cli.ts";
 import { openTerminal, word } from "../cli/tests/support/terminal.ts";
-import { startRedis } from "../tests/support/redis_server.ts";
+import { startRedis } from "../tests/support/redis/server.ts";
 
 const COLUMNS = 107;
 const ROWS = 24;

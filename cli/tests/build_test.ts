@@ -13,8 +13,8 @@ import { createServer } from "node:net";
 import { join } from "node:path";
 import process from "node:process";
 
-import { runtime } from "../../tests/support/process.ts";
-import { startRedis } from "../../tests/support/redis_server.ts";
+import { runtime } from "../../tests/support/processes/process.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
 import { test } from "../../tests/support/test.ts";
 import { binary, launch, ROOT, scratchFile, START } from "./support/cli.ts";
 import { word } from "./support/terminal.ts";

@@ -3,9 +3,9 @@ import { assert, assertEquals, assertMatch, assertNotMatch } from "@std/assert";
 import { readFileSync } from "node:fs";
 
 import type { SetupReport } from "@dreamer/utils/lock/check";
-import { startSmallPostgres } from "../../tests/support/postgres_server.ts";
-import { startCluster } from "../../tests/support/redis_cluster.ts";
-import { majorVersion, startRedis } from "../../tests/support/redis_server.ts";
+import { startSmallPostgres } from "../../tests/support/postgres/server.ts";
+import { startCluster } from "../../tests/support/redis/cluster.ts";
+import { majorVersion, startRedis } from "../../tests/support/redis/server.ts";
 import { test } from "../../tests/support/test.ts";
 import { CHECK_CODES } from "../src/arguments/check_codes.ts";
 import { PROGRAM, ROOT, runToExit, testFew } from "./support/cli.ts";

@@ -5,7 +5,7 @@ import { symlinkSync } from "node:fs";
 import process from "node:process";
 
 import { test } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
+import { until } from "../../tests/support/time/until.ts";
 import { WATCHDOG } from "../src/child/watchdog.ts";
 import {
   countsAsStopped,

@@ -3,11 +3,11 @@ import { assertEquals } from "@std/assert";
 
 import { type LockTarget, once } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { clients } from "../../tests/support/clients.ts";
+import { clients } from "../../tests/support/redis/clients.ts";
 import { Closing } from "../../tests/support/closing.ts";
-import { pgKind } from "../../tests/support/postgres_clients.ts";
-import { startPostgres } from "../../tests/support/postgres_server.ts";
-import { startRedis } from "../../tests/support/redis_server.ts";
+import { pgKind } from "../../tests/support/postgres/clients.ts";
+import { startPostgres } from "../../tests/support/postgres/server.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
 import { after, before, test } from "../../tests/support/test.ts";
 import { callShared, testFew } from "./support/cli.ts";
 

@@ -10,7 +10,7 @@ import { chmodSync, readFileSync, writeFileSync } from "node:fs";
 import {
   type RedisServer,
   startRedis,
-} from "../../tests/support/redis_server.ts";
+} from "../../tests/support/redis/server.ts";
 import { after, before, test } from "../../tests/support/test.ts";
 import { which } from "../../tools/install.mjs";
 import { SUBCOMMANDS } from "../src/arguments/subcommands.ts";

@@ -13,15 +13,15 @@ import {
   once,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { clients, type OpenClient } from "../../tests/support/clients.ts";
-import { FakeTimers } from "../../tests/support/fake_timers.ts";
-import { runtime } from "../../tests/support/process.ts";
+import { clients, type OpenClient } from "../../tests/support/redis/clients.ts";
+import { FakeTimers } from "../../tests/support/time/fake_timers.ts";
+import { runtime } from "../../tests/support/processes/process.ts";
 import {
   type RedisServer,
   startRedis,
-} from "../../tests/support/redis_server.ts";
+} from "../../tests/support/redis/server.ts";
 import { after, before, test } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
+import { until } from "../../tests/support/time/until.ts";
 import { locksOf, tableOf } from "../src/commands/inspect.ts";
 import { showHolder } from "../src/terminal/report.ts";
 import {

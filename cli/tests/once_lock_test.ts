@@ -10,10 +10,10 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { FakeClock } from "../../tests/support/fake_clock.ts";
-import { FakeTimers } from "../../tests/support/fake_timers.ts";
+import { FakeClock } from "../../tests/support/time/fake_clock.ts";
+import { FakeTimers } from "../../tests/support/time/fake_timers.ts";
 import { test } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
+import { until } from "../../tests/support/time/until.ts";
 import { keep, retryUntilReady } from "../src/commands/keep.ts";
 import { acquireOnce, RunByAnother, storeExitCode } from "../src/lock/once.ts";
 import { after } from "../src/system/timers.ts";

@@ -3,9 +3,9 @@ import { assert, assertEquals, assertMatch } from "@std/assert";
 import { existsSync, readFileSync } from "node:fs";
 import { createServer } from "node:net";
 
-import { startProxy } from "../../tests/support/proxy.ts";
-import { startRedis } from "../../tests/support/redis_server.ts";
-import { until } from "../../tests/support/until.ts";
+import { startProxy } from "../../tests/support/network/proxy.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
+import { until } from "../../tests/support/time/until.ts";
 import { scratchFile, testFew } from "./support/cli.ts";
 import { holdOn, onServer, SHORT_LEASE } from "./support/on_server.ts";
 

@@ -1,10 +1,10 @@
 /** `watch` pauses longer after a slow scan, so that it doesn't keep a large server busy. */
 import { assert, assertEquals } from "@std/assert";
 
-import { startProxy } from "../../tests/support/proxy.ts";
-import { startRedis } from "../../tests/support/redis_server.ts";
+import { startProxy } from "../../tests/support/network/proxy.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
 import { test } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
+import { until } from "../../tests/support/time/until.ts";
 import { createPacer } from "../src/commands/pace.ts";
 import { lockCli } from "./support/cli.ts";
 

@@ -6,7 +6,7 @@ import { assert, assertEquals, assertNotMatch } from "@std/assert";
 import { Failure } from "../src/failure.ts";
 import { readAddresses, type RedisAddress } from "../src/servers/addresses.ts";
 import { readDuration, showDuration } from "../src/terminal/text.ts";
-import { often, pick, spoilText } from "../../tests/support/spoil.ts";
+import { often, pick, spoilText } from "../../tests/support/scenarios/spoil.ts";
 
 const URLS = [
   "redis://app:s3cret@cache.example:6380/2",

@@ -7,10 +7,10 @@ import {
   LockLostError,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock } from "../../tests/support/fake_clock.ts";
-import { stall } from "../../tests/support/stall.ts";
+import { FakeClock } from "../../tests/support/time/fake_clock.ts";
+import { stall } from "../../tests/support/time/stall.ts";
 import { test } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
+import { until } from "../../tests/support/time/until.ts";
 import type { Command } from "../src/child/command.ts";
 import { handleSuspension, UNCERTAIN_MS } from "../src/child/suspension.ts";
 import { storeAndRelease } from "../src/commands/keep.ts";

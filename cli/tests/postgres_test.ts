@@ -13,16 +13,16 @@ import { dirname } from "node:path";
 
 import { acquireLock, withLock } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
-import { pgKind } from "../../tests/support/postgres_clients.ts";
+import { pgKind } from "../../tests/support/postgres/clients.ts";
 import {
   type PostgresServer,
   serverUser,
   startPostgres,
-} from "../../tests/support/postgres_server.ts";
-import { startProxy } from "../../tests/support/proxy.ts";
-import { freePort } from "../../tests/support/ports.ts";
+} from "../../tests/support/postgres/server.ts";
+import { startProxy } from "../../tests/support/network/proxy.ts";
+import { freePort } from "../../tests/support/network/ports.ts";
 import { after, before } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
+import { until } from "../../tests/support/time/until.ts";
 import { certificateFor } from "./support/certificate.ts";
 import {
   callShared,

@@ -19,9 +19,9 @@ import { constants } from "node:os";
 import { dirname } from "node:path";
 import process from "node:process";
 
-import { startRedis } from "../../tests/support/redis_server.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
 import { test } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
+import { until } from "../../tests/support/time/until.ts";
 import {
   type Cli,
   hasWatchdog,

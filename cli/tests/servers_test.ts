@@ -13,15 +13,15 @@ import {
 } from "node:net";
 import { createServer } from "node:tls";
 
-import { freePort } from "../../tests/support/ports.ts";
+import { freePort } from "../../tests/support/network/ports.ts";
 import {
   type RedisServer,
   startRedis,
-} from "../../tests/support/redis_server.ts";
-import { startProxy } from "../../tests/support/proxy.ts";
-import { startCluster } from "../../tests/support/redis_cluster.ts";
+} from "../../tests/support/redis/server.ts";
+import { startProxy } from "../../tests/support/network/proxy.ts";
+import { startCluster } from "../../tests/support/redis/cluster.ts";
 import { after, before } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
+import { until } from "../../tests/support/time/until.ts";
 import { hasPassword } from "../src/servers/secrets.ts";
 import { certificateFor } from "./support/certificate.ts";
 import type { Outcome } from "./support/caller.ts";

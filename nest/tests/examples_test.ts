@@ -15,19 +15,19 @@ import process from "node:process";
 
 import { acquireLock, inspectLock, redis } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { pgKind } from "../../tests/support/postgres_clients.ts";
-import { startPostgres } from "../../tests/support/postgres_server.ts";
+import { pgKind } from "../../tests/support/postgres/clients.ts";
+import { startPostgres } from "../../tests/support/postgres/server.ts";
 import {
   type RedisServer,
   startRedis,
-} from "../../tests/support/redis_server.ts";
+} from "../../tests/support/redis/server.ts";
 import {
   after,
   before,
   test as watchedTest,
   timersEnd,
 } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
+import { until } from "../../tests/support/time/until.ts";
 import { ledger } from "../examples/ledger.ts";
 import {
   DistributedLockModule,

@@ -6,8 +6,8 @@ import { Cron, ScheduleModule, SchedulerRegistry } from "@nestjs/schedule";
 
 import { inspectLock, type LockTarget } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { pgKind } from "../../tests/support/postgres_clients.ts";
-import { startPostgres } from "../../tests/support/postgres_server.ts";
+import { pgKind } from "../../tests/support/postgres/clients.ts";
+import { startPostgres } from "../../tests/support/postgres/server.ts";
 import { test } from "../../tests/support/test.ts";
 import {
   DistributedLockModule,

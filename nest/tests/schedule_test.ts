@@ -23,16 +23,16 @@ import process from "node:process";
 import {
   type RedisServer,
   startRedis,
-} from "../../tests/support/redis_server.ts";
-import { stall } from "../../tests/support/stall.ts";
+} from "../../tests/support/redis/server.ts";
+import { stall } from "../../tests/support/time/stall.ts";
 import {
   after,
   before,
   test as watchedTest,
   timersEnd,
 } from "../../tests/support/test.ts";
-import { until } from "../../tests/support/until.ts";
-import { steadyTime } from "../../tests/support/steady_time.ts";
+import { until } from "../../tests/support/time/until.ts";
+import { steadyTime } from "../../tests/support/time/steady_time.ts";
 import {
   DistributedLockModule,
   HeldLock,

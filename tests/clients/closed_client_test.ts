@@ -11,12 +11,12 @@ import {
   redlock,
   releaseAll,
 } from "@dreamer/utils/lock";
-import { clients } from "../support/clients.ts";
-import { spawnScript } from "../support/process.ts";
-import { startProxy } from "../support/proxy.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { clients } from "../support/redis/clients.ts";
+import { spawnScript } from "../support/processes/process.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd, timersLeft } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const WAITER = new URL("../support/programs/waiter.ts", import.meta.url);
 

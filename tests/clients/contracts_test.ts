@@ -2,8 +2,8 @@
 import { lockContract } from "../contracts/lock.ts";
 import { useStores } from "../contracts/stores.ts";
 import { waitContract } from "../contracts/wait.ts";
-import { allClients } from "../support/clients.ts";
-import { pollingKind, postgresJs4 } from "../support/postgres_clients.ts";
+import { allClients } from "../support/redis/clients.ts";
+import { pollingKind, postgresJs4 } from "../support/postgres/clients.ts";
 
 const stores = useStores(
   allClients.filter(({ name }) => ["ioredis5", "upstash"].includes(name)),

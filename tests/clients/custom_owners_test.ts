@@ -9,8 +9,8 @@ import {
 } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
 import { createClient } from "redis";
-import { clients } from "../support/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { clients } from "../support/redis/clients.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test } from "../support/test.ts";
 
 let server: RedisServer;

@@ -18,10 +18,10 @@ import {
   connect,
   type ConnectOptions,
   createLazyClient,
-} from "../support/deno_redis.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+} from "../support/redis/deno_redis.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

@@ -13,8 +13,8 @@ import {
   listLocks,
   type LockTarget,
 } from "@dreamer/utils/lock";
-import { sameAsTheLast } from "../support/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { sameAsTheLast } from "../support/redis/clients.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 
 let server: RedisServer;

@@ -31,17 +31,21 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Redlock } from "@dreamer/utils/lock/redlock";
-import { allClients, clients, sameAsTheLast } from "../support/clients.ts";
+import {
+  allClients,
+  clients,
+  sameAsTheLast,
+} from "../support/redis/clients.ts";
 import {
   assertBackendError,
   caught,
   neverCalled,
   wrong,
 } from "../support/errors.ts";
-import { startProxy } from "../support/proxy.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 let client: Redis;

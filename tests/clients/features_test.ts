@@ -14,8 +14,8 @@ import { leadContract } from "../contracts/lead.ts";
 import { onceContract } from "../contracts/once.ts";
 import { permitsContract } from "../contracts/permits.ts";
 import { severalKeysContract } from "../contracts/several_keys.ts";
-import { allClients, sameAsTheLast } from "../support/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { allClients, sameAsTheLast } from "../support/redis/clients.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 
 let server: RedisServer;

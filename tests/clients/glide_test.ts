@@ -3,7 +3,7 @@ import { assertEquals } from "@std/assert";
 import { GlideClient } from "@valkey/valkey-glide";
 
 import { acquireLock } from "@dreamer/utils/lock";
-import { startRedis } from "../support/redis_server.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
 
 test("a wrong password is reported even if the client connects lazily", async () => {

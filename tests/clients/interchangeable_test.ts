@@ -20,16 +20,16 @@ import {
   once,
   withLock,
 } from "@dreamer/utils/lock";
-import { clients, sameAsTheLast } from "../support/clients.ts";
+import { clients, sameAsTheLast } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import {
   startWaiting,
   untilGone,
   untilQueued,
-} from "../support/queue_scene.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+} from "../support/redis/queue_scene.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

@@ -11,9 +11,9 @@ import {
   redis,
   withLock,
 } from "@dreamer/utils/lock";
-import { sleep } from "../support/sleep.ts";
+import { sleep } from "../support/time/sleep.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 import { lockContract } from "../contracts/lock.ts";
 
 /** Opens a mock client. Clients with the same `host` share their data. */

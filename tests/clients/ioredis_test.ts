@@ -15,12 +15,12 @@ import {
   LockNotAcquiredError,
 } from "@dreamer/utils/lock";
 import { ioredis } from "../../src/backends/redis/clients/ioredis.ts";
-import { fourMethods } from "../support/clients.ts";
-import { openIoredis } from "../support/configured_clients.ts";
-import { startProxy } from "../support/proxy.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { fourMethods } from "../support/redis/clients.ts";
+import { openIoredis } from "../support/redis/configured_clients.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd, watched } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

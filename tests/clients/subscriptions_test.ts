@@ -6,12 +6,15 @@ import { assert, assertEquals, assertMatch } from "@std/assert";
 
 import { acquireLock, type LockEvent, redis } from "@dreamer/utils/lock";
 import { makeAdapter } from "../../src/backends/redis/clients/detect.ts";
-import { clients } from "../support/clients.ts";
-import { openIoredis, openNodeRedis } from "../support/configured_clients.ts";
-import { documentedUser } from "../support/documented_user.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { clients } from "../support/redis/clients.ts";
+import {
+  openIoredis,
+  openNodeRedis,
+} from "../support/redis/configured_clients.ts";
+import { documentedUser } from "../support/redis/documented_user.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const SUBSCRIBED = {
   allowTimers: "the subscription outlives its last waiter by a second",

@@ -10,18 +10,18 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import {
   pgKind,
   postgresJs,
   postgresJs4,
-} from "../support/postgres_clients.ts";
-import { startPostgres } from "../support/postgres_server.ts";
-import { startProxy } from "../support/proxy.ts";
-import { startRedis } from "../support/redis_server.ts";
+} from "../support/postgres/clients.ts";
+import { startPostgres } from "../support/postgres/server.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { after, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 after(timersEnd);
 

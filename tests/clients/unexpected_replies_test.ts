@@ -9,13 +9,13 @@ import {
   inspectLock,
   LockBackendError,
 } from "@dreamer/utils/lock";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import {
   assertBackendError,
   assertNoSecrets,
   caught,
 } from "../support/errors.ts";
-import { startFakeRedis } from "../support/fake_redis.ts";
+import { startFakeRedis } from "../support/redis/fake_redis.ts";
 import { test, timersEnd } from "../support/test.ts";
 
 let serial = 0;

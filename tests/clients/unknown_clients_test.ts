@@ -23,10 +23,10 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { freePort } from "../support/ports.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { freePort } from "../support/network/ports.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

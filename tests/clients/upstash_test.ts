@@ -23,10 +23,13 @@ import {
 } from "@dreamer/utils/lock";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
 import { Closing } from "../support/closing.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { startUpstash, type UpstashServer } from "../support/upstash_server.ts";
+import { until } from "../support/time/until.ts";
+import {
+  startUpstash,
+  type UpstashServer,
+} from "../support/redis/upstash_server.ts";
 
 let server: RedisServer;
 let rest: UpstashServer;

@@ -3,7 +3,7 @@ import { assertStringIncludes } from "@std/assert";
 
 import { type LockTarget, redlock, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock, settle } from "../support/fake_clock.ts";
+import { FakeClock, settle } from "../support/time/fake_clock.ts";
 
 /** Asserts that `releaseAll()` cancels `acquire` before its first reply, also on a quorum. */
 export async function assertCancelsFirstAttempt(

@@ -5,12 +5,12 @@ import { inspectLock } from "@dreamer/utils/lock";
 import { LockedError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Redlock } from "@dreamer/utils/lock/redlock";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
-import { clusterClients } from "../support/cluster_clients.ts";
-import { FakeClock } from "../support/fake_clock.ts";
-import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
+import { clusterClients } from "../support/redis/cluster_clients.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { type RedisCluster, startCluster } from "../support/redis/cluster.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { steadyTime } from "../support/steady_time.ts";
+import { until } from "../support/time/until.ts";
+import { steadyTime } from "../support/time/steady_time.ts";
 import { onClock } from "./worlds.ts";
 
 let cluster: RedisCluster;

@@ -3,7 +3,7 @@ import { assertEquals } from "@std/assert";
 
 import { neverCalled } from "../support/errors.ts";
 import { lockOf, post, send, wrap } from "../support/idempotent.ts";
-import { startRedis } from "../support/redis_server.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
 
 /** Each entry starts with the random id of its run. */

@@ -20,11 +20,15 @@ import {
   redlock,
 } from "@dreamer/utils/lock";
 import { Debounce } from "@dreamer/utils/lock/upstash";
-import { areInLine } from "../support/line.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { areInLine } from "../support/redis/line.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { ENQUEUE, RELEASE, RELEASE_MEMBER } from "../support/wire_format_1.ts";
+import { until } from "../support/time/until.ts";
+import {
+  ENQUEUE,
+  RELEASE,
+  RELEASE_MEMBER,
+} from "../support/redis/wire_format_1.ts";
 
 const SUBSCRIBED = "a waiter stays subscribed for a second";
 const PATIENT = { ttl: 20, waitMs: 40_000, throwOnFail: true } as const;

@@ -9,10 +9,10 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 
 import { connect, everything } from "../../src/connect.ts";
-import { clients } from "../support/clients.ts";
-import type { FakeClock } from "../support/fake_clock.ts";
-import type { RedisServer } from "../support/redis_server.ts";
-import { withClock } from "../support/with_clock.ts";
+import { clients } from "../support/redis/clients.ts";
+import type { FakeClock } from "../support/time/fake_clock.ts";
+import type { RedisServer } from "../support/redis/server.ts";
+import { withClock } from "../support/time/with_clock.ts";
 
 /** An open backend, with two ways to reach it. */
 export interface World extends AsyncDisposable {

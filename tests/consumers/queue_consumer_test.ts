@@ -3,10 +3,10 @@ import { assert, assertEquals } from "@std/assert";
 import { Queue } from "bullmq";
 
 import { printed, startExample, whoPrints } from "../examples/programs.ts";
-import type { Script } from "../support/process.ts";
-import { startRedis } from "../support/redis_server.ts";
+import type { Script } from "../support/processes/process.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 /** Starts one server for the queue and one for the locks. Each job has a single attempt. */
 async function startSite() {

@@ -1,11 +1,11 @@
 /** Sets up a single Redis server for the contracts of the features. */
 
 import { type Backend, type LockEvent, redis } from "@dreamer/utils/lock";
-import type { ClientKind } from "../support/clients.ts";
-import { startProxy } from "../support/proxy.ts";
-import type { RedisServer } from "../support/redis_server.ts";
-import { sleep } from "../support/sleep.ts";
-import { until } from "../support/until.ts";
+import type { ClientKind } from "../support/redis/clients.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import type { RedisServer } from "../support/redis/server.ts";
+import { sleep } from "../support/time/sleep.ts";
+import { until } from "../support/time/until.ts";
 import type { World as EventWorld } from "./event.ts";
 import type { WaitWorld } from "./wait.ts";
 import { twoClients } from "./wait_worlds.ts";

@@ -11,7 +11,7 @@ import {
 } from "@dreamer/utils/lock";
 import { aborted } from "../support/aborted.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 import type { WaitWorld } from "./wait.ts";
 
 const STAYS_SUBSCRIBED = {

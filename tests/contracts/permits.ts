@@ -21,7 +21,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 import type { Side, WaitWorld, Way } from "./wait.ts";
 
 const TTL = 60;

@@ -4,12 +4,12 @@ import { postgres } from "@dreamer/utils/lock/postgres";
 import type {
   OpenPostgres,
   PostgresKind,
-} from "../support/postgres_clients.ts";
-import { startProxy } from "../support/proxy.ts";
-import { freePort } from "../support/ports.ts";
-import { sleep } from "../support/sleep.ts";
-import { stall } from "../support/stall.ts";
-import { until } from "../support/until.ts";
+} from "../support/postgres/clients.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { freePort } from "../support/network/ports.ts";
+import { sleep } from "../support/time/sleep.ts";
+import { stall } from "../support/time/stall.ts";
+import { until } from "../support/time/until.ts";
 import type { World as EventWorld } from "./event.ts";
 import type { World as LockWorld } from "./lock.ts";
 import type { WaitWorld } from "./wait.ts";

@@ -9,9 +9,9 @@ import {
   type LockTarget,
   withLock,
 } from "@dreamer/utils/lock";
-import type { RedisServer } from "../support/redis_server.ts";
+import type { RedisServer } from "../support/redis/server.ts";
 import { test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 /** The client that the suite runs on. */
 interface World extends AsyncDisposable {

@@ -6,7 +6,7 @@ import {
   redis,
 } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { sleep } from "../support/sleep.ts";
+import { sleep } from "../support/time/sleep.ts";
 import { type LockSuite, lockSuite, type World } from "./lock_suite.ts";
 import { onPostgres, twoOnPostgres } from "./postgres_worlds.ts";
 import {
@@ -16,22 +16,22 @@ import {
   type Way,
 } from "./wait_suite.ts";
 import { twoClients } from "./wait_worlds.ts";
-import { type ClientKind, runtimeClients } from "../support/clients.ts";
+import { type ClientKind, runtimeClients } from "../support/redis/clients.ts";
 import { Closing } from "../support/closing.ts";
-import { keysLeft } from "../support/keys_left.ts";
+import { keysLeft } from "../support/redis/keys_left.ts";
 import {
   type OpenPostgres,
   pgKind,
   pollingKind,
   type PostgresKind,
   runtimePostgresClients,
-} from "../support/postgres_clients.ts";
+} from "../support/postgres/clients.ts";
 import {
   type PostgresServer,
   startSmallPostgres,
-} from "../support/postgres_server.ts";
-import { type Script, spawnScript } from "../support/process.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+} from "../support/postgres/server.ts";
+import { type Script, spawnScript } from "../support/processes/process.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, timersEnd } from "../support/test.ts";
 
 const HOLDER = new URL("../support/programs/holder.ts", import.meta.url);

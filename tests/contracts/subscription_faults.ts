@@ -5,15 +5,15 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
-import type { ClientKind } from "../support/clients.ts";
+import type { ClientKind } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import {
   served,
   startWaiting,
   untilGone,
   untilQueued,
-} from "../support/queue_scene.ts";
-import { until } from "../support/until.ts";
+} from "../support/redis/queue_scene.ts";
+import { until } from "../support/time/until.ts";
 
 /** Registers the tests for these kinds of clients. */
 export function subscriptionFaults(kinds: ClientKind[]): void {

@@ -10,7 +10,7 @@ import {
   type LockTarget,
 } from "@dreamer/utils/lock";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 /** One of two clients, which the queue treats as separate processes. */
 export interface Side {

@@ -3,11 +3,11 @@ import { assertEquals } from "@std/assert";
 
 import { type IoredisClient, type LockEvent, redis } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import type { OpenClient } from "../support/clients.ts";
-import { FakeClock, settle } from "../support/fake_clock.ts";
-import { sleep } from "../support/sleep.ts";
-import { stall } from "../support/stall.ts";
-import { until } from "../support/until.ts";
+import type { OpenClient } from "../support/redis/clients.ts";
+import { FakeClock, settle } from "../support/time/fake_clock.ts";
+import { sleep } from "../support/time/sleep.ts";
+import { stall } from "../support/time/stall.ts";
+import { until } from "../support/time/until.ts";
 import type { WaitWorld } from "./wait.ts";
 
 /**

@@ -15,11 +15,11 @@ import {
   startStores,
   type Store,
   wire,
-} from "../support/clocked_stores.ts";
+} from "../support/time/clocked_stores.ts";
 import { Closing } from "../support/closing.ts";
-import type { Whole } from "../support/direct.ts";
+import type { Whole } from "../support/redis/direct.ts";
 import { isFull, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 import { seededRandom } from "../support/random.ts";
 
 const COUNT = Number(process.env.SAME_SCHEDULES ?? (isFull ? 200 : 12));

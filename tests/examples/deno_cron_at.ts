@@ -1,7 +1,7 @@
 /** Runs examples/deno_cron.ts with a scheduler that fires once, at the time in the first argument. */
 import process from "node:process";
 
-import { FakeTimers } from "../support/fake_timers.ts";
+import { FakeTimers } from "../support/time/fake_timers.ts";
 
 let job = () => Promise.reject(new Error("The example has scheduled nothing"));
 const cron = (_name: string, _schedule: string, handler: typeof job) => {

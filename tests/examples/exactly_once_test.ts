@@ -4,11 +4,11 @@ import { assertEquals } from "@std/assert";
 import { lockKey, once, releaseAll } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
 import { expireOnPostgres } from "../contracts/stores.ts";
-import { FakeClock } from "../support/fake_clock.ts";
-import { pgKind } from "../support/postgres_clients.ts";
-import { startSmallPostgres } from "../support/postgres_server.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { pgKind } from "../support/postgres/clients.ts";
+import { startSmallPostgres } from "../support/postgres/server.ts";
 import { test } from "../support/test.ts";
-import { withClock } from "../support/with_clock.ts";
+import { withClock } from "../support/time/with_clock.ts";
 import { definedIn } from "./page_code.ts";
 
 const EVENT = { id: "evt_7", cents: 500 };

@@ -9,7 +9,7 @@ import {
   type DistributedLock,
   fencedSet,
 } from "@dreamer/utils/lock";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test } from "../support/test.ts";
 
 const PAGE = readFileSync(

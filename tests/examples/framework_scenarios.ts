@@ -7,7 +7,7 @@ import type { AddressInfo } from "node:net";
 import { provider } from "../../examples/frameworks/shop.ts";
 import { assertPending } from "../support/pending.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 import { request } from "./programs.ts";
 
 /** The application must send 504 after `LIMIT_MS` if a request has this header. */

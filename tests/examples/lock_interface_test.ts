@@ -3,7 +3,7 @@ import { assertEquals } from "@std/assert";
 
 import { DistributedLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock } from "../support/fake_clock.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
 import { test } from "../support/test.ts";
 import { definedIn } from "./page_code.ts";
 

@@ -10,7 +10,7 @@ import {
   redis,
 } from "@dreamer/utils/lock";
 import { memory, type MemoryOptions } from "@dreamer/utils/lock/memory";
-import { FakeClock } from "../support/fake_clock.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
 import { test } from "../support/test.ts";
 import { definedIn } from "./page_code.ts";
 

@@ -6,8 +6,8 @@ import type { AddressInfo } from "node:net";
 
 import { Closing } from "../support/closing.ts";
 import { concurrently } from "../support/concurrently.ts";
-import { startRedis } from "../support/redis_server.ts";
-import { until } from "../support/until.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { until } from "../support/time/until.ts";
 import { startExample } from "./programs.ts";
 
 const KEY = "tokens:ann";

@@ -34,9 +34,9 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { telemetry } from "../../examples/opentelemetry.ts";
 import { pause } from "../../src/core/util/clock.ts";
-import { FakeClock } from "../support/fake_clock.ts";
-import { runtime, spawnScript } from "../support/process.ts";
-import { redisMissing, startRedis } from "../support/redis_server.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { runtime, spawnScript } from "../support/processes/process.ts";
+import { redisMissing, startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
 
 const KEY = lockKey("report", 7);

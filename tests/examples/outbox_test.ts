@@ -2,11 +2,11 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { Closing } from "../support/closing.ts";
-import { pgKind } from "../support/postgres_clients.ts";
-import { startSmallPostgres } from "../support/postgres_server.ts";
-import type { Script } from "../support/process.ts";
+import { pgKind } from "../support/postgres/clients.ts";
+import { startSmallPostgres } from "../support/postgres/server.ts";
+import type { Script } from "../support/processes/process.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 import { printed, startExample, whoPrints } from "./programs.ts";
 
 const ROWS = 60;

@@ -1,6 +1,6 @@
 /** Starts the programs in `examples/`, and talks to them. */
-import { type Script, spawnScript } from "../support/process.ts";
-import { until } from "../support/until.ts";
+import { type Script, spawnScript } from "../support/processes/process.ts";
+import { until } from "../support/time/until.ts";
 
 /** Starts an example. If it serves HTTP, it listens on a free port. */
 export function startExample(

@@ -6,14 +6,14 @@ import { assert, assertEquals } from "@std/assert";
 
 import { inspectLock } from "@dreamer/utils/lock";
 import { streamWithLock } from "@dreamer/utils/lock/http";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import { Closing } from "../support/closing.ts";
 import { concurrently } from "../support/concurrently.ts";
-import { Payment } from "../support/payments.ts";
-import { startProxy } from "../support/proxy.ts";
-import { startGroup } from "../support/redis_sentinel.ts";
-import { startRedis } from "../support/redis_server.ts";
-import { sentinelClients } from "../support/sentinel_clients.ts";
+import { Payment } from "../support/web/payments.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { startGroup } from "../support/redis/sentinel.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { sentinelClients } from "../support/redis/sentinel_clients.ts";
 
 /** Long enough that Sentinel doesn't mistake a busy primary for a dead one. */
 const DOWN_AFTER_MS = 3_000;

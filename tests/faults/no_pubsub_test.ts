@@ -12,19 +12,22 @@ import {
   type LockEvent,
   redis,
 } from "@dreamer/utils/lock";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
-import { openIoredis, openNodeRedis } from "../support/configured_clients.ts";
-import { startProxy } from "../support/proxy.ts";
+import {
+  openIoredis,
+  openNodeRedis,
+} from "../support/redis/configured_clients.ts";
+import { startProxy } from "../support/network/proxy.ts";
 import {
   served,
   startWaiting,
   untilGone,
   untilQueued,
-} from "../support/queue_scene.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+} from "../support/redis/queue_scene.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersLeft } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

@@ -9,9 +9,9 @@ import {
   type DistributedLock,
   type LockTarget,
 } from "@dreamer/utils/lock";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
-import type { Script } from "../support/process.ts";
+import type { Script } from "../support/processes/process.ts";
 import {
   served,
   startWaiting,
@@ -19,10 +19,10 @@ import {
   untilOwnerChanges,
   untilQueued,
   waitInProcess,
-} from "../support/queue_scene.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { spawnSleeper } from "../support/sleeper_process.ts";
-import { until } from "../support/until.ts";
+} from "../support/redis/queue_scene.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
+import { spawnSleeper } from "../support/processes/sleeper_process.ts";
+import { until } from "../support/time/until.ts";
 
 /** Every way to check a lock. Each must notice the loss if it is the first check after a pause. */
 const CHECKS = [

@@ -15,12 +15,12 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { pgKind } from "../support/postgres_clients.ts";
-import { startPostgres } from "../support/postgres_server.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { sleep } from "../support/sleep.ts";
+import { pgKind } from "../support/postgres/clients.ts";
+import { startPostgres } from "../support/postgres/server.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
+import { sleep } from "../support/time/sleep.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const TIMERS = { allowTimers: "clients and clean-ups are still retrying" };
 

@@ -8,7 +8,7 @@ import {
 } from "@dreamer/utils/lock/idempotency";
 import { memory } from "@dreamer/utils/lock/memory";
 import { useStores } from "../contracts/stores.ts";
-import { startProxy } from "../support/proxy.ts";
+import { startProxy } from "../support/network/proxy.ts";
 import { test } from "../support/test.ts";
 
 /** Starts an outage during one payment, and tries another before the outage ends. */

@@ -10,14 +10,14 @@ import {
   LockError,
   redis,
 } from "@dreamer/utils/lock";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
-import { FakeClock } from "../support/fake_clock.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { spawnSleeper } from "../support/sleeper_process.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
+import { spawnSleeper } from "../support/processes/sleeper_process.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { withClock } from "../support/with_clock.ts";
+import { until } from "../support/time/until.ts";
+import { withClock } from "../support/time/with_clock.ts";
 
 /** Waits until `key` has just been renewed, and returns the milliseconds left of its lease. */
 async function renewed({ command }: RedisServer, key: string) {

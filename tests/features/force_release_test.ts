@@ -9,7 +9,7 @@ import {
   LockBackendError,
   redis,
 } from "@dreamer/utils/lock";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 
 let server: RedisServer;

@@ -9,7 +9,7 @@ import { idempotent } from "@dreamer/utils/lock/http";
 import { memory } from "@dreamer/utils/lock/memory";
 import { useBackends } from "../support/backends.ts";
 import { neverCalled } from "../support/errors.ts";
-import { FakeClock, settle } from "../support/fake_clock.ts";
+import { FakeClock, settle } from "../support/time/fake_clock.ts";
 import { countAlive } from "../support/garbage.ts";
 import {
   counter,
@@ -23,8 +23,8 @@ import {
   wrap,
 } from "../support/idempotent.ts";
 import { assertPending } from "../support/pending.ts";
-import { startRedis } from "../support/redis_server.ts";
-import { sleep } from "../support/sleep.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { sleep } from "../support/time/sleep.ts";
 import { test } from "../support/test.ts";
 
 const { onEachBackend } = useBackends();

@@ -9,11 +9,11 @@ import {
   redis,
   withLock,
 } from "@dreamer/utils/lock";
-import { FakeClock } from "../support/fake_clock.ts";
-import { keysLeft } from "../support/keys_left.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { keysLeft } from "../support/redis/keys_left.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 let client: Redis;

@@ -34,13 +34,13 @@ import {
 import {
   type OpenPostgres,
   runtimePostgresClients,
-} from "../support/postgres_clients.ts";
+} from "../support/postgres/clients.ts";
 import {
   type PostgresServer,
   startSmallPostgres,
-} from "../support/postgres_server.ts";
+} from "../support/postgres/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const [kind] = runtimePostgresClients;
 let server: PostgresServer;

@@ -13,9 +13,9 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
 import type { View } from "../../src/page/view.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 let client: Redis;

@@ -4,7 +4,7 @@ import { assert, assertEquals } from "@std/assert";
 import { acquireLock, listLocks } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { lockContract } from "../contracts/lock.ts";
-import { FakeClock } from "../support/fake_clock.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
 import { test } from "../support/test.ts";
 
 const noKeys = () => Promise.resolve(0);

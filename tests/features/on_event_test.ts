@@ -19,15 +19,15 @@ import { memory, type MemoryOptions } from "@dreamer/utils/lock/memory";
 import { eventContract } from "../contracts/event.ts";
 import { cutFromRedis } from "../contracts/feature_worlds.ts";
 import { cutFromPostgres } from "../contracts/postgres_worlds.ts";
-import { runtimeClients } from "../support/clients.ts";
-import { FakeClock, settle } from "../support/fake_clock.ts";
-import { runtimePostgresClients } from "../support/postgres_clients.ts";
+import { runtimeClients } from "../support/redis/clients.ts";
+import { FakeClock, settle } from "../support/time/fake_clock.ts";
+import { runtimePostgresClients } from "../support/postgres/clients.ts";
 import {
   type PostgresServer,
   startSmallPostgres,
-} from "../support/postgres_server.ts";
-import { spawnScript } from "../support/process.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+} from "../support/postgres/server.ts";
+import { spawnScript } from "../support/processes/process.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 
 let redis: RedisServer;

@@ -9,7 +9,7 @@ import { type AddressInfo, connect } from "node:net";
 import { acquireLock, inspectLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
-import { servePage, toNode } from "../support/page_server.ts";
+import { servePage, toNode } from "../support/web/page_server.ts";
 import { test } from "../support/test.ts";
 
 const PATH = "/admin/locks";

@@ -20,12 +20,12 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { runtimeClients } from "../support/clients.ts";
-import { FakeClock } from "../support/fake_clock.ts";
-import { startProxy } from "../support/proxy.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { runtimeClients } from "../support/redis/clients.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd, timersLeft } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

@@ -25,11 +25,11 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { connect } from "../../src/connect.ts";
 import { useBackends } from "../support/backends.ts";
 import { neverCalled, wrong } from "../support/errors.ts";
-import { FakeClock } from "../support/fake_clock.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
 import { lockOf } from "../support/idempotent.ts";
 import { assertPending } from "../support/pending.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const { onEachBackend } = useBackends();
 

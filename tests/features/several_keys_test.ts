@@ -17,8 +17,8 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { severalKeysContract } from "../contracts/several_keys.ts";
 import { redisServerOf, useStores } from "../contracts/stores.ts";
-import { runtimeClients } from "../support/clients.ts";
-import { sleep } from "../support/sleep.ts";
+import { runtimeClients } from "../support/redis/clients.ts";
+import { sleep } from "../support/time/sleep.ts";
 import { test } from "../support/test.ts";
 
 const stores = useStores();

@@ -15,9 +15,9 @@ import { pause } from "../../src/core/util/clock.ts";
 import { aborted } from "../support/aborted.ts";
 import { useBackends } from "../support/backends.ts";
 import { neverCalled, wrong } from "../support/errors.ts";
-import { FakeClock, settle } from "../support/fake_clock.ts";
+import { FakeClock, settle } from "../support/time/fake_clock.ts";
 import { test } from "../support/test.ts";
-import { withClock } from "../support/with_clock.ts";
+import { withClock } from "../support/time/with_clock.ts";
 
 const { onEachBackend } = useBackends();
 

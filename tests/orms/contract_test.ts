@@ -15,11 +15,11 @@ import {
 } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
 import { expireOnPostgres } from "../contracts/stores.ts";
-import { type OpenPostgres, pgKind } from "../support/postgres_clients.ts";
+import { type OpenPostgres, pgKind } from "../support/postgres/clients.ts";
 import {
   type PostgresServer,
   startPostgres,
-} from "../support/postgres_server.ts";
+} from "../support/postgres/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 import { CREATE_TABLE, ORMS } from "./orms.ts";
 

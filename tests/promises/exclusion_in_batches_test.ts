@@ -8,13 +8,13 @@ import {
   keysOf,
   TERMS,
   watched,
-} from "../support/postgres_batches.ts";
-import { pgKind, POOL_SIZE } from "../support/postgres_clients.ts";
-import { setupOf } from "../support/postgres_revisions.ts";
+} from "../support/postgres/batches.ts";
+import { pgKind, POOL_SIZE } from "../support/postgres/clients.ts";
+import { setupOf } from "../support/postgres/revisions.ts";
 import {
   type PostgresServer,
   startSmallPostgres,
-} from "../support/postgres_server.ts";
+} from "../support/postgres/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
 
 let server: PostgresServer;

@@ -12,9 +12,9 @@ import { postgres } from "@dreamer/utils/lock/postgres";
 import { postgresUrl, runCases, useStores } from "../contracts/stores.ts";
 import { PATIENT } from "../contracts/wait_suite.ts";
 import { Closing } from "../support/closing.ts";
-import { pgKind } from "../support/postgres_clients.ts";
+import { pgKind } from "../support/postgres/clients.ts";
 import { test } from "../support/test.ts";
-import { whileUncommitted } from "../support/uncommitted.ts";
+import { whileUncommitted } from "../support/postgres/uncommitted.ts";
 import * as cases from "../contracts/cases/exclusion.ts";
 
 const stores = useStores();

@@ -22,14 +22,14 @@ import {
 } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { runCases, useStores } from "../contracts/stores.ts";
-import { runtimeClients } from "../support/clients.ts";
+import { runtimeClients } from "../support/redis/clients.ts";
 import { caught } from "../support/errors.ts";
-import { intercepted, pgKind } from "../support/postgres_clients.ts";
-import { startSmallPostgres } from "../support/postgres_server.ts";
-import { startProxy } from "../support/proxy.ts";
-import { startRedis } from "../support/redis_server.ts";
+import { intercepted, pgKind } from "../support/postgres/clients.ts";
+import { startSmallPostgres } from "../support/postgres/server.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 import * as cases from "../contracts/cases/nothing_left.ts";
 
 const stores = useStores();

@@ -10,10 +10,10 @@ import {
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { postgresUrl, runCases, useStores } from "../contracts/stores.ts";
 import { PATIENT } from "../contracts/wait_suite.ts";
-import { settle } from "../support/fake_clock.ts";
-import { pgKind } from "../support/postgres_clients.ts";
+import { settle } from "../support/time/fake_clock.ts";
+import { pgKind } from "../support/postgres/clients.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 import * as cases from "../contracts/cases/order.ts";
 
 const stores = useStores();

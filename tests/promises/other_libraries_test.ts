@@ -19,8 +19,8 @@ import {
   LockLostError,
   LockNotAcquiredError,
 } from "@dreamer/utils/lock";
-import { runtimeClients } from "../support/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { runtimeClients } from "../support/redis/clients.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test } from "../support/test.ts";
 
 let server: RedisServer;

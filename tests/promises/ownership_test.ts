@@ -4,8 +4,8 @@ import { assertEquals } from "@std/assert";
 import { DistributedLock, withLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { runCases, useStores } from "../contracts/stores.ts";
-import { startRedis } from "../support/redis_server.ts";
-import { AdminConnection } from "../support/resp.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { AdminConnection } from "../support/redis/resp.ts";
 import { test } from "../support/test.ts";
 import * as cases from "../contracts/cases/ownership.ts";
 

@@ -17,11 +17,11 @@ import {
   startBrowser,
   type Tab,
   type TabOptions,
-} from "../support/browser.ts";
-import { FakeClock } from "../support/fake_clock.ts";
-import { type PageServer, servePage } from "../support/page_server.ts";
+} from "../support/web/browser.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { type PageServer, servePage } from "../support/web/page_server.ts";
 import { after, before, test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const KEY = "lock:booking:17";
 const LABEL = '<img src=x onerror="document.title=1">';

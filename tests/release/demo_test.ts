@@ -13,12 +13,12 @@ import {
   findTransfers,
   holdsOf,
 } from "../../tools/demo/check.ts";
-import { type Script, spawnScript } from "../support/process.ts";
+import { type Script, spawnScript } from "../support/processes/process.ts";
 import {
   redisMissing,
   type RedisServer,
   startRedis,
-} from "../support/redis_server.ts";
+} from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
 
 const main = new URL("../../tools/demo/main.ts", import.meta.url);

@@ -1,11 +1,11 @@
 /** Tests `lock/http` in Cloudflare Workers, which cancel the work of a request whose client has left. */
 import { assert, assertEquals } from "@std/assert";
 
-import { startRedis } from "../support/redis_server.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { startUpstash } from "../support/upstash_server.ts";
-import { startWorker } from "../support/workerd.ts";
+import { until } from "../support/time/until.ts";
+import { startUpstash } from "../support/redis/upstash_server.ts";
+import { startWorker } from "../support/web/workerd.ts";
 
 async function start() {
   const server = await startRedis();

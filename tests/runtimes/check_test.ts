@@ -4,22 +4,22 @@ import { assertEquals } from "@std/assert";
 import { acquireLock, type LockTarget } from "@dreamer/utils/lock";
 import { checkSetup } from "@dreamer/utils/lock/check";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { allClients } from "../support/clients.ts";
+import { allClients } from "../support/redis/clients.ts";
 import { Closing } from "../support/closing.ts";
-import { allClusterClients } from "../support/cluster_clients.ts";
+import { allClusterClients } from "../support/redis/cluster_clients.ts";
 import {
   pgKind,
   postgresJs,
   postgresJs4,
-} from "../support/postgres_clients.ts";
+} from "../support/postgres/clients.ts";
 import {
   type PostgresServer,
   startSmallPostgres,
-} from "../support/postgres_server.ts";
-import { runtime } from "../support/process.ts";
-import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
-import { type RedisGroup, startGroup } from "../support/redis_sentinel.ts";
-import { sentinelClients } from "../support/sentinel_clients.ts";
+} from "../support/postgres/server.ts";
+import { runtime } from "../support/processes/process.ts";
+import { type RedisCluster, startCluster } from "../support/redis/cluster.ts";
+import { type RedisGroup, startGroup } from "../support/redis/sentinel.ts";
+import { sentinelClients } from "../support/redis/sentinel_clients.ts";
 import { after, before, test } from "../support/test.ts";
 
 const resources = new Closing();

@@ -16,18 +16,18 @@ import {
   type LockTarget,
   redis,
 } from "@dreamer/utils/lock";
-import { allClients, type OpenClient } from "../support/clients.ts";
-import { allClusterClients } from "../support/cluster_clients.ts";
-import { runtime } from "../support/process.ts";
-import { startProxy } from "../support/proxy.ts";
-import { type RedisCluster, startCluster } from "../support/redis_cluster.ts";
+import { allClients, type OpenClient } from "../support/redis/clients.ts";
+import { allClusterClients } from "../support/redis/cluster_clients.ts";
+import { runtime } from "../support/processes/process.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { type RedisCluster, startCluster } from "../support/redis/cluster.ts";
 import {
   GROUP,
   type RedisGroup,
   startGroup,
-} from "../support/redis_sentinel.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { allSentinelClients } from "../support/sentinel_clients.ts";
+} from "../support/redis/sentinel.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
+import { allSentinelClients } from "../support/redis/sentinel_clients.ts";
 import {
   after,
   before,
@@ -36,8 +36,8 @@ import {
   timersEnd,
   timersLeft,
 } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { worksAgain } from "../support/works_again.ts";
+import { until } from "../support/time/until.ts";
+import { worksAgain } from "../support/scenarios/works_again.ts";
 
 const STAYS_SUBSCRIBED = {
   allowTimers: "a subscription outlives its last waiter by a second",

@@ -2,8 +2,8 @@
 import { assertEquals, assertStringIncludes } from "@std/assert";
 import { readFileSync } from "node:fs";
 
-import { allClients } from "../support/clients.ts";
-import { allClusterClients } from "../support/cluster_clients.ts";
+import { allClients } from "../support/redis/clients.ts";
+import { allClusterClients } from "../support/redis/cluster_clients.ts";
 import { test } from "../support/test.ts";
 
 /** The row of each client, its versions there, and how the row would name it as one that polls. */

@@ -5,11 +5,11 @@ import { assertFalse, assertMatch } from "@std/assert";
 import { inspect } from "node:util";
 
 import { acquireLock, type IoredisClient, redis } from "@dreamer/utils/lock";
-import { allClients, type OpenClient } from "../support/clients.ts";
-import { startCluster } from "../support/redis_cluster.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { allClients, type OpenClient } from "../support/redis/clients.ts";
+import { startCluster } from "../support/redis/cluster.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const STAYS_SUBSCRIBED = {
   allowTimers: "a subscription outlives its last waiter by a second",

@@ -2,8 +2,8 @@
 import { assertMatch, assertRejects, assertThrows } from "@std/assert";
 
 import { acquireLock, DistributedLock } from "@dreamer/utils/lock";
-import { FakeClock } from "../support/fake_clock.ts";
-import { minimalBackend } from "../support/minimal_backend.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { minimalBackend } from "../support/models/minimal_backend.ts";
 import { test } from "../support/test.ts";
 import { lockContract } from "../contracts/lock.ts";
 

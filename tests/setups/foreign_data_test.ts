@@ -10,16 +10,16 @@ import {
   LockBackendError,
   once,
 } from "@dreamer/utils/lock";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import {
   served,
   startWaiting,
   untilGone,
   untilQueued,
-} from "../support/queue_scene.ts";
-import { startRedis } from "../support/redis_server.ts";
-import { until } from "../support/until.ts";
+} from "../support/redis/queue_scene.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { until } from "../support/time/until.ts";
 
 concurrently(({ test, queueTest }) => {
   test("a release skips malformed entries of the queue", async () => {

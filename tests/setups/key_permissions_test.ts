@@ -3,10 +3,10 @@ import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, redis } from "@dreamer/utils/lock";
 import { Lock } from "@dreamer/utils/lock/upstash";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
-import { startRedis } from "../support/redis_server.ts";
-import { until } from "../support/until.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { until } from "../support/time/until.ts";
 
 concurrently(({ test }) => {
   for (const { name, open } of clients) {

@@ -8,10 +8,10 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { Lock } from "@dreamer/utils/lock/upstash";
-import { clients } from "../support/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { clients } from "../support/redis/clients.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

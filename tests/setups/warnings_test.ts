@@ -4,9 +4,9 @@ import { Redis } from "ioredis";
 
 import { acquireLock, redis } from "@dreamer/utils/lock";
 import { concurrently } from "../support/concurrently.ts";
-import { documentedUser } from "../support/documented_user.ts";
-import { spawnScript } from "../support/process.ts";
-import { majorVersion, startRedis } from "../support/redis_server.ts";
+import { documentedUser } from "../support/redis/documented_user.ts";
+import { spawnScript } from "../support/processes/process.ts";
+import { majorVersion, startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
 
 const PROGRAM = new URL("../support/programs/warned_user.ts", import.meta.url);

@@ -3,8 +3,8 @@ import { readFileSync, writeFileSync } from "node:fs";
 import process from "node:process";
 import { parseArgs } from "node:util";
 
-import { postgresVersion } from "../support/postgres_server.ts";
-import { startRedis } from "../support/redis_server.ts";
+import { postgresVersion } from "../support/postgres/server.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { compare } from "./comparison/compare.ts";
 import { withSection } from "./comparison/document.ts";
 import { compared, libraryNamed } from "./comparison/libraries/all.ts";

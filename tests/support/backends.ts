@@ -4,7 +4,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { systemClock } from "../../src/core/util/clock.ts";
 import { type Store, useStores } from "../contracts/stores.ts";
 import { test } from "./test.ts";
-import { withClock } from "./with_clock.ts";
+import { withClock } from "./time/with_clock.ts";
 
 /** `here` and `there` stand in for two processes that share their locks. `key` is unused so far. */
 type BackendTest = (

@@ -8,7 +8,7 @@
 import process from "node:process";
 import nodeTest from "node:test";
 
-import { urlOf } from "./process.ts";
+import { urlOf } from "./processes/process.ts";
 import { collect, registerSkipped, type TestFile } from "./registration.ts";
 import { assertAllCaught } from "./uncaught.ts";
 

@@ -1,7 +1,11 @@
 /** Overlaps tests that spend most of their time waiting. */
-import { clients } from "./clients.ts";
-import { openScene, type Scene, subscribingClients } from "./queue_scene.ts";
-import { startRedis } from "./redis_server.ts";
+import { clients } from "./redis/clients.ts";
+import {
+  openScene,
+  type Scene,
+  subscribingClients,
+} from "./redis/queue_scene.ts";
+import { startRedis } from "./redis/server.ts";
 import { before, test, timersEnd } from "./test.ts";
 
 interface Registrar {

@@ -1,7 +1,7 @@
 /** Checks that a call is still waiting. */
 import { assertEquals } from "@std/assert";
 
-import { settle } from "./fake_clock.ts";
+import { settle } from "./time/fake_clock.ts";
 
 /**
  * Fails if `promise` has settled once all work that needs no timer or reply has finished. On a real

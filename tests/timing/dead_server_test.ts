@@ -14,18 +14,18 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { connect } from "../../src/connect.ts";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import {
   assertBackendError,
   assertNoSecrets,
   caught,
 } from "../support/errors.ts";
-import { FakeClock } from "../support/fake_clock.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { withClock } from "../support/with_clock.ts";
-import { worksAgain } from "../support/works_again.ts";
+import { until } from "../support/time/until.ts";
+import { withClock } from "../support/time/with_clock.ts";
+import { worksAgain } from "../support/scenarios/works_again.ts";
 
 let serial = 0;
 const newKey = () => `errors:${++serial}`;

@@ -12,12 +12,12 @@ import {
   redlock,
   releaseAll,
 } from "@dreamer/utils/lock";
-import { clients, runtimeClients } from "../support/clients.ts";
-import { startProxy } from "../support/proxy.ts";
-import { startRedis } from "../support/redis_server.ts";
+import { clients, runtimeClients } from "../support/redis/clients.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { steadyTime } from "../support/steady_time.ts";
+import { until } from "../support/time/until.ts";
+import { steadyTime } from "../support/time/steady_time.ts";
 
 /** The library waits only 100 ms for a clean-up, so its clock has to move in small steps. */
 const STEP_MS = 4;

@@ -17,13 +17,13 @@ import {
   pgKind,
   pglite,
   postgresJs,
-} from "../support/postgres_clients.ts";
+} from "../support/postgres/clients.ts";
 import {
   type PostgresServer,
   startPostgres,
-} from "../support/postgres_server.ts";
+} from "../support/postgres/server.ts";
 import { after, before, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const STAYS_SUBSCRIBED = {
   allowTimers: "a subscription outlives its last waiter by a second",

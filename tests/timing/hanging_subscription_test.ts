@@ -11,7 +11,7 @@ import { pgPool } from "../../src/backends/postgres/clients/pg.ts";
 import { ioredis } from "../../src/backends/redis/clients/ioredis.ts";
 import type { Listener } from "../../src/backends/shared/connections.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const CHANNEL = "lock:inbox:0123456789abcdef";
 const ignore = () => {};

@@ -5,7 +5,7 @@ import type { CommandFunction } from "@dreamer/utils/lock";
 import { idempotent } from "@dreamer/utils/lock/http";
 import { memory } from "@dreamer/utils/lock/memory";
 import { neverCalled } from "../support/errors.ts";
-import { startRedis } from "../support/redis_server.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
 
 const caller = () => "ann";

@@ -2,11 +2,11 @@
 
 import { lead } from "@dreamer/utils/lock";
 import { aborted } from "../support/aborted.ts";
-import { runtimeClients } from "../support/clients.ts";
-import { startRedis } from "../support/redis_server.ts";
+import { runtimeClients } from "../support/redis/clients.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { after, test, timersEnd } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { steadyTime } from "../support/steady_time.ts";
+import { until } from "../support/time/until.ts";
+import { steadyTime } from "../support/time/steady_time.ts";
 
 after(timersEnd);
 

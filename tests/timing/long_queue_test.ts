@@ -27,15 +27,15 @@ import {
   allClients,
   type ClientKind,
   runtimeClients,
-} from "../support/clients.ts";
-import { FakeClock } from "../support/fake_clock.ts";
-import { areInLine } from "../support/line.ts";
-import { spawnScript } from "../support/process.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { stall } from "../support/stall.ts";
+} from "../support/redis/clients.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { areInLine } from "../support/redis/line.ts";
+import { spawnScript } from "../support/processes/process.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
+import { stall } from "../support/time/stall.ts";
 import { after, isFull, test, timersEnd, timersLeft } from "../support/test.ts";
-import { until } from "../support/until.ts";
-import { withClock } from "../support/with_clock.ts";
+import { until } from "../support/time/until.ts";
+import { withClock } from "../support/time/with_clock.ts";
 
 const WAITER = new URL("../support/programs/waiter.ts", import.meta.url);
 const PATIENT: LockOptions = { ttl: 30, waitMs: 25_000 };

@@ -2,11 +2,11 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, type DistributedLock } from "@dreamer/utils/lock";
-import { runtimeClients } from "../support/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis_server.ts";
-import { sleep } from "../support/sleep.ts";
+import { runtimeClients } from "../support/redis/clients.ts";
+import { type RedisServer, startRedis } from "../support/redis/server.ts";
+import { sleep } from "../support/time/sleep.ts";
 import { after, before, test, timersLeft } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const LOCKS = 1_000;
 const TTL = 10;

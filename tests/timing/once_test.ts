@@ -3,10 +3,10 @@ import { assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 
 import { inspectLock } from "@dreamer/utils/lock";
-import { spawnScript } from "../support/process.ts";
-import { startRedis } from "../support/redis_server.ts";
+import { spawnScript } from "../support/processes/process.ts";
+import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/until.ts";
+import { until } from "../support/time/until.ts";
 
 const caller = new URL("../support/programs/once_caller.ts", import.meta.url);
 

@@ -13,7 +13,7 @@ import {
   untilGone,
   untilQueued,
   waitInProcess,
-} from "../support/queue_scene.ts";
+} from "../support/redis/queue_scene.ts";
 
 concurrently(({ queueTest }) => {
   for (

@@ -21,13 +21,13 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { LockedError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
-import { clients } from "../support/clients.ts";
+import { clients } from "../support/redis/clients.ts";
 import { Closing } from "../support/closing.ts";
-import { startProxy } from "../support/proxy.ts";
-import { startRedis } from "../support/redis_server.ts";
-import { stall } from "../support/stall.ts";
+import { startProxy } from "../support/network/proxy.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { stall } from "../support/time/stall.ts";
 import { test, timersEnd } from "../support/test.ts";
-import { steadyTime } from "../support/steady_time.ts";
+import { steadyTime } from "../support/time/steady_time.ts";
 
 const STAYS_SUBSCRIBED = {
   allowTimers: "a subscription outlives its last waiter by a second",

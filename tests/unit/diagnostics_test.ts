@@ -5,7 +5,7 @@ import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { type LockEvent, withLock } from "@dreamer/utils/lock";
 import { diagnostics, lockChannels } from "@dreamer/utils/lock/diagnostics";
 import { memory } from "@dreamer/utils/lock/memory";
-import { settle } from "../support/fake_clock.ts";
+import { settle } from "../support/time/fake_clock.ts";
 import { test } from "../support/test.ts";
 
 const OBSERVERS = {

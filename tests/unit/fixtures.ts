@@ -8,7 +8,7 @@ import {
   LockBackendError,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock } from "../support/fake_clock.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
 
 export const never = () => new Promise<never>(() => {});
 

@@ -9,7 +9,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../src/core/util/clock.ts";
-import { FakeClock, settle } from "../support/fake_clock.ts";
+import { FakeClock, settle } from "../support/time/fake_clock.ts";
 import { test } from "../support/test.ts";
 
 test("a callback does not start if its lock expired while another blocked the process", async () => {

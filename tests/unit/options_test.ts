@@ -34,7 +34,7 @@ import {
   neverCalled,
   wrong,
 } from "../support/errors.ts";
-import { FakeClock } from "../support/fake_clock.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
 import { test } from "../support/test.ts";
 
 const sent: string[][] = [];

@@ -15,7 +15,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
-import { FakeClock, settle } from "../support/fake_clock.ts";
+import { FakeClock, settle } from "../support/time/fake_clock.ts";
 import { test } from "../support/test.ts";
 
 test("releaseAll() waits for a release that is in flight", async () => {

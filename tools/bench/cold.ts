@@ -7,8 +7,8 @@ import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
-import { runtime } from "../../tests/support/process.ts";
-import { startProxy } from "../../tests/support/proxy.ts";
+import { runtime } from "../../tests/support/processes/process.ts";
+import { startProxy } from "../../tests/support/network/proxy.ts";
 import {
   type Cell,
   inRounds,

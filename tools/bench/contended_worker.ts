@@ -7,7 +7,7 @@ import { Buffer } from "node:buffer";
 import process from "node:process";
 
 import { acquireLock } from "../../mod.ts";
-import { lines as jobs, say } from "../../tests/support/child.ts";
+import { lines as jobs, say } from "../../tests/support/processes/child.ts";
 import { BareQueue, type Hold } from "./bare_queue.ts";
 import { now } from "./clock.ts";
 import {

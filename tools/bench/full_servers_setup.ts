@@ -3,7 +3,7 @@ import { createHash } from "node:crypto";
 
 import type { LockTarget } from "../../mod.ts";
 import type { PostgresClient } from "../../src/postgres.ts";
-import { startRedis } from "../../tests/support/redis_server.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
 import { type IoredisPackage, load } from "./packages.ts";
 import {
   loadEntryPoint,

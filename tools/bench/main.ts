@@ -9,8 +9,8 @@ import { arch, cpus, platform } from "node:os";
 import process from "node:process";
 import { parseArgs } from "node:util";
 
-import { runtime } from "../../tests/support/process.ts";
-import { startRedis } from "../../tests/support/redis_server.ts";
+import { runtime } from "../../tests/support/processes/process.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
 import { cold } from "./cold.ts";
 import { contended, contendedHeld, contendedIdle } from "./contended.ts";
 import { succession } from "./succession.ts";

@@ -5,7 +5,7 @@
 import { rm } from "node:fs/promises";
 import { pathToFileURL } from "node:url";
 
-import { spawnScript } from "../../tests/support/process.ts";
+import { spawnScript } from "../../tests/support/processes/process.ts";
 import { bundleWorker } from "./worker_pool.ts";
 import {
   type Cell,

@@ -2,7 +2,7 @@
 import process from "node:process";
 
 import { once } from "../../mod.ts";
-import { args, lines, say } from "../../tests/support/child.ts";
+import { args, lines, say } from "../../tests/support/processes/child.ts";
 import { now } from "./clock.ts";
 import { type Ioredis, type IoredisPackage, load } from "./packages.ts";
 

@@ -1,8 +1,8 @@
 /** The ways to lock a key in PostgreSQL: this library, a bare lease, and the server's advisory locks. */
 import type { LockTarget } from "../../mod.ts";
 import type { PostgresClient } from "../../src/postgres.ts";
-import { startPostgres } from "../../tests/support/postgres_server.ts";
-import { runtime } from "../../tests/support/process.ts";
+import { startPostgres } from "../../tests/support/postgres/server.ts";
+import { runtime } from "../../tests/support/processes/process.ts";
 import { TTL_MS } from "./harness.ts";
 import { load, type PgPackage, type PgPool } from "./packages.ts";
 

@@ -7,7 +7,7 @@ import type { LockTarget } from "../../mod.ts";
 import {
   type RedisServer,
   startRedis,
-} from "../../tests/support/redis_server.ts";
+} from "../../tests/support/redis/server.ts";
 import {
   type Cell,
   inRounds,

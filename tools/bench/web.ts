@@ -10,7 +10,7 @@ import type { AddressInfo } from "node:net";
 import { setTimeout as pause } from "node:timers/promises";
 import { pathToFileURL } from "node:url";
 
-import { spawnScript } from "../../tests/support/process.ts";
+import { spawnScript } from "../../tests/support/processes/process.ts";
 import { compare } from "./compare.ts";
 import type { Report, Settings } from "./harness.ts";
 import { type Ioredis, type IoredisPackage, load } from "./packages.ts";

@@ -6,7 +6,7 @@ import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import process from "node:process";
 
-import { args, lines, say } from "../../tests/support/child.ts";
+import { args, lines, say } from "../../tests/support/processes/child.ts";
 
 /** Keeps every connection busy, and counts the responses after the first `leadMs`. */
 export interface Job {

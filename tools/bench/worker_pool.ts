@@ -5,7 +5,7 @@ import process from "node:process";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 
-import { runtime } from "../../tests/support/process.ts";
+import { runtime } from "../../tests/support/processes/process.ts";
 import type { Job, Reply } from "./contended_worker.ts";
 import { type Esbuild, load } from "./packages.ts";
 

@@ -7,12 +7,12 @@ import {
   runtime,
   type Script,
   spawnScript,
-} from "../../tests/support/process.ts";
+} from "../../tests/support/processes/process.ts";
 import {
   redisMissing,
   type RedisServer,
   startRedis,
-} from "../../tests/support/redis_server.ts";
+} from "../../tests/support/redis/server.ts";
 import { type Command, JobRunner, type Report, TTL } from "./jobs.ts";
 
 /** Controls a worker, which is a process or a task. */

@@ -8,7 +8,7 @@ import { spawn } from "node:child_process";
 import process from "node:process";
 
 import { lockPage } from "@dreamer/utils/lock/page";
-import { servePage } from "../../tests/support/page_server.ts";
+import { servePage } from "../../tests/support/web/page_server.ts";
 import { createSampleLocks } from "./sample_locks.ts";
 
 const page = lockPage(await createSampleLocks(), { canRelease: () => true });

@@ -1,7 +1,7 @@
 /** Runs one worker of the demo as a process: `worker.ts <name> <key> <log key>`. */
 import process from "node:process";
 
-import { args, lines, say } from "../../tests/support/child.ts";
+import { args, lines, say } from "../../tests/support/processes/child.ts";
 import { appendToLog, openClient } from "./client.ts";
 import { type Command, JobRunner } from "./jobs.ts";
 

@@ -6,8 +6,8 @@
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 
-import { startPostgres } from "../../tests/support/postgres_server.ts";
-import { startRedis } from "../../tests/support/redis_server.ts";
+import { startPostgres } from "../../tests/support/postgres/server.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
 import { installOldestRuntimes } from "../install.mjs";
 import {
   copyPrograms,

@@ -11,10 +11,10 @@ import { existsSync, readdirSync, readFileSync, statSync } from "node:fs";
 import { dirname, join } from "node:path";
 import process from "node:process";
 
-import { startPostgres } from "../../tests/support/postgres_server.ts";
-import { startRedis } from "../../tests/support/redis_server.ts";
+import { startPostgres } from "../../tests/support/postgres/server.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
 import { after, test } from "../../tests/support/test.ts";
-import { startUpstash } from "../../tests/support/upstash_server.ts";
+import { startUpstash } from "../../tests/support/redis/upstash_server.ts";
 
 /** Matches a code block in Markdown or in a doc comment, unless it is marked `ignore`. */
 const BLOCK = /^( *\* |)```[jt]s\n([^]*?)^\1```$/gm;

@@ -1,4 +1,4 @@
 /** Creates the data that the tests' PostgreSQL servers start with, unless it exists. */
-import { prepareTemplates } from "../../tests/support/postgres_server.ts";
+import { prepareTemplates } from "../../tests/support/postgres/server.ts";
 
 prepareTemplates();

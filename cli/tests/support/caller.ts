@@ -3,7 +3,7 @@
  */
 import process from "node:process";
 
-import { lines, say } from "../../../tests/support/child.ts";
+import { lines, say } from "../../../tests/support/processes/child.ts";
 import { SIGNALS } from "../../src/child/command.ts";
 import { main } from "../../src/main.ts";
 import {

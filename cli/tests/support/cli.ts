@@ -11,9 +11,9 @@ import {
   runtime,
   type Script,
   spawnScript,
-} from "../../../tests/support/process.ts";
+} from "../../../tests/support/processes/process.ts";
 import { after, isFull, test, timersEnd } from "../../../tests/support/test.ts";
-import { until } from "../../../tests/support/until.ts";
+import { until } from "../../../tests/support/time/until.ts";
 import { send } from "../../src/system/processes.ts";
 import type { Call, Outcome } from "./caller.ts";
 

@@ -2,9 +2,9 @@
 import {
   type RedisServer,
   startRedis,
-} from "../../../tests/support/redis_server.ts";
+} from "../../../tests/support/redis/server.ts";
 import { after, before } from "../../../tests/support/test.ts";
-import { until } from "../../../tests/support/until.ts";
+import { until } from "../../../tests/support/time/until.ts";
 import type { Outcome } from "./caller.ts";
 import { callShared, type Cli, lockCli, runToExit } from "./cli.ts";
 

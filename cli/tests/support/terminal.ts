@@ -4,7 +4,7 @@
  */
 import { execFileSync, spawn } from "node:child_process";
 
-import { until } from "../../../tests/support/until.ts";
+import { until } from "../../../tests/support/time/until.ts";
 
 import { ownEnvironment, ROOT } from "./cli.ts";
 

@@ -1,15 +1,15 @@
 /** Faults that Bun's own Redis client handles differently from other clients. */
 import { acquireLock } from "@dreamer/utils/lock";
 import { subscriptionFaults } from "../../contracts/subscription_faults.ts";
-import { allClients } from "../../support/clients.ts";
+import { allClients } from "../../support/redis/clients.ts";
 import {
   acquireSome,
   releaseEach,
   untilFree,
-} from "../../support/lock_samples.ts";
-import { startRedis } from "../../support/redis_server.ts";
+} from "../../support/scenarios/lock_samples.ts";
+import { startRedis } from "../../support/redis/server.ts";
 import { test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 const kinds = allClients.filter(({ name }) => name === "bun");
 

@@ -13,10 +13,10 @@ import {
   type PostgresClient,
 } from "@dreamer/utils/lock/postgres";
 import { definedIn } from "../../examples/page_code.ts";
-import { pgKind } from "../../support/postgres_clients.ts";
-import { startPostgres } from "../../support/postgres_server.ts";
+import { pgKind } from "../../support/postgres/clients.ts";
+import { startPostgres } from "../../support/postgres/server.ts";
 import { test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 type Sql = PostgresClient & { close(): Promise<void> };
 const { Bun } = globalThis as { Bun?: { SQL: new (url: string) => Sql } };

@@ -26,9 +26,9 @@ import {
   RedisMutex,
   redisMutexLockAdapter,
 } from "@dreamer/utils/lock/redis-mutex";
-import { FakeClock } from "../../support/fake_clock.ts";
-import { freePort } from "../../support/ports.ts";
-import { sleep } from "../../support/sleep.ts";
+import { FakeClock } from "../../support/time/fake_clock.ts";
+import { freePort } from "../../support/network/ports.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { assertLease } from "../worlds.ts";
 import {
   both,

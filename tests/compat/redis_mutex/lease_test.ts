@@ -18,10 +18,10 @@ import {
   RedisMutex,
 } from "@dreamer/utils/lock/redis-mutex";
 import { aborted } from "../../support/aborted.ts";
-import { FakeClock } from "../../support/fake_clock.ts";
-import { startProxy } from "../../support/proxy.ts";
-import { startRedis } from "../../support/redis_server.ts";
-import { sleep } from "../../support/sleep.ts";
+import { FakeClock } from "../../support/time/fake_clock.ts";
+import { startProxy } from "../../support/network/proxy.ts";
+import { startRedis } from "../../support/redis/server.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { assertLease, onClock } from "../worlds.ts";
 import {
   both,

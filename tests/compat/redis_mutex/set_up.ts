@@ -8,14 +8,14 @@ import {
   type RedisMutexLockOptions,
   type RetryOptions,
 } from "@dreamer/utils/lock/redis-mutex";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import {
   after,
   before,
   test as watchedTest,
   timersEnd,
 } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 /** The server of the running test file. */
 export let server: RedisServer;

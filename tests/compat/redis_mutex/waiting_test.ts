@@ -13,8 +13,8 @@ import {
   RedisMutex,
   type RetryOptions,
 } from "@dreamer/utils/lock/redis-mutex";
-import { FakeClock } from "../../support/fake_clock.ts";
-import { until } from "../../support/until.ts";
+import { FakeClock } from "../../support/time/fake_clock.ts";
+import { until } from "../../support/time/until.ts";
 import {
   both,
   newName,

@@ -27,12 +27,12 @@ import {
   redlock as quorum,
   RedlockInstance,
 } from "@dreamer/utils/lock/redlock";
-import { clients } from "../../support/clients.ts";
-import { FakeClock } from "../../support/fake_clock.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { sleep } from "../../support/sleep.ts";
+import { clients } from "../../support/redis/clients.ts";
+import { FakeClock } from "../../support/time/fake_clock.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { after, before, test } from "../../support/test.ts";
-import { type SteadyTime, steadyTime } from "../../support/steady_time.ts";
+import { type SteadyTime, steadyTime } from "../../support/time/steady_time.ts";
 import { onClock, worlds } from "../worlds.ts";
 
 const LISTENS_ON = "a waiter stays subscribed for a second";

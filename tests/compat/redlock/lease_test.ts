@@ -21,7 +21,7 @@ import {
   Redlock,
   RedlockInstance,
 } from "@dreamer/utils/lock/redlock";
-import { FakeClock } from "../../support/fake_clock.ts";
+import { FakeClock } from "../../support/time/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
 /** Options for a single attempt. */

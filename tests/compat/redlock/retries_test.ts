@@ -15,12 +15,12 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisConnectionError, Redlock } from "@dreamer/utils/lock/redlock";
-import { clients } from "../../support/clients.ts";
-import { FakeClock, settle } from "../../support/fake_clock.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { clients } from "../../support/redis/clients.ts";
+import { FakeClock, settle } from "../../support/time/fake_clock.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
-import { steadyTime } from "../../support/steady_time.ts";
+import { until } from "../../support/time/until.ts";
+import { steadyTime } from "../../support/time/steady_time.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
 
 /** Options for a single attempt. */

@@ -12,13 +12,13 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
 import { connect, everything } from "../../../src/connect.ts";
-import { clients } from "../../support/clients.ts";
-import { FakeClock } from "../../support/fake_clock.ts";
-import { type Script, spawnScript } from "../../support/process.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { sleep } from "../../support/sleep.ts";
+import { clients } from "../../support/redis/clients.ts";
+import { FakeClock } from "../../support/time/fake_clock.ts";
+import { type Script, spawnScript } from "../../support/processes/process.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { after, before, test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 import { onClock, type World, worlds } from "../worlds.ts";
 
 let server: RedisServer;

@@ -13,10 +13,10 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { connect, everything } from "../../../src/connect.ts";
-import { clients } from "../../support/clients.ts";
-import { FakeClock, settle } from "../../support/fake_clock.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { sleep } from "../../support/sleep.ts";
+import { clients } from "../../support/redis/clients.ts";
+import { FakeClock, settle } from "../../support/time/fake_clock.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import {
   after,
   before,
@@ -24,7 +24,7 @@ import {
   timersEnd,
   timersLeft,
 } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 import { assertLease, onClock, type World, worlds } from "../worlds.ts";
 
 let server: RedisServer;

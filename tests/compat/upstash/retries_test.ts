@@ -4,10 +4,10 @@ import { assert, assertEquals } from "@std/assert";
 import { acquireLock, redlock, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
-import { FakeClock, settle } from "../../support/fake_clock.ts";
-import { sleep } from "../../support/sleep.ts";
+import { FakeClock, settle } from "../../support/time/fake_clock.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { test, timersEnd } from "../../support/test.ts";
-import { steadyTime } from "../../support/steady_time.ts";
+import { steadyTime } from "../../support/time/steady_time.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
 
 /** Retry options for a single attempt. */

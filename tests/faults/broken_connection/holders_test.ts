@@ -20,14 +20,18 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { allClients, type ClientKind, clients } from "../../support/clients.ts";
-import { untilFree } from "../../support/lock_samples.ts";
-import { type Proxy, startProxy } from "../../support/proxy.ts";
-import { untilGone } from "../../support/queue_scene.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import {
+  allClients,
+  type ClientKind,
+  clients,
+} from "../../support/redis/clients.ts";
+import { untilFree } from "../../support/scenarios/lock_samples.ts";
+import { type Proxy, startProxy } from "../../support/network/proxy.ts";
+import { untilGone } from "../../support/redis/queue_scene.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
-import { worksAgain } from "../../support/works_again.ts";
+import { until } from "../../support/time/until.ts";
+import { worksAgain } from "../../support/scenarios/works_again.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

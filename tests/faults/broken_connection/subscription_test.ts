@@ -7,11 +7,11 @@ import { Redis } from "ioredis";
 
 import { acquireLock, type LockTarget, withLock } from "@dreamer/utils/lock";
 import { subscriptionFaults } from "../../contracts/subscription_faults.ts";
-import { clients } from "../../support/clients.ts";
-import { startProxy } from "../../support/proxy.ts";
-import { startRedis } from "../../support/redis_server.ts";
+import { clients } from "../../support/redis/clients.ts";
+import { startProxy } from "../../support/network/proxy.ts";
+import { startRedis } from "../../support/redis/server.ts";
 import { test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 subscriptionFaults(clients.filter(({ isNotified }) => isNotified));
 

@@ -13,13 +13,13 @@ import {
 } from "@dreamer/utils/lock";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { pause, systemClock } from "../../../src/core/util/clock.ts";
-import { allClients } from "../../support/clients.ts";
+import { allClients } from "../../support/redis/clients.ts";
 import { concurrently } from "../../support/concurrently.ts";
-import { areInLine } from "../../support/line.ts";
-import { startProxy } from "../../support/proxy.ts";
-import { subscribingClients } from "../../support/queue_scene.ts";
-import { startRedis } from "../../support/redis_server.ts";
-import { until } from "../../support/until.ts";
+import { areInLine } from "../../support/redis/line.ts";
+import { startProxy } from "../../support/network/proxy.ts";
+import { subscribingClients } from "../../support/redis/queue_scene.ts";
+import { startRedis } from "../../support/redis/server.ts";
+import { until } from "../../support/time/until.ts";
 
 /** The requests that `once()` sends after the server has replied to an earlier one. */
 const LOST: readonly [what: string, key: string][] = [

@@ -19,13 +19,13 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
-import { clients } from "../../support/clients.ts";
+import { clients } from "../../support/redis/clients.ts";
 import { concurrently } from "../../support/concurrently.ts";
-import { claimOf, direct } from "../../support/direct.ts";
-import { freePort } from "../../support/ports.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { claimOf, direct } from "../../support/redis/direct.ts";
+import { freePort } from "../../support/network/ports.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { after, before, test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

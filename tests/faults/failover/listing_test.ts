@@ -8,10 +8,10 @@ import { Redis } from "ioredis";
 
 import { listLocks, type LockTarget } from "@dreamer/utils/lock";
 import { Closing } from "../../support/closing.ts";
-import { startProxy } from "../../support/proxy.ts";
-import { startRedis } from "../../support/redis_server.ts";
+import { startProxy } from "../../support/network/proxy.ts";
+import { startRedis } from "../../support/redis/server.ts";
 import { test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 /** Enough for several pages of a scan. */
 const LOCKS = 6_000;

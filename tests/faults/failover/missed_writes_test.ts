@@ -16,12 +16,15 @@ import {
 } from "@dreamer/utils/lock";
 import { leaseDigits } from "../../../src/core/common/owner_lease.ts";
 import { generateOwner } from "../../../src/core/common/owners.ts";
-import { clients, type OpenClient } from "../../support/clients.ts";
+import { clients, type OpenClient } from "../../support/redis/clients.ts";
 import { concurrently } from "../../support/concurrently.ts";
-import { acquireSome, untilFree } from "../../support/lock_samples.ts";
-import { type Proxy, startProxy } from "../../support/proxy.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { until } from "../../support/until.ts";
+import {
+  acquireSome,
+  untilFree,
+} from "../../support/scenarios/lock_samples.ts";
+import { type Proxy, startProxy } from "../../support/network/proxy.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { until } from "../../support/time/until.ts";
 
 const WAITING = { ttl: 600, waitMs: 600_000 };
 const QUEUE = "{k}:line";

@@ -10,14 +10,14 @@ import {
   type OpenPostgres,
   pgKind,
   RECOMMENDED_POOL,
-} from "../../support/postgres_clients.ts";
+} from "../../support/postgres/clients.ts";
 import {
   type PostgresServer,
   startPostgres,
-} from "../../support/postgres_server.ts";
-import { startProxy } from "../../support/proxy.ts";
+} from "../../support/postgres/server.ts";
+import { startProxy } from "../../support/network/proxy.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 let server: PostgresServer;
 let app: OpenPostgres;

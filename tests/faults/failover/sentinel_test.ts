@@ -13,17 +13,17 @@ import {
 } from "@dreamer/utils/lock";
 import { Closing } from "../../support/closing.ts";
 import { concurrently } from "../../support/concurrently.ts";
-import { areInLine } from "../../support/line.ts";
+import { areInLine } from "../../support/redis/line.ts";
 import {
   acquireSome,
   releaseEach,
   untilFree,
-} from "../../support/lock_samples.ts";
-import { startWaiting, untilGone } from "../../support/queue_scene.ts";
-import { GROUP, startGroup } from "../../support/redis_sentinel.ts";
-import type { RedisServer } from "../../support/redis_server.ts";
-import { sentinelClients } from "../../support/sentinel_clients.ts";
-import { until } from "../../support/until.ts";
+} from "../../support/scenarios/lock_samples.ts";
+import { startWaiting, untilGone } from "../../support/redis/queue_scene.ts";
+import { GROUP, startGroup } from "../../support/redis/sentinel.ts";
+import type { RedisServer } from "../../support/redis/server.ts";
+import { sentinelClients } from "../../support/redis/sentinel_clients.ts";
+import { until } from "../../support/time/until.ts";
 
 /** Long enough that Sentinel doesn't mistake a busy primary for a dead one. */
 const DOWN_AFTER_MS = 3_000;

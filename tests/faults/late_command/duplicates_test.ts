@@ -7,12 +7,12 @@ import { Redis } from "ioredis";
 
 import { acquireLock } from "@dreamer/utils/lock";
 import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
-import { fourMethods } from "../../support/clients.ts";
-import { claimOf, direct } from "../../support/direct.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { assertUuidIsReusable } from "../../support/same_uuid.ts";
+import { fourMethods } from "../../support/redis/clients.ts";
+import { claimOf, direct } from "../../support/redis/direct.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { assertUuidIsReusable } from "../../support/scenarios/same_uuid.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

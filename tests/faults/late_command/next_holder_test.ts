@@ -13,13 +13,13 @@ import {
   redlock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { clients } from "../../support/clients.ts";
+import { clients } from "../../support/redis/clients.ts";
 import { concurrently } from "../../support/concurrently.ts";
-import { settle } from "../../support/fake_clock.ts";
-import { startProxy } from "../../support/proxy.ts";
-import { untilQueued } from "../../support/queue_scene.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { until } from "../../support/until.ts";
+import { settle } from "../../support/time/fake_clock.ts";
+import { startProxy } from "../../support/network/proxy.ts";
+import { untilQueued } from "../../support/redis/queue_scene.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { until } from "../../support/time/until.ts";
 
 /** Returns a client that queues its commands until `deliver()`, as if its server were down. */
 function queueing(server: RedisServer) {

@@ -17,12 +17,12 @@ import {
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { Closing } from "../../support/closing.ts";
 import { concurrently } from "../../support/concurrently.ts";
-import { pgKind } from "../../support/postgres_clients.ts";
-import { startSmallPostgres } from "../../support/postgres_server.ts";
-import { startCluster } from "../../support/redis_cluster.ts";
-import { startRedis } from "../../support/redis_server.ts";
+import { pgKind } from "../../support/postgres/clients.ts";
+import { startSmallPostgres } from "../../support/postgres/server.ts";
+import { startCluster } from "../../support/redis/cluster.ts";
+import { startRedis } from "../../support/redis/server.ts";
 import { after } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 import { recordWarnings } from "../../support/recorded_warnings.ts";
 
 interface Setup {

@@ -25,24 +25,24 @@ import {
   allClients,
   clients,
   type OpenOptions,
-} from "../../support/clients.ts";
+} from "../../support/redis/clients.ts";
 import { concurrently } from "../../support/concurrently.ts";
 import {
   acquireSome,
   releaseEach,
   untilFree,
-} from "../../support/lock_samples.ts";
-import { startProxy } from "../../support/proxy.ts";
+} from "../../support/scenarios/lock_samples.ts";
+import { startProxy } from "../../support/network/proxy.ts";
 import {
   served,
   startWaiting,
   untilGone,
   untilQueued,
-} from "../../support/queue_scene.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+} from "../../support/redis/queue_scene.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { test, timersLeft } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
-import { worksAgain } from "../../support/works_again.ts";
+import { until } from "../../support/time/until.ts";
+import { worksAgain } from "../../support/scenarios/works_again.ts";
 
 /** Wraps a client, and counts its events by type. */
 function observed(client: LockTarget) {

@@ -6,7 +6,7 @@ import pg from "pg";
 
 import type { LockTarget } from "@dreamer/utils/lock";
 import { checkSetup, type Finding } from "@dreamer/utils/lock/check";
-import { majorVersion } from "../../support/redis_server.ts";
+import { majorVersion } from "../../support/redis/server.ts";
 
 type Level = Finding["level"];
 

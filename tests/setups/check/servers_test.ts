@@ -8,12 +8,12 @@ import { checkSetup } from "@dreamer/utils/lock/check";
 import { memory } from "@dreamer/utils/lock/memory";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { systemClock } from "../../../src/core/util/clock.ts";
-import { allClusterClients } from "../../support/cluster_clients.ts";
-import { minimalBackend } from "../../support/minimal_backend.ts";
-import { pglite } from "../../support/postgres_clients.ts";
-import { startSmallPostgres } from "../../support/postgres_server.ts";
-import { startCluster } from "../../support/redis_cluster.ts";
-import { startRedis } from "../../support/redis_server.ts";
+import { allClusterClients } from "../../support/redis/cluster_clients.ts";
+import { minimalBackend } from "../../support/models/minimal_backend.ts";
+import { pglite } from "../../support/postgres/clients.ts";
+import { startSmallPostgres } from "../../support/postgres/server.ts";
+import { startCluster } from "../../support/redis/cluster.ts";
+import { startRedis } from "../../support/redis/server.ts";
 import { test } from "../../support/test.ts";
 import { assertLevels, openPool, openRedis } from "./findings.ts";
 

@@ -10,13 +10,13 @@ import {
   LockBackendError,
   type LockTarget,
 } from "@dreamer/utils/lock";
-import { clients, sameAsTheLast } from "../../support/clients.ts";
-import { documentedUser } from "../../support/documented_user.ts";
+import { clients, sameAsTheLast } from "../../support/redis/clients.ts";
+import { documentedUser } from "../../support/redis/documented_user.ts";
 import {
   type RedisCluster,
   startCluster,
-} from "../../support/redis_cluster.ts";
-import { majorVersion } from "../../support/redis_server.ts";
+} from "../../support/redis/cluster.ts";
+import { majorVersion } from "../../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
 
 let cluster: RedisCluster;

@@ -10,16 +10,16 @@ import {
   type LockTarget,
   withLock,
 } from "@dreamer/utils/lock";
-import { sameAsTheLast } from "../../support/clients.ts";
-import { clusterClients } from "../../support/cluster_clients.ts";
-import { keysLeft } from "../../support/keys_left.ts";
+import { sameAsTheLast } from "../../support/redis/clients.ts";
+import { clusterClients } from "../../support/redis/cluster_clients.ts";
+import { keysLeft } from "../../support/redis/keys_left.ts";
 import {
   type RedisCluster,
   startCluster,
-} from "../../support/redis_cluster.ts";
-import { sleep } from "../../support/sleep.ts";
+} from "../../support/redis/cluster.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 import { lockContract } from "../../contracts/lock.ts";
 import { onceContract } from "../../contracts/once.ts";
 import { waitContract } from "../../contracts/wait.ts";

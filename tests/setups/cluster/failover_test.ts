@@ -7,15 +7,15 @@ import {
   type LockTarget,
   withLock,
 } from "@dreamer/utils/lock";
-import { allClusterClients } from "../../support/cluster_clients.ts";
+import { allClusterClients } from "../../support/redis/cluster_clients.ts";
 import {
   meet,
   slotRange,
   startCluster,
   startNode,
-} from "../../support/redis_cluster.ts";
+} from "../../support/redis/cluster.ts";
 import { isFull, test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 async function openNodeRedis(name: string, urls: readonly string[]) {
   const { createCluster } = await import(name);

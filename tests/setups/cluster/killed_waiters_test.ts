@@ -5,15 +5,15 @@ import process from "node:process";
 
 import { acquireLock, type IoredisClient, redis } from "@dreamer/utils/lock";
 import { generateOwner } from "../../../src/core/common/owners.ts";
-import { clusterClients } from "../../support/cluster_clients.ts";
-import { areInLine } from "../../support/line.ts";
-import { spawnScript } from "../../support/process.ts";
+import { clusterClients } from "../../support/redis/cluster_clients.ts";
+import { areInLine } from "../../support/redis/line.ts";
+import { spawnScript } from "../../support/processes/process.ts";
 import {
   type RedisCluster,
   startCluster,
-} from "../../support/redis_cluster.ts";
+} from "../../support/redis/cluster.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 const WAITER = new URL("../../support/programs/waiter.ts", import.meta.url);
 const PATIENT = { ttl: 30, waitMs: 25_000, localTurns: 0 } as const;

@@ -2,11 +2,11 @@
 
 import { permitsContract } from "../../contracts/permits.ts";
 import { twoClients } from "../../contracts/wait_worlds.ts";
-import { clusterClients } from "../../support/cluster_clients.ts";
+import { clusterClients } from "../../support/redis/cluster_clients.ts";
 import {
   type RedisCluster,
   startCluster,
-} from "../../support/redis_cluster.ts";
+} from "../../support/redis/cluster.ts";
 import { after, before, timersEnd } from "../../support/test.ts";
 
 let cluster: RedisCluster;

@@ -5,16 +5,16 @@
 import { assertEquals } from "@std/assert";
 
 import { acquireLock, type LockTarget } from "@dreamer/utils/lock";
-import { documentedUser } from "../../support/documented_user.ts";
+import { documentedUser } from "../../support/redis/documented_user.ts";
 import {
   meet,
   slotRange,
   startCluster,
   startNode,
-} from "../../support/redis_cluster.ts";
-import type { RedisServer } from "../../support/redis_server.ts";
+} from "../../support/redis/cluster.ts";
+import type { RedisServer } from "../../support/redis/server.ts";
 import { after, before, isFull, test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 let master: RedisServer;
 let replica: RedisServer;

@@ -24,15 +24,15 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { ioredis } from "../../../src/backends/redis/clients/ioredis.ts";
-import { clusterClients } from "../../support/cluster_clients.ts";
-import { documentedUser } from "../../support/documented_user.ts";
+import { clusterClients } from "../../support/redis/cluster_clients.ts";
+import { documentedUser } from "../../support/redis/documented_user.ts";
 import {
   type RedisCluster,
   startCluster,
-} from "../../support/redis_cluster.ts";
-import { sleep } from "../../support/sleep.ts";
+} from "../../support/redis/cluster.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 const PATIENT = { ttl: 30, waitMs: 25_000, localTurns: 0 } as const;
 

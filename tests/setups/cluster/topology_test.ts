@@ -10,18 +10,18 @@ import {
 } from "@dreamer/utils/lock";
 import { slotOf } from "../../../src/backends/redis/clients/slots.ts";
 import { definedIn } from "../../examples/page_code.ts";
-import { allClusterClients } from "../../support/cluster_clients.ts";
-import { startProxy } from "../../support/proxy.ts";
+import { allClusterClients } from "../../support/redis/cluster_clients.ts";
+import { startProxy } from "../../support/network/proxy.ts";
 import {
   meet,
   type RedisCluster,
   slotRange,
   startCluster,
   startNode,
-} from "../../support/redis_cluster.ts";
-import { majorVersion, startRedis } from "../../support/redis_server.ts";
+} from "../../support/redis/cluster.ts";
+import { majorVersion, startRedis } from "../../support/redis/server.ts";
 import { after, before, isFull, test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 let cluster: RedisCluster;
 before(async () => void (cluster = await startCluster()));

@@ -3,15 +3,15 @@ import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, releaseAll } from "@dreamer/utils/lock";
 import { slotOf } from "../../../src/backends/redis/clients/slots.ts";
-import { clusterClients } from "../../support/cluster_clients.ts";
+import { clusterClients } from "../../support/redis/cluster_clients.ts";
 import {
   meet,
   type RedisCluster,
   startCluster,
   startNode,
-} from "../../support/redis_cluster.ts";
+} from "../../support/redis/cluster.ts";
 import { after, before, isFull, test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 const LATE = {
   allowTimers: "a subscription outlives its last waiter by a second",

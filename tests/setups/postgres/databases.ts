@@ -2,11 +2,11 @@
 
 import { withLock } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { type OpenPostgres, pgKind } from "../../support/postgres_clients.ts";
+import { type OpenPostgres, pgKind } from "../../support/postgres/clients.ts";
 import {
   type PostgresServer,
   startPostgres,
-} from "../../support/postgres_server.ts";
+} from "../../support/postgres/server.ts";
 import { after, before, timersEnd } from "../../support/test.ts";
 
 /** Starts the server before the tests of the calling file, and stops it after them. */

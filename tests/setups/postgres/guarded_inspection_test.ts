@@ -12,10 +12,10 @@ import {
   type LockOptions,
 } from "@dreamer/utils/lock";
 import { guard, postgres, SETUP } from "@dreamer/utils/lock/postgres";
-import { pgKind } from "../../support/postgres_clients.ts";
-import { setupOf } from "../../support/postgres_revisions.ts";
+import { pgKind } from "../../support/postgres/clients.ts";
+import { setupOf } from "../../support/postgres/revisions.ts";
 import { test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 import { useDatabases } from "./databases.ts";
 
 const { urlOf, newDatabase, root } = useDatabases();

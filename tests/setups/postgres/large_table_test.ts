@@ -5,11 +5,11 @@ import { acquireLock, releaseAll } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { postgres, SETUP } from "@dreamer/utils/lock/postgres";
 import type { View } from "../../../src/page/view.ts";
-import { claimOf } from "../../support/direct.ts";
-import { type OpenPostgres, pgKind } from "../../support/postgres_clients.ts";
-import { addResults, rowsReadBy } from "../../support/postgres_rows.ts";
+import { claimOf } from "../../support/redis/direct.ts";
+import { type OpenPostgres, pgKind } from "../../support/postgres/clients.ts";
+import { addResults, rowsReadBy } from "../../support/postgres/rows.ts";
 import { test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 import { useDatabases } from "./databases.ts";
 
 const { newDatabase, urlOf } = useDatabases();

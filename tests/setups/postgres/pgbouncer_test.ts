@@ -12,15 +12,18 @@ import {
 } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
 import { Closing } from "../../support/closing.ts";
-import { type PgBouncer, startPgBouncer } from "../../support/pgbouncer.ts";
+import {
+  type PgBouncer,
+  startPgBouncer,
+} from "../../support/postgres/pgbouncer.ts";
 import {
   intercepted,
   pgKind,
   postgresJs,
-} from "../../support/postgres_clients.ts";
-import { startPostgres } from "../../support/postgres_server.ts";
+} from "../../support/postgres/clients.ts";
+import { startPostgres } from "../../support/postgres/server.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 const PATIENT = { ttl: 600, waitMs: 60_000 };
 const MAY_LISTEN = { allowTimers: "a waiter's subscription outlives it" };

@@ -3,7 +3,7 @@ import { assertRejects } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
-import { pglite } from "../../support/postgres_clients.ts";
+import { pglite } from "../../support/postgres/clients.ts";
 import { test } from "../../support/test.ts";
 
 test(

@@ -3,7 +3,7 @@ import { assert, assertEquals } from "@std/assert";
 import pg from "pg";
 
 import { SETUP } from "@dreamer/utils/lock/postgres";
-import { claimOf } from "../../support/direct.ts";
+import { claimOf } from "../../support/redis/direct.ts";
 import { test } from "../../support/test.ts";
 import { useDatabases } from "./databases.ts";
 

@@ -13,8 +13,8 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { guard, postgres, SETUP } from "@dreamer/utils/lock/postgres";
-import { claimOf } from "../../support/direct.ts";
-import { pgKind } from "../../support/postgres_clients.ts";
+import { claimOf } from "../../support/redis/direct.ts";
+import { pgKind } from "../../support/postgres/clients.ts";
 import { test } from "../../support/test.ts";
 import { lockAndRelease, useDatabases } from "./databases.ts";
 

@@ -12,11 +12,11 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
-import { claimOf } from "../../support/direct.ts";
-import { pgKind } from "../../support/postgres_clients.ts";
-import { startPostgres } from "../../support/postgres_server.ts";
+import { claimOf } from "../../support/redis/direct.ts";
+import { pgKind } from "../../support/postgres/clients.ts";
+import { startPostgres } from "../../support/postgres/server.ts";
 import { test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 import { lockAndRelease, useDatabases } from "./databases.ts";
 
 const { newDatabase, root, server, urlOf } = useDatabases();

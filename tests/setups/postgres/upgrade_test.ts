@@ -17,17 +17,17 @@ import {
   intercepted,
   type OpenPostgres,
   pgKind,
-} from "../../support/postgres_clients.ts";
+} from "../../support/postgres/clients.ts";
 import {
   EARLIER_REVISIONS,
   setupOf,
-} from "../../support/postgres_revisions.ts";
+} from "../../support/postgres/revisions.ts";
 import {
   type PostgresServer,
   startPostgres,
-} from "../../support/postgres_server.ts";
+} from "../../support/postgres/server.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 const LISTENS_ON = { allowTimers: "a waiter listens for another second" };
 const LATER_SETUP = SETUP.replace(

@@ -11,11 +11,11 @@ import {
 } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { expireOnPostgres } from "../../contracts/stores.ts";
-import { claimOf } from "../../support/direct.ts";
-import { pgKind } from "../../support/postgres_clients.ts";
-import { startProxy } from "../../support/proxy.ts";
+import { claimOf } from "../../support/redis/direct.ts";
+import { pgKind } from "../../support/postgres/clients.ts";
+import { startProxy } from "../../support/network/proxy.ts";
 import { test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 import { useDatabases } from "./databases.ts";
 
 const { newDatabase, server, urlOf } = useDatabases();

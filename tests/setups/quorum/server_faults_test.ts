@@ -19,11 +19,15 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { connect, everything } from "../../../src/connect.ts";
-import { allClients, clients, type OpenClient } from "../../support/clients.ts";
-import { startProxy } from "../../support/proxy.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import {
+  allClients,
+  clients,
+  type OpenClient,
+} from "../../support/redis/clients.ts";
+import { startProxy } from "../../support/network/proxy.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { test, timersEnd, timersLeft } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 const DAY_MS = 86_400_000;
 /** For tests in which no server has to time out, because the machine may be busy. */

@@ -16,13 +16,13 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { PostgresBackend } from "../../../src/backends/postgres/backend.ts";
 import { adapterOf } from "../../../src/backends/postgres/clients/detect.ts";
-import { clients } from "../../support/clients.ts";
-import { FakeClock, settle } from "../../support/fake_clock.ts";
-import { pgKind } from "../../support/postgres_clients.ts";
-import { startPostgres } from "../../support/postgres_server.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { clients } from "../../support/redis/clients.ts";
+import { FakeClock, settle } from "../../support/time/fake_clock.ts";
+import { pgKind } from "../../support/postgres/clients.ts";
+import { startPostgres } from "../../support/postgres/server.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 /** Returns a client that runs its first request for the key `k`, but loses the reply. */
 function losingFirst(server: RedisServer): CommandFunction {

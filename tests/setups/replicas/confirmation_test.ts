@@ -19,19 +19,19 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { clients } from "../../support/clients.ts";
-import { clusterClients } from "../../support/cluster_clients.ts";
-import { startProxy } from "../../support/proxy.ts";
-import { startCluster } from "../../support/redis_cluster.ts";
+import { clients } from "../../support/redis/clients.ts";
+import { clusterClients } from "../../support/redis/cluster_clients.ts";
+import { startProxy } from "../../support/network/proxy.ts";
+import { startCluster } from "../../support/redis/cluster.ts";
 import {
   GROUP,
   type RedisGroup,
   startGroup,
-} from "../../support/redis_sentinel.ts";
-import { startRedis } from "../../support/redis_server.ts";
-import { sentinelClients } from "../../support/sentinel_clients.ts";
+} from "../../support/redis/sentinel.ts";
+import { startRedis } from "../../support/redis/server.ts";
+import { sentinelClients } from "../../support/redis/sentinel_clients.ts";
 import { test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 const scenarios: [name: string, fn: () => Promise<void>][] = [];
 let shared: Promise<RedisGroup> | undefined;

@@ -7,11 +7,11 @@ import { assertEquals, assertRejects } from "@std/assert";
 import { acquireLock, LockBackendError, withLock } from "@dreamer/utils/lock";
 import { RedisBackend } from "../../../src/backends/redis/backend.ts";
 import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
-import { clients } from "../../support/clients.ts";
-import { claimOf, direct } from "../../support/direct.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { clients } from "../../support/redis/clients.ts";
+import { claimOf, direct } from "../../support/redis/direct.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 let server: RedisServer;
 before(async () => void (server = await startRedis()));

@@ -6,10 +6,10 @@ import { assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 
 import { CHANNEL } from "../../../src/backends/shared/subscription.ts";
-import { claimOf, direct } from "../../support/direct.ts";
-import { startRedis } from "../../support/redis_server.ts";
+import { claimOf, direct } from "../../support/redis/direct.ts";
+import { startRedis } from "../../support/redis/server.ts";
 import { test } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 /** The script with which an earlier release notifies a waiter. It returns the receiver count. */
 const FORMER_NOTIFY = `local inbox, message = ARGV[1], ARGV[2]

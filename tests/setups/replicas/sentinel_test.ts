@@ -3,10 +3,10 @@ import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, type LockEvent, redis } from "@dreamer/utils/lock";
 import { nodeRedis } from "../../../src/backends/redis/clients/node_redis.ts";
-import { type Proxy, startProxy } from "../../support/proxy.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { type Proxy, startProxy } from "../../support/network/proxy.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { after, before, isFull, test, timersEnd } from "../../support/test.ts";
-import { until } from "../../support/until.ts";
+import { until } from "../../support/time/until.ts";
 
 const LATE = {
   allowTimers: "a subscription outlives its last waiter by a second",

@@ -8,7 +8,7 @@ import {
   redisMissing,
   type RedisServer,
   startRedis,
-} from "../../support/redis_server.ts";
+} from "../../support/redis/server.ts";
 import { test } from "../../support/test.ts";
 
 /** How many scenarios run concurrently. Each has about three processes, which mostly sleep. */

@@ -1,6 +1,6 @@
 /** Starts a client process, and lets a scenario control and observe it. */
-import { type Script, spawnScript } from "../../support/process.ts";
-import { type Proxy, startProxy } from "../../support/proxy.ts";
+import { type Script, spawnScript } from "../../support/processes/process.ts";
+import { type Proxy, startProxy } from "../../support/network/proxy.ts";
 import type { Order } from "./client_process.ts";
 import type { Protocol } from "./libraries/clients.ts";
 

@@ -4,9 +4,9 @@
  */
 import process from "node:process";
 
-import { args, lines, say } from "../../support/child.ts";
-import { sleep } from "../../support/sleep.ts";
-import { stall } from "../../support/stall.ts";
+import { args, lines, say } from "../../support/processes/child.ts";
+import { sleep } from "../../support/time/sleep.ts";
+import { stall } from "../../support/time/stall.ts";
 import { libraryNamed } from "./libraries/all.ts";
 import { openRegister } from "./register.ts";
 

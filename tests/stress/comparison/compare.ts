@@ -1,5 +1,5 @@
 /** Runs the scenarios with each library, several at a time. */
-import type { RedisServer } from "../../support/redis_server.ts";
+import type { RedisServer } from "../../support/redis/server.ts";
 import { type Result, runScenario } from "./run_scenario.ts";
 import type { Scenario } from "./scenario.ts";
 

@@ -1,8 +1,8 @@
 /** Starts a Redis primary and its replica, under Sentinel or as a Cluster, and fails them over. */
-import { meet, slotRange, startNode } from "../../support/redis_cluster.ts";
-import { GROUP, startGroup } from "../../support/redis_sentinel.ts";
-import type { RedisServer } from "../../support/redis_server.ts";
-import { until } from "../../support/until.ts";
+import { meet, slotRange, startNode } from "../../support/redis/cluster.ts";
+import { GROUP, startGroup } from "../../support/redis/sentinel.ts";
+import type { RedisServer } from "../../support/redis/server.ts";
+import { until } from "../../support/time/until.ts";
 import type { GroupKind } from "./libraries/clients.ts";
 
 /** A primary and its replica. */

@@ -1,6 +1,6 @@
 /** Runs one scenario with one library. */
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { sleep } from "../../support/sleep.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { check, type Findings } from "./checker.ts";
 import {
   type Client,

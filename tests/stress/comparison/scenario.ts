@@ -1,5 +1,5 @@
 /** Defines a scenario, and the servers and clients that it can use. */
-import type { RedisServer } from "../../support/redis_server.ts";
+import type { RedisServer } from "../../support/redis/server.ts";
 import type { Server } from "../servers/server.ts";
 import type { Client } from "./client.ts";
 import type { GroupKind } from "./libraries/clients.ts";

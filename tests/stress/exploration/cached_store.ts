@@ -1,5 +1,5 @@
 /** Remembers the outcome of each script, because most schedules repeat the commands of others. */
-import type { RedisServer } from "../../support/redis_server.ts";
+import type { RedisServer } from "../../support/redis/server.ts";
 import { hashOf } from "../simulation/server.ts";
 import {
   type Circumstances,

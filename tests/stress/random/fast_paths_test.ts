@@ -12,7 +12,7 @@ import {
   RELEASE_TO_NEXT,
   SEVERAL,
 } from "../../../src/backends/redis/scripts/queue.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { after, before, test } from "../../support/test.ts";
 import { seededRandom } from "../../support/random.ts";
 

@@ -10,9 +10,9 @@ import {
   PermitsWorld,
   SCRIPTS,
   type Scripts,
-} from "../../support/permits_world.ts";
-import { planted } from "../../support/planted_mistakes.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
+} from "../../support/models/permits_world.ts";
+import { planted } from "../../support/models/planted_mistakes.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { after, before, isFull, test } from "../../support/test.ts";
 
 const COUNT = Number(process.env.PERMITS_SCHEDULES ?? 150);

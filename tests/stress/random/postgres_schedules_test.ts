@@ -9,9 +9,9 @@ import pg from "pg";
 import process from "node:process";
 
 import { SETUP } from "@dreamer/utils/lock/postgres";
-import { audit, faultsIn, mayShare } from "../../support/postgres_audit.ts";
-import { startPostgres } from "../../support/postgres_server.ts";
-import { sleep } from "../../support/sleep.ts";
+import { audit, faultsIn, mayShare } from "../../support/postgres/audit.ts";
+import { startPostgres } from "../../support/postgres/server.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { test } from "../../support/test.ts";
 import { seededRandom } from "../../support/random.ts";
 

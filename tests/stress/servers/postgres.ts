@@ -5,8 +5,8 @@ import { SETUP } from "../../../src/postgres.ts";
 import {
   type PostgresServer,
   startPostgres,
-} from "../../support/postgres_server.ts";
-import { until } from "../../support/until.ts";
+} from "../../support/postgres/server.ts";
+import { until } from "../../support/time/until.ts";
 import type { Replica, Server } from "./server.ts";
 
 /** Settings that let a standby resume replication quickly after an interruption. */

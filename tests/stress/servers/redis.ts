@@ -1,6 +1,6 @@
 /** Implements the `Server` interface for Redis. */
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { until } from "../../support/until.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { until } from "../../support/time/until.ts";
 import { follow, handOver } from "../comparison/group.ts";
 import type { Replica, Server } from "./server.ts";
 

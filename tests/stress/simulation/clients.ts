@@ -3,7 +3,7 @@ import { Buffer } from "node:buffer";
 import type { Duplex } from "node:stream";
 
 import type { CommandFunction, LockTarget } from "../../../mod.ts";
-import { encode, parseReply } from "../../support/resp.ts";
+import { encode, parseReply } from "../../support/redis/resp.ts";
 import type { Random } from "./random.ts";
 import type { Modules } from "./program.ts";
 import { ENTRY, GROUP, HOST, type Site } from "./site.ts";

@@ -2,7 +2,7 @@
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
 
-import { parseReply, type Reply } from "../../support/resp.ts";
+import { parseReply, type Reply } from "../../support/redis/resp.ts";
 import type { Connection, Listener } from "./network.ts";
 import type { Timeline } from "./timeline.ts";
 

@@ -2,8 +2,8 @@
  * Stores the data of the simulated servers in the databases of one real Redis. It runs the real
  * scripts on the simulated clock, so expiry times are kept in a sorted set.
  */
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import type { Reply } from "../../support/resp.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import type { Reply } from "../../support/redis/resp.ts";
 import { SEVERAL } from "../../../src/backends/redis/scripts/queue.ts";
 
 /** When each owner's lease on one key ends. */

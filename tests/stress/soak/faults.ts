@@ -1,5 +1,5 @@
 /** The network and process faults of a soak. A fault is over when its promise resolves. */
-import { sleep } from "../../support/sleep.ts";
+import { sleep } from "../../support/time/sleep.ts";
 import { pick, type Random } from "./kinds.ts";
 import type { Fault } from "./site.ts";
 import type { Worker } from "./worker.ts";

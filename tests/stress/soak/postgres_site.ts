@@ -1,10 +1,10 @@
 /** The servers of a soak on PostgreSQL: a primary with a synchronous standby. */
 import process from "node:process";
 
-import { startPostgres } from "../../support/postgres_server.ts";
-import { startProxy } from "../../support/proxy.ts";
-import { sleep } from "../../support/sleep.ts";
-import { until } from "../../support/until.ts";
+import { startPostgres } from "../../support/postgres/server.ts";
+import { startProxy } from "../../support/network/proxy.ts";
+import { sleep } from "../../support/time/sleep.ts";
+import { until } from "../../support/time/until.ts";
 import {
   adminQuery,
   awaitStandby,

@@ -1,8 +1,8 @@
 /** The servers of a soak on Redis: a primary with a replica, and three more for a quorum. */
-import { startProxy } from "../../support/proxy.ts";
-import { type RedisServer, startRedis } from "../../support/redis_server.ts";
-import { sleep } from "../../support/sleep.ts";
-import { until } from "../../support/until.ts";
+import { startProxy } from "../../support/network/proxy.ts";
+import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { sleep } from "../../support/time/sleep.ts";
+import { until } from "../../support/time/until.ts";
 import { follow, handOver, isReady } from "../comparison/group.ts";
 import { DURABLE } from "../servers/redis.ts";
 import { LONGEST_MS } from "./faults.ts";

@@ -1,6 +1,6 @@
 /** Starts and controls a worker process of a soak. */
-import { spawnScript } from "../../support/process.ts";
-import { type Proxy, startProxy } from "../../support/proxy.ts";
+import { spawnScript } from "../../support/processes/process.ts";
+import { type Proxy, startProxy } from "../../support/network/proxy.ts";
 import { START_MS } from "../comparison/client.ts";
 import type { Site } from "./site.ts";
 import type { Order } from "./worker_process.ts";

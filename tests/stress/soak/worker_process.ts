@@ -9,9 +9,9 @@ import {
   redlock,
   withLock,
 } from "../../../mod.ts";
-import { args, lines, say } from "../../support/child.ts";
-import { sleep } from "../../support/sleep.ts";
-import { stall } from "../../support/stall.ts";
+import { args, lines, say } from "../../support/processes/child.ts";
+import { sleep } from "../../support/time/sleep.ts";
+import { stall } from "../../support/time/stall.ts";
 import { postgres } from "../../../src/postgres.ts";
 import {
   openIoredis,

@@ -1,6 +1,6 @@
 /** A process that closes its mutexes, and must then exit by itself. */
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
-import { args, say } from "../child.ts";
+import { args, say } from "../processes/child.ts";
 
 const [url, unusedPort] = args;
 const nowhere = new RedisMutex({

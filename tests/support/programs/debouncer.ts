@@ -1,8 +1,8 @@
 /** The second process of `debounce_test.ts`. It calls a debounced function on request. */
 import { Debounce } from "@dreamer/utils/lock/upstash";
 
-import { clients } from "../clients.ts";
-import { args, lines, say } from "../child.ts";
+import { clients } from "../redis/clients.ts";
+import { args, lines, say } from "../processes/child.ts";
 
 const [url, id, wait] = args;
 const { open } = clients.find(({ name }) => name === "ioredis")!;

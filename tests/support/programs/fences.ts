@@ -6,7 +6,7 @@ import type { Backend } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { QuorumBackend } from "../../../src/backends/quorum/backend.ts";
 import { LockBackendError } from "../../../src/core/common/errors.ts";
-import { args, say } from "../child.ts";
+import { args, say } from "../processes/child.ts";
 import { seededRandom } from "../random.ts";
 
 const [seed, holds, mode] = [Number(args[0]), Number(args[1]), args[2]];

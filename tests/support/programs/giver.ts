@@ -1,7 +1,7 @@
 /** A process that acquires a lock, and hands it over on request. */
 import { acquireLock, LockError, type LockOptions } from "@dreamer/utils/lock";
-import { args, lines, say } from "../child.ts";
-import { allClients } from "../clients.ts";
+import { args, lines, say } from "../processes/child.ts";
+import { allClients } from "../redis/clients.ts";
 
 const [name, url, key, json] = args;
 const options: LockOptions & { throwOnFail?: true } = JSON.parse(json);

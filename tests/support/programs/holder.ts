@@ -3,7 +3,7 @@ import { mkdir, rmdir } from "node:fs/promises";
 
 import { acquireLock, withLock } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { args, lines, say } from "../child.ts";
+import { args, lines, say } from "../processes/child.ts";
 
 const [name, url, action, key, witness] = args;
 const { on, close } = await connect();
@@ -12,11 +12,11 @@ const { on, close } = await connect();
 async function connect() {
   const isNamed = (kind: { name: string }) => kind.name === name;
   if (url.startsWith("redis:")) {
-    const { allClients } = await import("../clients.ts");
+    const { allClients } = await import("../redis/clients.ts");
     const { client, close } = await allClients.find(isNamed)!.open(url);
     return { on: client, close };
   }
-  const { runtimePostgresClients } = await import("../postgres_clients.ts");
+  const { runtimePostgresClients } = await import("../postgres/clients.ts");
   const { client, close } = await runtimePostgresClients.find(isNamed)!.open(
     url,
   );

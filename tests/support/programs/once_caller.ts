@@ -6,7 +6,7 @@ import { once } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
 import process from "node:process";
 
-import { args, lines, say } from "../child.ts";
+import { args, lines, say } from "../processes/child.ts";
 
 const [url, key, callers, ttl] = args;
 const redis = new Redis(url);

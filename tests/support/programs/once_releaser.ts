@@ -9,7 +9,7 @@ import {
   releaseAll,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { say } from "../child.ts";
+import { say } from "../processes/child.ts";
 
 const ways: Record<string, (lock: DistributedLock, on: Backend) => unknown> = {
   kept: () => {},

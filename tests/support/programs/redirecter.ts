@@ -1,7 +1,7 @@
 /** A process whose callbacks throw, some after losing their lock. It prints its warnings. */
 import { forceRelease, lead, withLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { say } from "../child.ts";
+import { say } from "../processes/child.ts";
 import { recordWarnings } from "../recorded_warnings.ts";
 
 const on = memory();

@@ -10,11 +10,11 @@ import {
   redis,
   withLock,
 } from "@dreamer/utils/lock";
-import { args, say } from "../child.ts";
-import { allClients } from "../clients.ts";
-import { sleep } from "../sleep.ts";
-import { stall } from "../stall.ts";
-import { until } from "../until.ts";
+import { args, say } from "../processes/child.ts";
+import { allClients } from "../redis/clients.ts";
+import { sleep } from "../time/sleep.ts";
+import { stall } from "../time/stall.ts";
+import { until } from "../time/until.ts";
 
 const [mode, name, url, key, ttl, checkList] = args;
 const kind = allClients.find((kind) => kind.name === name)!;

@@ -2,7 +2,7 @@
 import process from "node:process";
 import pg from "pg";
 
-import { releaseAfterAMinute } from "../postgres_rows.ts";
+import { releaseAfterAMinute } from "../postgres/rows.ts";
 
 const connectionString = process.argv.at(-1);
 await releaseAfterAMinute(

@@ -5,8 +5,8 @@ import process from "node:process";
 import { acquireLock, type LockEvent, withLock } from "@dreamer/utils/lock";
 import { diagnostics, lockChannels } from "@dreamer/utils/lock/diagnostics";
 import { memory } from "@dreamer/utils/lock/memory";
-import { args, say } from "../child.ts";
-import { until } from "../until.ts";
+import { args, say } from "../processes/child.ts";
+import { until } from "../time/until.ts";
 
 const [observer, mode] = args;
 const types: string[] = [];

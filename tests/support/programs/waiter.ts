@@ -6,9 +6,9 @@ import {
   type DistributedLock,
   type LockOptions,
 } from "@dreamer/utils/lock";
-import { args, lines, say } from "../child.ts";
-import { allClients } from "../clients.ts";
-import { allClusterClients } from "../cluster_clients.ts";
+import { args, lines, say } from "../processes/child.ts";
+import { allClients } from "../redis/clients.ts";
+import { allClusterClients } from "../redis/cluster_clients.ts";
 
 /** A command from the parent, which chooses an `id` for each lock. */
 type Command =

@@ -8,7 +8,7 @@ import {
   redis,
   withLock,
 } from "@dreamer/utils/lock";
-import { args, say } from "../child.ts";
+import { args, say } from "../processes/child.ts";
 
 const [way, url, json] = args;
 // Otherwise ioredis itself would send commands that the tests count.

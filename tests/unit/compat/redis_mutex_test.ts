@@ -3,8 +3,8 @@ import { assertEquals } from "@std/assert";
 
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
-import { FakeClock } from "../../support/fake_clock.ts";
-import { testInFakeTime } from "../../support/fake_time.ts";
+import { FakeClock } from "../../support/time/fake_clock.ts";
+import { testInFakeTime } from "../../support/time/fake_time.ts";
 import { test } from "../../support/test.ts";
 
 test("a RedisMutex acquires several resources again after one was taken for a while", async () => {

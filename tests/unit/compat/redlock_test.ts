@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import { LockBackendError } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Redlock } from "@dreamer/utils/lock/redlock";
-import { testInFakeTime } from "../../support/fake_time.ts";
+import { testInFakeTime } from "../../support/time/fake_time.ts";
 
 const three = () => [memory(), memory(), memory()];
 

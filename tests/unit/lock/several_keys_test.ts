@@ -18,7 +18,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { asCut } from "../../../src/core/common/retries.ts";
 import { pause } from "../../../src/core/util/clock.ts";
-import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../support/time/fake_clock.ts";
 import { test } from "../../support/test.ts";
 import { never, withFault } from "../fixtures.ts";
 

@@ -8,7 +8,7 @@ import {
   type CallerTerms,
   shareAttempt,
 } from "../../../src/once/shared_attempts.ts";
-import { FakeClock, settle } from "../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../support/time/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
 /** Sets up callers that share attempts, which the test starts and finishes explicitly. */

@@ -5,7 +5,7 @@ import { assertEquals } from "@std/assert";
 import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
-import { FakeClock } from "../../support/fake_clock.ts";
+import { FakeClock } from "../../support/time/fake_clock.ts";
 import { test } from "../../support/test.ts";
 
 for (const fault of ["its clock was set back", "a search stalled"]) {

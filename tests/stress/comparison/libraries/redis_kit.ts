@@ -1,5 +1,5 @@
 /** Adapts @redis-kit/lock, following its example "auto-extension for long operations". */
-import { GROUP } from "../../../support/redis_sentinel.ts";
+import { GROUP } from "../../../support/redis/sentinel.ts";
 import { load } from "./clients.ts";
 import type { Library } from "./library.ts";
 

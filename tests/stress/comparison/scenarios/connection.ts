@@ -1,5 +1,5 @@
 /** Scenarios in which the network between a client and the server fails. */
-import { until } from "../../../support/until.ts";
+import { until } from "../../../support/time/until.ts";
 import type { Scenario } from "../scenario.ts";
 import { whileHeld } from "./while_held.ts";
 

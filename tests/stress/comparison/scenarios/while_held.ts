@@ -1,5 +1,5 @@
 /** The sequence of steps that most scenarios share. */
-import { until } from "../../../support/until.ts";
+import { until } from "../../../support/time/until.ts";
 import type { Client } from "../client.ts";
 import type { Scenario, Stage } from "../scenario.ts";
 

@@ -2,7 +2,7 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { Expiring } from "../../../../src/backends/memory/expiring.ts";
-import { FakeClock } from "../../../support/fake_clock.ts";
+import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { countAlive } from "../../../support/garbage.ts";
 import { test } from "../../../support/test.ts";
 

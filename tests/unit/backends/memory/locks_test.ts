@@ -5,8 +5,8 @@ import { acquireLock, inspectLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Holders } from "../../../../src/backends/memory/holders.ts";
 import { Requests } from "../../../../src/backends/memory/requests.ts";
-import { claimOf } from "../../../support/direct.ts";
-import { FakeClock } from "../../../support/fake_clock.ts";
+import { claimOf } from "../../../support/redis/direct.ts";
+import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { assertFew, countReads } from "../../fixtures.ts";
 

@@ -3,10 +3,13 @@ import { assertEquals } from "@std/assert";
 
 import { PostgresBackend } from "../../../../src/backends/postgres/backend.ts";
 import type { PostgresAdapter } from "../../../../src/backends/postgres/clients/detect.ts";
-import { settle } from "../../../support/fake_clock.ts";
-import { installFakeTime, testInFakeTime } from "../../../support/fake_time.ts";
+import { settle } from "../../../support/time/fake_clock.ts";
+import {
+  installFakeTime,
+  testInFakeTime,
+} from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
-import { until } from "../../../support/until.ts";
+import { until } from "../../../support/time/until.ts";
 
 /** A generated owner, because the release of a custom owner is never repeated. */
 const owner = "5752d993abb0e548f211ea5e10007530@f39c4d5db88d1635";

@@ -15,7 +15,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { pause } from "../../../../src/core/util/clock.ts";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import {
   LIMIT_MS,

@@ -29,10 +29,10 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { settle } from "../../../support/fake_clock.ts";
-import { testInFakeTime } from "../../../support/fake_time.ts";
-import { FlakyServer } from "../../../support/flaky.ts";
-import { spawnScript } from "../../../support/process.ts";
+import { settle } from "../../../support/time/fake_clock.ts";
+import { testInFakeTime } from "../../../support/time/fake_time.ts";
+import { FlakyServer } from "../../../support/models/flaky.ts";
+import { spawnScript } from "../../../support/processes/process.ts";
 import { isFull, test } from "../../../support/test.ts";
 import { now, testQuorum, TTL } from "./fixtures.ts";
 

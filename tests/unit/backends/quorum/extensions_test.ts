@@ -13,7 +13,7 @@ import {
   LockBackendError,
   LockLostError,
 } from "@dreamer/utils/lock";
-import { settle } from "../../../support/fake_clock.ts";
+import { settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { LIMIT_MS, localQuorum, now, testQuorum } from "./fixtures.ts";
 

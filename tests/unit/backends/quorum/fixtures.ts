@@ -9,8 +9,8 @@ import {
   type RedlockOptions,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
-import { FlakyServer, type State } from "../../../support/flaky.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
+import { FlakyServer, type State } from "../../../support/models/flaky.ts";
 import { test } from "../../../support/test.ts";
 
 export const TTL = 10;

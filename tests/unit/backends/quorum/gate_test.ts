@@ -15,8 +15,8 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { asSafeToRetry } from "../../../../src/core/common/retries.ts";
 import { pause } from "../../../../src/core/util/clock.ts";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
-import { testInFakeTime } from "../../../support/fake_time.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
+import { testInFakeTime } from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
 import {
   localQuorum,

@@ -14,7 +14,7 @@ import {
   LockBackendError,
   redlock,
 } from "@dreamer/utils/lock";
-import { settle } from "../../../support/fake_clock.ts";
+import { settle } from "../../../support/time/fake_clock.ts";
 import { LIMIT_MS, testQuorum, TTL } from "./fixtures.ts";
 
 testQuorum(

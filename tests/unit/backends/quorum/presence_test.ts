@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import { acquireLock, redlock, withLock } from "@dreamer/utils/lock";
 import { wasUnresponsive } from "../../../../src/backends/quorum/presence.ts";
 import { pause } from "../../../../src/core/util/clock.ts";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { LONG, remoteServers } from "./fixtures.ts";
 import { never } from "../../fixtures.ts";

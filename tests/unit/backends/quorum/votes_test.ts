@@ -3,8 +3,8 @@ import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import { acquireLock, LockLostError, redlock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { settle } from "../../../support/fake_clock.ts";
-import { startRedis } from "../../../support/redis_server.ts";
+import { settle } from "../../../support/time/fake_clock.ts";
+import { startRedis } from "../../../support/redis/server.ts";
 import { test } from "../../../support/test.ts";
 import { testQuorum } from "./fixtures.ts";
 

@@ -17,8 +17,13 @@ import { toMessage } from "../../../../src/backends/redis/scripts/queue_replies.
 import { everything } from "../../../../src/connect.ts";
 import { batchesOf } from "../../../../src/core/backend/batches.ts";
 import { generateOwner } from "../../../../src/core/common/owners.ts";
-import { testInFakeTime } from "../../../support/fake_time.ts";
-import { often, pick, spoil, spoilText } from "../../../support/spoil.ts";
+import { testInFakeTime } from "../../../support/time/fake_time.ts";
+import {
+  often,
+  pick,
+  spoil,
+  spoilText,
+} from "../../../support/scenarios/spoil.ts";
 import { test } from "../../../support/test.ts";
 
 /** Fakes a Cluster. `has` gives the number of replicas that confirm each key, or an error. */

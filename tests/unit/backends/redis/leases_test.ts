@@ -5,7 +5,7 @@ import type { RedisAdapter } from "../../../../src/backends/redis/clients/adapte
 import { command } from "../../../../src/backends/redis/clients/command.ts";
 import { extend, shorten } from "../../../../src/backends/redis/leases.ts";
 import { generateOwner } from "../../../../src/core/common/owners.ts";
-import { testInFakeTime } from "../../../support/fake_time.ts";
+import { testInFakeTime } from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
 
 testInFakeTime(

@@ -3,10 +3,13 @@ import { assert, assertEquals } from "@std/assert";
 
 import { CleanUps } from "../../../../src/backends/shared/clean_up.ts";
 import { LockBackendError } from "../../../../src/core/common/errors.ts";
-import { settle } from "../../../support/fake_clock.ts";
-import { installFakeTime, testInFakeTime } from "../../../support/fake_time.ts";
+import { settle } from "../../../support/time/fake_clock.ts";
+import {
+  installFakeTime,
+  testInFakeTime,
+} from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
-import { until } from "../../../support/until.ts";
+import { until } from "../../../support/time/until.ts";
 
 /** Sets up clean-ups that fail until `back()` is called, and counts the tries of each. */
 function away(count: number) {

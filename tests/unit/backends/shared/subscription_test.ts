@@ -13,9 +13,12 @@ import type {
   ServerQueue,
 } from "../../../../src/core/backend/server_queue.ts";
 import { generateOwner } from "../../../../src/core/common/owners.ts";
-import { installFakeTime, testInFakeTime } from "../../../support/fake_time.ts";
+import {
+  installFakeTime,
+  testInFakeTime,
+} from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
-import { until } from "../../../support/until.ts";
+import { until } from "../../../support/time/until.ts";
 import { never } from "../../fixtures.ts";
 
 function queueOf(port: RedisAdapter): RedisQueue {

@@ -13,7 +13,7 @@ import {
   LockBackendError,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 
 /** A backend that holds back its reply to an attempt until `sendReply()` is called. */

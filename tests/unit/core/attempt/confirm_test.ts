@@ -22,8 +22,8 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
-import { testInFakeTime } from "../../../support/fake_time.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
+import { testInFakeTime } from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
 import { never, withMethods } from "../../fixtures.ts";
 

@@ -10,10 +10,10 @@ import {
   type RefreshFailedEvent,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock } from "../../../support/fake_clock.ts";
-import { testInFakeTime } from "../../../support/fake_time.ts";
+import { FakeClock } from "../../../support/time/fake_clock.ts";
+import { testInFakeTime } from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
-import { until } from "../../../support/until.ts";
+import { until } from "../../../support/time/until.ts";
 
 function observed() {
   const events: (LockEvent | RefreshFailedEvent)[] = [];

@@ -11,7 +11,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { toFailure } from "../../../../src/core/common/errors.ts";
 import { pause, within } from "../../../../src/core/util/clock.ts";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 
 const TICK_MS = 100;

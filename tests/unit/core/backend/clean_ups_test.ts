@@ -6,7 +6,7 @@ import { assert, assertRejects } from "@std/assert";
 
 import { acquireLock, type Backend, redlock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { never } from "../../fixtures.ts";
 

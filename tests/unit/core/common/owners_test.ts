@@ -14,7 +14,7 @@ import {
   labelOf,
   permitsOf,
 } from "../../../../src/core/common/owners.ts";
-import { often, pick, spoilText } from "../../../support/spoil.ts";
+import { often, pick, spoilText } from "../../../support/scenarios/spoil.ts";
 import { test } from "../../../support/test.ts";
 
 for (const byMs of [1_000, -1_000]) {

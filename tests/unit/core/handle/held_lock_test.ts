@@ -12,7 +12,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { pause } from "../../../../src/core/util/clock.ts";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { withDelayedGrants } from "../../fixtures.ts";
 

@@ -10,8 +10,8 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../src/core/util/clock.ts";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
-import { runtime } from "../../../support/process.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
+import { runtime } from "../../../support/processes/process.ts";
 import { test } from "../../../support/test.ts";
 
 const WAIT = { ttl: 30, waitMs: 60_000 };

@@ -13,8 +13,8 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { redlock } from "@dreamer/utils/lock/redlock";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
-import { testInFakeTime } from "../../../support/fake_time.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
+import { testInFakeTime } from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
 
 const stop = new Error("stop");

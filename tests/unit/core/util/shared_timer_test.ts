@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import { SharedTimer } from "../../../../src/core/util/shared_timer.ts";
-import { FakeClock } from "../../../support/fake_clock.ts";
+import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 
 test("a timer that is set again fires only at the new time", async () => {

@@ -5,8 +5,8 @@ import { withLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../src/core/util/clock.ts";
 import { Backlog } from "../../../../src/core/wait/backlog.ts";
-import { claimOf } from "../../../support/direct.ts";
-import { FakeClock } from "../../../support/fake_clock.ts";
+import { claimOf } from "../../../support/redis/direct.ts";
+import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { ignore, PATIENT } from "./fixtures.ts";
 

@@ -4,7 +4,7 @@ import { assert, assertEquals } from "@std/assert";
 import { acquireLock, type LockOptions } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { CallerQueues } from "../../../../src/core/wait/caller_queues.ts";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { held, LOST_MS, replace, start } from "./fixtures.ts";
 import { assertFew, countReads } from "../../fixtures.ts";

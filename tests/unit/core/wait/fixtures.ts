@@ -9,7 +9,7 @@ import {
   type ServerQueue,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { FakeClock, settle } from "../../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 
 export const PATIENT = { ttl: 60, waitMs: 50_000 };
 

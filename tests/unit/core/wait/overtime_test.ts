@@ -11,7 +11,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../src/core/util/clock.ts";
 import { Overtime } from "../../../../src/core/wait/overtime.ts";
 import { driverOf } from "../../../../src/core/wait/queue_driver.ts";
-import { FakeClock } from "../../../support/fake_clock.ts";
+import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { seededRandom } from "../../../support/random.ts";
 

@@ -10,7 +10,7 @@ import {
   type QueueEntry,
   shouldPollEarly,
 } from "../../../../src/core/wait/queue_entry.ts";
-import { FakeClock } from "../../../support/fake_clock.ts";
+import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 
 test("a waiter polls often enough to find its grant before it expires", () => {

@@ -2,7 +2,7 @@
 import { assert, assertEquals, assertInstanceOf } from "@std/assert";
 
 import { acquireLock, LockBackendError } from "@dreamer/utils/lock";
-import { settle } from "../../../support/fake_clock.ts";
+import { settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { held, outcomeOf, replace, start } from "./fixtures.ts";
 

@@ -5,7 +5,10 @@
 import process from "node:process";
 import { assert } from "@std/assert";
 
-import { runSchedule, type Trouble } from "../../../support/queue_world.ts";
+import {
+  runSchedule,
+  type Trouble,
+} from "../../../support/models/queue_world.ts";
 import { test } from "../../../support/test.ts";
 
 const COUNT = Number(process.env.WAIT_SCHEDULES ?? 3_000);

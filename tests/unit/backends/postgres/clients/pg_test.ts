@@ -2,9 +2,9 @@
 import { assertEquals } from "@std/assert";
 
 import { pgPool } from "../../../../../src/backends/postgres/clients/pg.ts";
-import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
-import { until } from "../../../../support/until.ts";
+import { until } from "../../../../support/time/until.ts";
 
 testInFakeTime("pg: closing the pool ends the subscription", async () => {
   const happened: string[] = [];

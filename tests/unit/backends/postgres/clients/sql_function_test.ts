@@ -5,11 +5,11 @@
 import { assertEquals, assertRejects } from "@std/assert";
 
 import { sqlFunction } from "../../../../../src/backends/postgres/clients/sql_function.ts";
-import { settle } from "../../../../support/fake_clock.ts";
+import { settle } from "../../../../support/time/fake_clock.ts";
 import {
   installFakeTime,
   testInFakeTime,
-} from "../../../../support/fake_time.ts";
+} from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
 
 testInFakeTime(

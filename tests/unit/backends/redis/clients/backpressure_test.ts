@@ -3,7 +3,7 @@ import { assertEquals, assertRejects } from "@std/assert";
 
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
 import { withBackpressure } from "../../../../../src/backends/redis/clients/backpressure.ts";
-import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 
 /** An adapter that accepts one command at a time, and rejects others with `refusal`. */
 function narrow(refusal: string, isOffline?: () => boolean) {

@@ -7,9 +7,9 @@ import {
   bun,
   type BunClient,
 } from "../../../../../src/backends/redis/clients/bun.ts";
-import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
-import { until } from "../../../../support/until.ts";
+import { until } from "../../../../support/time/until.ts";
 
 /** Fakes a connection of Bun's client, whose listeners accumulate even across reconnects. */
 class FakeSubscriber implements BunClient {

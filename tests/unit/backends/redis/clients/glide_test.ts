@@ -3,7 +3,7 @@ import { assertEquals, assertRejects } from "@std/assert";
 
 import { glide } from "../../../../../src/backends/redis/clients/glide.ts";
 import { heedMinReplicas } from "../../../../../src/backends/redis/probes/min_replicas.ts";
-import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 
 /** A client whose scripts fail with `text` until it has been sent a plain write. */
 function atFormerMaster(text: string) {

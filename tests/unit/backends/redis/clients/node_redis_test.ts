@@ -4,9 +4,9 @@ import { assertEquals } from "@std/assert";
 
 import { acquireLock, type NodeRedisClient } from "@dreamer/utils/lock";
 import { nodeRedis } from "../../../../../src/backends/redis/clients/node_redis.ts";
-import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
-import { until } from "../../../../support/until.ts";
+import { until } from "../../../../support/time/until.ts";
 
 /** A client that grants everything, and records which of its methods were called. */
 function fakeClient(more: object) {

@@ -7,7 +7,7 @@ import {
   run,
   toVerdict,
 } from "../../../../../src/backends/redis/commands/script.ts";
-import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 
 const SCRIPT = define({
   keys: ["lock"],

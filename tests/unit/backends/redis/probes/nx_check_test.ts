@@ -14,7 +14,7 @@ import {
   type LockTarget,
   withLock,
 } from "@dreamer/utils/lock";
-import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 
 /** The keys that a test double stores, and the arguments of its calls to `set()`. */
 interface Store {

@@ -3,7 +3,7 @@ import { assertEquals } from "@std/assert";
 
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
 import { Probe } from "../../../../../src/backends/redis/probes/probe.ts";
-import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 
 const NOT_FROM_SCRIPTS =
   "ERR This Redis command is not allowed from script script: 9ab3, on " +

@@ -10,14 +10,14 @@ import {
 } from "@dreamer/utils/lock";
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
 import { Leftovers } from "../../../../../src/backends/redis/recovery/leftovers.ts";
-import { settle } from "../../../../support/fake_clock.ts";
+import { settle } from "../../../../support/time/fake_clock.ts";
 import {
   installFakeTime,
   testInFakeTime,
-} from "../../../../support/fake_time.ts";
-import { isRightsCheck } from "../../../../support/rights_check.ts";
+} from "../../../../support/time/fake_time.ts";
+import { isRightsCheck } from "../../../../support/redis/rights_check.ts";
 import { test } from "../../../../support/test.ts";
-import { until } from "../../../../support/until.ts";
+import { until } from "../../../../support/time/until.ts";
 
 testInFakeTime(
   "a clean-up does not free the next hold of the same owner",

@@ -6,8 +6,8 @@ import type { RedisAdapter } from "../../../../../src/backends/redis/clients/ada
 import { Leftovers } from "../../../../../src/backends/redis/recovery/leftovers.ts";
 import { leaseDigits } from "../../../../../src/core/common/owner_lease.ts";
 import { generateOwner } from "../../../../../src/core/common/owners.ts";
-import { settle } from "../../../../support/fake_clock.ts";
-import { testInFakeTime } from "../../../../support/fake_time.ts";
+import { settle } from "../../../../support/time/fake_clock.ts";
+import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
 
 const ownerFor = (ttl: number) =>

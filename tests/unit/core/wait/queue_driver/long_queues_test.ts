@@ -7,8 +7,8 @@ import { Subscription } from "../../../../../src/backends/shared/subscription.ts
 import type { QueueRequest } from "../../../../../src/core/backend/server_queue.ts";
 import { pause } from "../../../../../src/core/util/clock.ts";
 import { driverOf } from "../../../../../src/core/wait/queue_driver.ts";
-import { FakeClock } from "../../../../support/fake_clock.ts";
-import { withJitter } from "../../../../support/jitter.ts";
+import { FakeClock } from "../../../../support/time/fake_clock.ts";
+import { withJitter } from "../../../../support/time/jitter.ts";
 
 const MANY = 520;
 const inOrder = Array.from({ length: MANY }, (_, i) => i);

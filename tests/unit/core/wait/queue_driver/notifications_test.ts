@@ -11,7 +11,7 @@ import {
   type QueueRequest,
   type ServerQueue,
 } from "@dreamer/utils/lock";
-import { settle } from "../../../../support/fake_clock.ts";
+import { settle } from "../../../../support/time/fake_clock.ts";
 import { test } from "../../../../support/test.ts";
 import {
   held,

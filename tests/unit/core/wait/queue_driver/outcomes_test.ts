@@ -22,7 +22,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../../src/core/util/clock.ts";
 import { driverOf } from "../../../../../src/core/wait/queue_driver.ts";
-import { FakeClock, settle } from "../../../../support/fake_clock.ts";
+import { FakeClock, settle } from "../../../../support/time/fake_clock.ts";
 import { test } from "../../../../support/test.ts";
 import {
   held,

@@ -10,9 +10,9 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Subscription } from "../../../../../src/backends/shared/subscription.ts";
-import { claimOf } from "../../../../support/direct.ts";
-import { FakeClock, settle } from "../../../../support/fake_clock.ts";
-import { withJitter } from "../../../../support/jitter.ts";
+import { claimOf } from "../../../../support/redis/direct.ts";
+import { FakeClock, settle } from "../../../../support/time/fake_clock.ts";
+import { withJitter } from "../../../../support/time/jitter.ts";
 import { test } from "../../../../support/test.ts";
 import { held, ignore, PATIENT, start } from "../fixtures.ts";
 

@@ -2,8 +2,8 @@
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import { nodeRedis } from "../../../../../../src/backends/redis/clients/node_redis.ts";
-import { settle } from "../../../../../support/fake_clock.ts";
-import { testInFakeTime } from "../../../../../support/fake_time.ts";
+import { settle } from "../../../../../support/time/fake_clock.ts";
+import { testInFakeTime } from "../../../../../support/time/fake_time.ts";
 
 for (const [port, probes] of [[1, 0], [2, 3]]) {
   testInFakeTime(

@@ -1,0 +1,145 @@
+/**
+ * Drives a headless Chromium from PATH with Puppeteer. The browser gets a temporary profile, and
+ * contacts no other host.
+ */
+import { existsSync } from "node:fs";
+import { createRequire } from "node:module";
+import { delimiter, join } from "node:path";
+import process from "node:process";
+
+const MANIFEST = new URL(
+  "../../../tools/browser/package.json",
+  import.meta.url,
+);
+
+/** Only the full tier installs Puppeteer, so the slow tier's type check can't import its types. */
+// deno-lint-ignore no-explicit-any
+type PuppeteerPage = any;
+
+/**
+ * Chrome comes first, because the Chromium on GitHub's runners doesn't start: Ubuntu lets only
+ * packaged browsers create their sandbox.
+ */
+const NAMES = ["google-chrome", "chromium", "chromium-browser"];
+
+const ARGS = [
+  ...["--disable-background-networking", "--disable-component-update"],
+  ...["--disable-sync", "--disable-quic", "--disable-gpu"],
+  // Chromium refuses to run as root with a sandbox.
+  ...process.getuid?.() === 0 ? ["--no-sandbox"] : [],
+];
+
+/** The size and appearance of a tab. */
+export interface TabOptions {
+  width?: number;
+  height?: number;
+  /** Whether the user prefers dark colours. */
+  isDark?: boolean;
+  /** The number of screenshot pixels for each CSS pixel. The default is 1. */
+  scale?: number;
+}
+
+/** A page in the browser. */
+export interface Tab {
+  /** Evaluates an expression in the page, and awaits its value. */
+  read<T = unknown>(expression: string): Promise<T>;
+  /** Returns the lines that a screen reader would announce, such as `button Cancel`. */
+  readAloud(): Promise<string[]>;
+  /** Clicks the middle of the first matching element with the mouse. */
+  click(selector: string): Promise<void>;
+  /** Presses and releases a key. */
+  press(key: "Tab" | "Enter" | "Escape"): Promise<void>;
+  /** Types text into the focused element. */
+  type(text: string): Promise<void>;
+  /** Hides the tab by opening another one in front of it. */
+  hide(): Promise<void>;
+  close(): Promise<void>;
+  /** Takes a screenshot of the visible area, in WebP format. */
+  picture(): Promise<Uint8Array>;
+  /** The browser's log entries and exceptions, such as content security policy violations. */
+  readonly complaints: readonly string[];
+}
+
+/** A running browser. */
+export interface Browser extends AsyncDisposable {
+  open(url: string, options?: TabOptions): Promise<Tab>;
+}
+
+/** Returns the path of a browser on PATH, if there is one. */
+export function findBrowser(PATH = process.env.PATH ?? ""): string | undefined {
+  const folders = PATH.split(delimiter);
+  return NAMES.flatMap((name) => folders.map((folder) => join(folder, name)))
+    .find((path) => existsSync(path));
+}
+
+/** Starts the browser. */
+export async function startBrowser(): Promise<Browser> {
+  const program = findBrowser();
+  if (program === undefined) {
+    throw new Error(
+      "No browser was found. Add chromium or google-chrome to PATH",
+    );
+  }
+  const puppeteer = createRequire(MANIFEST)("puppeteer-core");
+  const browser = await puppeteer.launch({
+    executablePath: program,
+    args: ARGS,
+    pipe: true,
+  });
+  return {
+    open: async (url, options) =>
+      openTab(await browser.newPage(), url, options),
+    [Symbol.asyncDispose]: () => browser.close(),
+  };
+}
+
+async function openTab(
+  page: PuppeteerPage,
+  url: string,
+  { width = 1_200, height = 900, isDark = false, scale = 1 }: TabOptions = {},
+): Promise<Tab> {
+  const complaints: string[] = [];
+  page.on(
+    "console",
+    (entry: { text(): string }) => complaints.push(entry.text()),
+  );
+  page.on("pageerror", (error: unknown) => complaints.push(String(error)));
+  await page.setViewport({
+    width,
+    height,
+    deviceScaleFactor: scale,
+    isMobile: width < 600,
+  });
+  await page.emulateMediaFeatures([
+    { name: "prefers-color-scheme", value: isDark ? "dark" : "light" },
+  ]);
+  await page.goto(url);
+  return {
+    complaints,
+    read: (expression) => page.evaluate(expression),
+    readAloud: async () =>
+      linesOf(await page.accessibility.snapshot({ interestingOnly: false })),
+    click: (selector) => page.click(selector),
+    press: (key) => page.keyboard.press(key),
+    type: (text) => page.keyboard.sendCharacter(text),
+    hide: () => page.browser().newPage(),
+    close: () => page.close(),
+    picture: () => page.screenshot({ type: "webp", quality: 80 }),
+  };
+}
+
+/** An element as the browser describes it to a screen reader. */
+interface AccessibilityNode {
+  role: string;
+  name?: string;
+  description?: string;
+  children?: AccessibilityNode[];
+}
+
+/** Returns what a screen reader announces for a node and its descendants, in document order. */
+function linesOf(node: AccessibilityNode): string[] {
+  const { role, name, description, children = [] } = node;
+  const below = children.flatMap(linesOf);
+  if (!name || role === "InlineTextBox") return below;
+  return [[role, name, description].filter(Boolean).join(" "), ...below];
+}
