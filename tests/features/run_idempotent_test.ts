@@ -13,6 +13,7 @@ import {
   forgetResult,
   inspectLock,
   type LockTarget,
+  once,
   redlock,
   releaseAll,
 } from "@dreamer/utils/lock";
@@ -353,6 +354,14 @@ test("a key that no header could carry is stored as the hash of its JSON", async
   await call(on, "ä", () => "paid");
   const hash = createHash("sha256").update('"ä"').digest("hex");
   assertEquals(await forgetResult(on, `${lockOf("")}#${hash}`), true);
+});
+
+test("text that 0.8.0 stored without a type, as it does under Bun, is replayed", async () => {
+  const on = memory();
+  const fingerprint = createHash("sha256").update('["POST","/"]').digest("hex");
+  const entry = { fingerprint, status: 200, headers: [], base64: btoa("7") };
+  await once(on, lockOf("k"), () => entry, { keep: 60 });
+  assertEquals<unknown>(await call(on, "k", neverCalled), "7");
 });
 
 test("a bad argument is a TypeError or a RangeError", async () => {
