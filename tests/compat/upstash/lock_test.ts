@@ -429,15 +429,14 @@ test(
     await using there = await open(server.url);
     const [key, uuid] = ["renamed", "my-own-name"];
     const client = here.client as unknown as {
-      eval(lua: string, how: { arguments: string[] }): Promise<unknown>;
+      sendCommand(words: string[]): Promise<unknown>;
     };
-    const inFull = client.eval;
+    const { sendCommand } = client;
     let isCut = false;
     // Reject as node-redis does if its connection breaks after the server has executed a command.
-    // The scripts are flushed below, so the command is sent with EVAL.
-    client.eval = async (lua, how) => {
-      const reply = await inFull.call(client, lua, how);
-      if (isCut || !how.arguments.includes(uuid)) return reply;
+    client.sendCommand = async (words) => {
+      const reply = await sendCommand.call(client, words);
+      if (isCut || !words.includes(uuid)) return reply;
       isCut = true;
       throw new Error("Socket closed unexpectedly");
     };
