@@ -31,7 +31,10 @@ async function start(lock: DistributedLock, ...backends: LockTarget[]) {
   }
 }
 
-for (const { name, open } of clients) {
+/** Over HTTP or a pool, concurrent commands have no order. */
+const ordered = clients.filter(({ name }) => /^(io)?redis\d?$/.test(name));
+
+for (const { name, open } of ordered) {
   for (const options of [{}, { permits: 2 }]) {
     test(`${name}: an attempt with ${JSON.stringify(options)} doesn't overtake its owner's release`, async () => {
       await using it = await open(server.url);
@@ -77,17 +80,19 @@ test("a release and an attempt through two backends of one client keep their ord
   }
 });
 
-test("a quorum's vote doesn't overtake its owner's release", async () => {
-  await using it = await clients[0].open(server.url);
-  const on = redis(it.client as IoredisClient);
-  await start(handle(on), on);
-  const vote = {
-    key: "k",
-    owner: OWNER,
-    ttlMs: 60_000,
-    isChosen: true,
-    isVote: true,
+test("a release whose reply is missing doesn't hold up its owner's next attempt", async () => {
+  let deliver = () => {};
+  let gate: Promise<void> | undefined;
+  const client = (args: string[]) => {
+    const delivered = gate;
+    return server.command(...args).finally(() => delivered);
   };
-  await Promise.all([on.release(vote), on.tryAcquire(vote)]);
-  assertEquals(await server.command("GET", "k"), OWNER);
+  const [first, second] = [1, 2].map(() => handle(client));
+  await start(first, client);
+  gate = new Promise((resolve) => deliver = resolve);
+  const releasing = first.release();
+  gate = undefined;
+  assert(await second.acquire());
+  deliver();
+  assertEquals([await releasing, await second.release()], [true, true]);
 });
