@@ -288,10 +288,20 @@ export const allClients: readonly ClientKind[] = [
       givesUp: true,
       hidesEnd: true,
       async open(url: string, options?: OpenOptions) {
+        // A closed pool keeps reconnecting for its pending commands, unless `backoff` throws. They
+        // could fail minutes later, and start clean-ups that outlast the test file.
+        const closing = new AbortController();
+        const backoff = () => {
+          closing.signal.throwIfAborted();
+          return RETRY_MS;
+        };
         const client = await createPoolClient({
-          connection: denoSettings(url, options),
+          connection: { ...denoSettings(url, options), backoff },
         });
-        const it = opened(client, () => client.close());
+        const it = opened(client, () => {
+          closing.abort();
+          client.close();
+        });
         // The pool connects when it gets its first command.
         const { connect = true } = options ?? {};
         if (connect) await closeOnFailure(client.sendCommand("PING"), it);
