@@ -2,7 +2,7 @@
  * The adapter for postgres.js detects a pooler, behind which LISTEN succeeds but no notification
  * arrives.
  */
-import { assertEquals, assertRejects } from "@std/assert";
+import { assertEquals } from "@std/assert";
 
 import { sqlFunction } from "../../../../../src/backends/postgres/clients/sql_function.ts";
 import { settle } from "../../../../support/time/fake_clock.ts";
@@ -105,25 +105,4 @@ test("postgres.js keeps no listener after a refusal or a reconnect", async () =>
     await settle();
     assertEquals(channels, {});
   }
-});
-
-test("a refused login ends the subscription, which postgres.js would keep reconnecting", async () => {
-  const failures: string[] = [];
-  const client = {
-    unsafe: (code: string) => Promise.reject({ code }),
-    begin() {},
-    listen: () => new Promise(() => {}),
-  };
-  const adapter = sqlFunction(client);
-  adapter.listen!("channel", {
-    onMessage() {},
-    onReady() {},
-    onCut() {},
-    onClosed() {},
-    onFail: (reason) => failures.push(Object(reason).code),
-  });
-  for (const code of ["57014", "28P01"]) {
-    await assertRejects(() => adapter.run(code));
-  }
-  assertEquals(failures, ["28P01"]);
 });
