@@ -73,7 +73,8 @@ function moduleOf(
 ): string {
   const resolved = code.replace(
     /(?<= from ")[^"]+(?=";$)/gm,
-    (name) => imports[name] ?? name,
+    // A data URL can't import a relative path, so Deno has to resolve such a name itself.
+    (name) => imports[name]?.startsWith(".") ? name : imports[name] ?? name,
   );
   return `data:application/${language},${encodeURIComponent(resolved)}`;
 }
