@@ -42,12 +42,12 @@ export interface FencedSetOptions {
  * ```ts
  * import { fencedSet, withLock } from "@dreamer/utils/lock";
  * import { memory } from "@dreamer/utils/lock/memory";
+ * import { assertEquals } from "@std/assert";
  *
- * const here = memory();
- * await withLock(here, "lock:report:7", async (lock) => {
- *   if (!await fencedSet(here, "report:7", "…", lock.fencingToken!)) {
- *     throw new Error("a later holder was here before us");
- *   }
+ * const locks = memory();
+ * await withLock(locks, "lock:report:7", async (lock) => {
+ *   const isWritten = await fencedSet(locks, "report:7", "…", lock.fencingToken!);
+ *   assertEquals(isWritten, true); // It is false if a later holder wrote first.
  * }, { fencing: true });
  * ```
  */

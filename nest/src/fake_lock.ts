@@ -22,6 +22,7 @@ const fakes = new Map<string, RedisMutex>();
  * @example
  * ```ts
  * import { LockNotAcquiredError, useFakeLock, WithLock } from "@dreamer/lock-nest";
+ * import { assertRejects } from "@std/assert";
  *
  * class Accounts {
  *   async withdraw(userId: string): Promise<string> {
@@ -41,8 +42,7 @@ const fakes = new Map<string, RedisMutex>();
  * await new Accounts().withdraw("ann");
  *
  * await lock.lock("withdraw:ann");
- * const error = await new Accounts().withdraw("ann").catch((error) => error);
- * if (!(error instanceof LockNotAcquiredError)) throw error;
+ * await assertRejects(() => new Accounts().withdraw("ann"), LockNotAcquiredError);
  * ```
  */
 export function useFakeLock(name: string = ROOT): RedisMutex {

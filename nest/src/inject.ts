@@ -17,13 +17,14 @@ export const ROOT = "root";
  * @example
  * ```ts
  * import { getLockToken } from "@dreamer/lock-nest";
+ * import { assertNotEquals } from "@std/assert";
  *
  * const provider = {
  *   provide: "REPORTS",
  *   useFactory: (lock: unknown) => ({ lock }),
  *   inject: [getLockToken("redis")],
  * };
- * if (provider.inject[0] === getLockToken()) throw new Error("the same");
+ * assertNotEquals(provider.inject[0], getLockToken());
  * ```
  */
 export function getLockToken(name: string = ROOT): string {

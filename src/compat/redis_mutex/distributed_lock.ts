@@ -82,9 +82,10 @@ export type LockedFunction<R> = (
  *   RedisMutex,
  * } from "@dreamer/utils/lock/redis-mutex";
  * import { memory } from "@dreamer/utils/lock/memory";
+ * import { assertEquals } from "@std/assert";
  *
  * const report = (lock: DistributedLock) => lock.withLock("report", () => 7);
- * if (await report(new RedisMutex({ client: memory() })) !== 7) throw new Error();
+ * assertEquals(await report(new RedisMutex({ client: memory() })), 7);
  * ```
  */
 export abstract class DistributedLock {
