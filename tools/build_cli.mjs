@@ -15,7 +15,8 @@ import { dirname, join } from "node:path";
 import process from "node:process";
 import { parseArgs } from "node:util";
 
-import { capture, installBun, installPackages, ROOT } from "./install.mjs";
+import { installBun, installPackages } from "./install.mjs";
+import { capture, ROOT } from "./programs.mjs";
 
 await installPackages();
 const { values: { binary }, positionals: [file] } = parseArgs({

@@ -10,7 +10,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 
-import { capture, installBun, installDeno, ROOT } from "./install.mjs";
+import { installBun, installDeno } from "./install.mjs";
+import { capture, ROOT } from "./programs.mjs";
 
 const rounds = Number(process.argv[2] ?? 20);
 const folder = mkdtempSync(join(tmpdir(), "lock-start-"));

@@ -9,7 +9,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { pathToFileURL } from "node:url";
 
-import { ROOT } from "./install.mjs";
+import { ROOT } from "./programs.mjs";
 
 const folders = [];
 process.on("exit", () => {

@@ -6,7 +6,8 @@ import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 
-import { capture, installDeno, ROOT } from "./install.mjs";
+import { installDeno } from "./install.mjs";
+import { capture, ROOT } from "./programs.mjs";
 import { doorsOf, membersOf } from "./members.mjs";
 
 const LIST = join(ROOT, "tests", "public_surface.txt");

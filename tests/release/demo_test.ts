@@ -23,7 +23,11 @@ import { test } from "../support/test.ts";
 
 const main = new URL("../../tools/demo/main.ts", import.meta.url);
 /** An environment in which the demo finds no server. */
-const NO_SERVER = { PATH: "/nonexistent", REDIS_URL: "" };
+const NO_SERVER = {
+  PATH: "/nonexistent",
+  LOCK_TEST_CACHE: "/nonexistent",
+  REDIS_URL: "",
+};
 const PASSWORD = "p4ss of nobody";
 /** A run mostly waits for the lease of the killed holder to expire. */
 const timeoutMs = 60_000;

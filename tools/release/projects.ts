@@ -12,7 +12,7 @@ import { join, posix } from "node:path";
 import process from "node:process";
 import { pathToFileURL } from "node:url";
 
-import { capture, ROOT } from "../install.mjs";
+import { capture, ROOT } from "../programs.mjs";
 import { doorsOf } from "../members.mjs";
 
 /** The folder that contains the projects. It is removed when the process exits. */

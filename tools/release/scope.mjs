@@ -12,7 +12,8 @@ import { join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 
-import { installDeno, ROOT } from "../install.mjs";
+import { installDeno } from "../install.mjs";
+import { ROOT } from "../programs.mjs";
 
 /** Matches a scope that both JSR and npm accept. */
 const SCOPE = /^@(?=.{2,20}$)[a-z0-9]+(-[a-z0-9]+)*$/;

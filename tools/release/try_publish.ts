@@ -3,7 +3,7 @@ import { assertRejects } from "@std/assert";
 import { delimiter, dirname, join } from "node:path";
 import process from "node:process";
 
-import { ROOT } from "../install.mjs";
+import { ROOT } from "../programs.mjs";
 import { membersOf } from "../members.mjs";
 import { cloneWorkingCopy, run } from "./projects.ts";
 

@@ -6,7 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 
-import { findPgBouncer } from "../../../tools/install.mjs";
+import { findPgBouncer } from "../../../tools/system/find.mjs";
 import { freePort } from "../network/ports.ts";
 import { type PostgresServer, serverUser } from "./server.ts";
 import { until } from "../time/until.ts";
