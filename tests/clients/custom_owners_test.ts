@@ -6,9 +6,12 @@ import {
   type IoredisClient,
   type LockTarget,
   redis,
+  redlock,
+  withLock,
 } from "@dreamer/utils/lock";
 import { Redis } from "ioredis";
 import { createClient } from "redis";
+import { Closing } from "../support/closing.ts";
 import { clients } from "../support/redis/clients.ts";
 import { type RedisServer, startRedis } from "../support/redis/server.ts";
 import { after, before, test } from "../support/test.ts";
@@ -95,4 +98,56 @@ test("a release whose reply is missing doesn't hold up its owner's next attempt"
   assert(await second.acquire());
   deliver();
   assertEquals([await releasing, await second.release()], [true, true]);
+});
+
+/** Starts three servers that have no cached scripts, and a quorum of them. */
+async function startQuorum(resources: Closing) {
+  const servers = await Promise.all(
+    [1, 2, 3].map(async () => resources.use(await startRedis())),
+  );
+  const members = await Promise.all(
+    servers.map(async ({ url }) =>
+      resources.use(await ordered[0].open(url)).client as IoredisClient
+    ),
+  );
+  const quorum = redlock(members, { serverTimeoutMs: 20_000 });
+  // A quorum doesn't wait for its slowest server, where a script can take two round trips.
+  const untilIdle = () =>
+    Promise.all(members.map(async (client) => {
+      for (let trip = 0; trip < 3; trip++) await client.call("PING");
+    }));
+  return { servers, quorum, untilIdle };
+}
+
+test("on a quorum, an attempt doesn't overtake its owner's release", async () => {
+  await using resources = new Closing();
+  const { servers, quorum, untilIdle } = await startQuorum(resources);
+  const [first, second] = [handle(quorum), handle(quorum)];
+  assert(await first.acquire());
+  for (const each of servers) await each.command("SET", "other", "rival");
+  assert(!await new DistributedLock(quorum, "other", OWNER, 60).acquire());
+  await untilIdle();
+  assertEquals(await Promise.all([first.release(), second.acquire()]), [
+    true,
+    true,
+  ]);
+  await untilIdle();
+  for (const each of servers) {
+    assertEquals(await each.command("GET", "k"), OWNER);
+  }
+  assert(await second.release());
+  await untilIdle();
+});
+
+test("on a quorum, a generated owner sends only the hash of its release script", async () => {
+  await using resources = new Closing();
+  const { servers: [first], quorum, untilIdle } = await startQuorum(resources);
+  await withLock(quorum, "k", untilIdle).then(untilIdle);
+  await withLock(
+    quorum,
+    "k",
+    () => untilIdle().then(() => first.command("CONFIG", "RESETSTAT")),
+  ).then(untilIdle);
+  const stats = String(await first.command("INFO", "commandstats"));
+  assertEquals(stats.match(/eval\w*:calls=\d+/g), ["evalsha:calls=1"]);
 });
