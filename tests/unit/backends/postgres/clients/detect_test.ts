@@ -9,7 +9,7 @@ test("Bun.sql is refused before 1.4, with an error that names the version and th
     assertThrows(
       () => checkBun({ Bun: { version } }),
       TypeError,
-      `Bun ${version} can mix up replies, so it is unsafe for locks. Use Bun 1.4`,
+      `Bun ${version} can mix up replies, so it is unsafe for locks. Use Bun 1.5`,
     );
   }
   for (const version of ["1.4.0", "1.30.0", "2.0.0"]) {
