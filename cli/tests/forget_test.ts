@@ -1,10 +1,12 @@
-/** `forget` removes a stored result of `once()`, and `show` and `free` point to it. */
-import { assertEquals } from "@std/assert";
+/** `show` finds the stored result of `once()` or of an idempotent operation, and `forget` removes it. */
+import { assertEquals, assertMatch, assertStringIncludes } from "@std/assert";
 
-import { type LockTarget, once } from "@dreamer/utils/lock";
+import { acquireLock, type LockTarget, once } from "@dreamer/utils/lock";
+import { runIdempotent } from "@dreamer/utils/lock/idempotency";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { clients } from "../../tests/support/redis/clients.ts";
 import { Closing } from "../../tests/support/closing.ts";
+import { lockOf, post, wrap } from "../../tests/support/idempotent.ts";
 import { pgKind } from "../../tests/support/postgres/clients.ts";
 import { startPostgres } from "../../tests/support/postgres/server.ts";
 import { startRedis } from "../../tests/support/redis/server.ts";
@@ -79,6 +81,120 @@ for (const name of ["Redis", "PostgreSQL"]) {
         assertEquals((await cli(...job, "-w", "10s", "--", "true")).code, 3);
         assertEquals((await cli("free", "--yes", "job")).code, 0);
         assertEquals((await cli(...job, "-c", "exit 4")).code, 4);
+      },
+    ],
+  ]);
+
+  const ofAnn = (...args: string[]) => cli(...args, "--caller", "ann");
+  const pay = (key: string, result: unknown) =>
+    runIdempotent<unknown>(servers[name].on, () => result, {
+      caller: "ann",
+      key,
+      onError() {},
+    });
+
+  testFew([
+    [
+      `${name}: forget --caller removes only the result that show has printed`,
+      async () => {
+        await pay("8812", "declined");
+        const { code, stdout } = await ofAnn("show", "8812");
+        assertEquals(code, 0);
+        assertMatch(
+          stdout,
+          /^state +done\nresult +"declined"\nresult id +\w+\nHTTP status +200\nexpires in +23h/,
+        );
+        const forget = [
+          "forget",
+          "8812",
+          "--result-id",
+          /result id +(\w+)/.exec(stdout)![1],
+        ];
+        assertEquals(await ofAnn(...forget), {
+          code: 0,
+          stdout: 'forgot the result of "8812"\n',
+          stderr: "",
+        });
+        assertEquals(await ofAnn("show", "8812", "--json"), {
+          code: 1,
+          stdout: '{"state":"none"}\n',
+          stderr: "",
+        });
+        assertEquals(await pay("8812", "paid"), "paid");
+        assertEquals(await ofAnn(...forget, "--json"), {
+          code: 1,
+          stdout: '{"key":"8812","forgotten":false}\n',
+          stderr: "",
+        });
+        assertEquals(await pay("8812", "paid twice"), "paid");
+      },
+    ],
+
+    [
+      `${name}: show --caller describes a run, bytes, and a result that is gone`,
+      async () => {
+        const { on } = servers[name];
+        await using _ = await acquireLock(on, lockOf("busy"), {
+          label: "web-3",
+          ttl: 600,
+        });
+        assertMatch(
+          (await ofAnn("show", "busy")).stdout,
+          /^state +running\n.*\nholder +web-3\n/,
+        );
+        await pay("gone", new Date());
+        assertMatch(
+          (await ofAnn("show", "gone")).stdout,
+          /^state +unreplayable.*\nresult id/,
+        );
+        const headers = { "Content-Type": "image/png" };
+        await wrap(on, () => new Response("abc", { headers }))(post("bytes"));
+        assertMatch((await ofAnn("show", "bytes")).stdout, /^result +3 bytes/m);
+        assertEquals(
+          JSON.parse((await ofAnn("show", "bytes", "--json")).stdout)
+            .resultBase64,
+          "YWJj",
+        );
+      },
+    ],
+
+    [
+      `${name}: a stored result is printed whole, and can't control the terminal`,
+      async () => {
+        const result = {
+          "\x1b[2J": "\x9b1m\x7f\r\n\u202e\u2028",
+          label: "https://a@b",
+        };
+        await pay("text", result);
+        const text = await ofAnn("show", "text");
+        const json = await ofAnn("show", "text", "--json");
+        assertMatch(text.stdout + json.stdout, /^([ -~]+\n){6}$/);
+        assertEquals(JSON.parse(json.stdout).result, result);
+      },
+    ],
+
+    [
+      `${name}: a mistake with --caller or --result-id is a usage error`,
+      async () => {
+        const mistakes = [
+          [["forget", "k", "--caller", "ann"], "lock-cli show KEY --caller ID"],
+          [["forget", "k", "--result-id", "1"], "--result-id needs --caller"],
+          [["show", " ", "--caller", "ann"], "KEY must not be"],
+          [["show", "k", "--caller", ""], "caller must"],
+          [[
+            "show",
+            "k",
+            "--caller",
+            "ann",
+            "--server",
+            `${servers[name].url}?keyPrefix=a:`,
+          ], "keyPrefix"],
+        ] as const;
+        for (const [args, message] of mistakes) {
+          const { code, stderr } = await cli(...args);
+          assertEquals(code, 64, stderr);
+          assertStringIncludes(stderr, message);
+        }
       },
     ],
   ]);
