@@ -125,18 +125,35 @@ interface StoredResponse {
   additional: ResponseInit;
 }
 
-export interface IdempotencyPackage {
+export interface IdempotencyPackage<Stored = StoredResponse> {
   Idempotency: new (storage: object, options: object) => {
-    onRequest(request: object): Promise<StoredResponse | undefined>;
-    onResponse(request: object, response: StoredResponse): Promise<void>;
+    onRequest(request: object): Promise<Stored | undefined>;
+    onResponse(request: object, response: Stored): Promise<void>;
   };
 }
 
-export interface IdempotencyAdapterPackage {
-  RedisStorageAdapter: new (options: { url: string }) => {
-    connect(): Promise<void>;
-    disconnect(): Promise<void>;
+export interface IdempotencyStorage {
+  readonly client: NodeRedisClient & {
+    sendCommand(args: string[]): Promise<unknown>;
   };
+  connect(): Promise<void>;
+  disconnect(): Promise<void>;
+}
+
+export interface IdempotencyAdapterPackage {
+  RedisStorageAdapter: new (options: { url: string }) => IdempotencyStorage;
+}
+
+export interface PowertoolsPackage {
+  IdempotencyConfig: new (options: object) => object;
+  makeIdempotent<T>(
+    work: () => Promise<T>,
+    options: object,
+  ): (event: object) => Promise<T>;
+}
+
+export interface PowertoolsCachePackage {
+  CachePersistenceLayer: new (options: { client: object }) => object;
 }
 
 export interface PgPool {

@@ -7,6 +7,7 @@ export const ON_EACH_RUNTIME: readonly string[] = [
   "uncontended",
   "contended",
   "idempotent",
+  "run_idempotent",
 ];
 
 /** Each report names its machine, because a suite can be repeated on another one. */

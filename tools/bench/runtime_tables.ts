@@ -43,6 +43,15 @@ export function runtimeTablesOf(results: Results): Record<string, string> {
         }))
       ),
     ),
+    run_idempotent: rowsToTable(
+      ["first runs", "replays"].flatMap((kind) =>
+        (results.node?.reports.run_idempotent?.rows ?? []).map((row) => ({
+          "per second": `${nameOf(row.lock)}, ${kind}`,
+          ...columnsOf(results, "run_idempotent", row, `${kind}/s`),
+          "round trips": row[`${kind}, round trips`],
+        }))
+      ),
+    ),
     cold: [
       coldTable("import, CPU ms", "import, CPU ms"),
       coldTable("from start to lock, ms", "ms from start to lock"),
