@@ -1,11 +1,14 @@
 /** The example of a worker pays each payout once, with the real BullMQ, and a shutdown fails no job. */
-import { assert, assertEquals } from "@std/assert";
+import { assert, assertEquals, assertMatch } from "@std/assert";
 import { Queue } from "bullmq";
 
+import { inspectIdempotent } from "@dreamer/utils/lock/idempotency";
 import { printed, startExample, whoPrints } from "../examples/programs.ts";
+import { startProxy } from "../support/network/proxy.ts";
 import type { Script } from "../support/processes/process.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
+import { sleep } from "../support/time/sleep.ts";
 import { until } from "../support/time/until.ts";
 
 /** Starts one server for the queue and one for the locks. Each job has a single attempt. */
@@ -139,4 +142,51 @@ test("an outage of the lock server postpones a job without using its attempt", a
   assert(!worker.stderr.includes("paying"), worker.stderr);
   await site.lockServer.restart();
   assertEquals(await site.outcomeOf(1), PAID_ONCE);
+});
+
+test(
+  "payments that finish during an outage of 45 seconds are not repeated",
+  async () => {
+    await using site = await startSite();
+    await using proxy = await startProxy(site.lockServer.port);
+    const LOCKS_URL = `redis://127.0.0.1:${proxy.port}`;
+    const ids = [..."abcd"];
+    for (const id of ids) await site.add(id);
+    const worker = site.startWorker(5_000, { LOCKS_URL });
+    for (const id of ids) await whoPrints([worker], `paying ${id}`);
+    proxy.refuse(true);
+    proxy.cut();
+    await sleep(45_000);
+    assertEquals(await site.lockServer.command("KEYS", "*:result"), []);
+    proxy.refuse(false);
+    // A queue on the same server would have missed their acknowledgements, and delivered them again.
+    for (const id of ids) await site.add(id);
+    assertEquals(await site.outcomeOf(8), {
+      payments: 4,
+      results: 4,
+      failures: [],
+    });
+  },
+  { timeoutMs: 120_000 },
+);
+
+test("the jobs of a killed worker show its label, and don't hold up a new job", async () => {
+  await using site = await startSite();
+  const ids = [..."abcdefgh"]; // one for each slot of a worker
+  for (const id of ids) await site.add(id);
+  const doomed = site.startWorker(600_000);
+  for (const id of ids) await whoPrints([doomed], `paying ${id}`);
+  doomed.kill();
+  await doomed.exited;
+  // Deliver them again now, instead of waiting until BullMQ notices the crash.
+  for (const id of [...ids, "new"]) await site.add(id);
+  await whoPrints([site.startWorker(0)], "paid new");
+
+  const locks = (args: string[]) => site.lockServer.command(...args);
+  const info = await inspectIdempotent(locks, {
+    caller: "queue:payouts",
+    key: "a",
+  });
+  assert(info.state === "running", info.state);
+  assertMatch(info.lock.label!, new RegExp(` pid ${doomed.pid}$`));
 });
