@@ -198,6 +198,7 @@ onEachBackend(
       (await send(wrap(here, handlers[path]), post(key, {}, path)))[0];
     await visit("/a");
     const first = await inspectDone(there, key);
+    assertEquals(await forget(there, key, first.resultId), false);
     await visit("/b");
     await visit("/c");
     const last = await inspectDone(there, key);
@@ -289,7 +290,7 @@ onEachBackend(
 );
 
 onEachBackend(
-  "the lock of a crashed worker looks like a run, and that of an operator doesn't",
+  "the lock of a crashed worker looks like a run, but not that of an operator or a waiter",
   async (here, there, key) => {
     const id = await decline(here, key);
     const seen: unknown[] = [];
@@ -302,6 +303,9 @@ onEachBackend(
       }));
     await forget(there, key, id);
     assertEquals(seen, ["forgetIdempotent()", { state: "none" }]);
+    const waiter = await acquireLock(there, lockOf(key), { shared: true });
+    assertEquals(await inspect(here, key), { state: "none" });
+    await waiter.release();
     await using _ = await acquireLock(there, lockOf(key));
     assertEquals((await inspect(here, key)).state, "running");
   },
