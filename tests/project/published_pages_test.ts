@@ -9,6 +9,11 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 
 import { PAGES, READMES, toPublished } from "../../tools/release/pages.mjs";
+import {
+  versions,
+  WITH_COMMANDS,
+  withMajorVersion,
+} from "../../tools/release/version.mjs";
 import { test } from "../support/test.ts";
 import { ROOT } from "./pages.ts";
 
@@ -34,6 +39,25 @@ test("each published README installs its package from a registry, and not from a
   for (const page of READMES) {
     assertFalse(publish(page).includes("../utils"), page);
   }
+});
+
+test("every command for JSR names the current major version, which the version tool updates", () => {
+  const [{ version }] = versions();
+  for (const file of WITH_COMMANDS) {
+    const text = readFileSync(join(ROOT, file), "utf8");
+    assertEquals(text, withMajorVersion(text, version), file);
+  }
+  const commands = (range: string) =>
+    `deno add jsr:@dreamer/utils${range} npm:ioredis
+    deno install -g -A jsr:@dreamer/lock-cli${range}
+    bunx jsr add @dreamer/utils${range}
+    bun add @dreamer/utils`;
+  assertEquals(withMajorVersion(commands(""), "2.1.0"), commands("@2"));
+  assertEquals(withMajorVersion(commands("@2"), "3.0.0"), commands("@3"));
+  assertEquals(
+    withMajorVersion(commands("@2"), "3.0.0-rc.1"),
+    commands("@3.0.0-rc.1"),
+  );
 });
 
 test("the links and images of a published README lead to the tag of its version", () => {

@@ -27,7 +27,7 @@ test("another scope leaves the SQL and the diagnostics channels as they are", ()
 });
 
 test("another scope leaves the name of the original module as it is", () => {
-  for (const page of ["CONTRIBUTING.md", "docs/migrate/README.md"]) {
+  for (const page of ["tools/release/README.md", "docs/migrate/README.md"]) {
     assertEquals(moved(read(page)).match(/@dreamer[/]/g)?.length, 1, page);
   }
   const sentence = `\`jsr:${scope}/utils\` is an older\nmodule`;

@@ -9,6 +9,8 @@ import { join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 
+import { PAGES } from "./pages.mjs";
+
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 
 const IN_MANIFEST = /^ {2}"version": "(.*)"/m;
@@ -26,7 +28,24 @@ const PLACES = [
   ["nest/package.json", /"@dreamer\/utils": "\^(.*)"/],
 ];
 
-/** Returns the current version in each of those files. */
+/** The files that may contain a command that installs from JSR. */
+export const WITH_COMMANDS = [...PAGES, "tools/release/pages.mjs"];
+
+/** Captures such a command up to the name of our package, and matches any version after that. */
+const JSR_COMMAND =
+  /((?:deno (?:add|install|run) [^\n`]*?jsr:|jsr add )@[\w-]+\/(?:utils|lock-cli|lock-nest))(?:@[\w.-]+)?/g;
+
+/**
+ * Puts the major version into each command for JSR. Deno passes over a version that is less than a
+ * day old, and would otherwise silently install the major version before it.
+ */
+export function withMajorVersion(text, version) {
+  // No range matches a prerelease.
+  const range = version.includes("-") ? version : version.split(".")[0];
+  return text.replace(JSR_COMMAND, `$1@${range}`);
+}
+
+/** Returns the current version in each of `PLACES`. */
 export function versions() {
   return PLACES.map(([file, pattern]) => ({
     file,
@@ -39,6 +58,9 @@ function setVersion(version) {
   for (const [file, pattern] of PLACES) {
     const put = (all, before) => all.replace(before, version);
     write(file, read(file).replace(pattern, put));
+  }
+  for (const file of WITH_COMMANDS) {
+    write(file, withMajorVersion(read(file), version));
   }
   const today = new Date().toISOString().slice(0, 10);
   const changes = read("CHANGELOG.md");
