@@ -45,7 +45,8 @@ test("the caption calls the throughput about the same only if it is", () => {
     const reports = {
       succession: { name: "succession", title: "", machine: "", setup, rows },
     };
-    return summaryOf({ version: "", packages: {}, reports })
+    const measured = { version: "", packages: {}, reports };
+    return summaryOf(measured, measured)
       .caption.replaceAll("\n", " ");
   };
   assertStringIncludes(captionFor(95), "Throughput is about the same");

@@ -68,9 +68,9 @@ export function summary(results: Results): string {
     .filter((name) => !name.startsWith("ours"))
     .map((name) => passedBy(name, results))
     .sort((a, b) => parseInt(b) - parseInt(a));
-  return `On Redis, this library passes ${ours} [tests with a fault](docs/faults.md), such as a pause, a
-restart or a failover. The best of the others passes ${best}. In ${fenced} more, only
-[fencing tokens](docs/fencing.md) keep your data safe.`;
+  return `On Redis and Node, this library passes ${ours} [tests with a fault](docs/faults.md), such as a pause, a
+restart or a failover. The best of the others passes ${best}. Another ${fenced} faults defeat any lock
+on one server that lacks [fencing tokens](docs/fencing.md).`;
 }
 
 /**
