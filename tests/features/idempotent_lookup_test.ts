@@ -332,10 +332,15 @@ test("a call after forgetting doesn't share an earlier read of the old result", 
   const on = memory();
   const id = await decline(on, "k");
   const { handler, started, finish } = slow();
-  afterNextRead(on, handler);
-  const earlier = run(on, "k", () => "paid early");
-  await started;
+  let earlier: unknown;
+  intercept(on, "write", async (send) => {
+    afterNextRead(on, handler);
+    earlier = run(on, "k", () => "paid early");
+    await started;
+    return await send();
+  });
   const later = forget(on, "k", id).then(() => run(on, "k", () => "paid"));
+  await started;
   await until(
     "it is forgotten",
     async () => (await inspect(on, "k")).state === "none",

@@ -310,3 +310,37 @@ test("a call for several keys ends if its client is closed and drops the attempt
   await clock.advance(2_000);
   assertEquals(outcome, "closed");
 });
+
+test("the signal of several keys shows their expiry before any timer has run", async () => {
+  const clock = new FakeClock();
+  const { signal } = await acquireLock(memory({ clock }), ["a", "b"], {
+    ttl: 1,
+  });
+  assertEquals(signal.aborted, false);
+  clock.stall(1_000);
+  assertEquals(signal.aborted, true);
+});
+
+for (
+  const failure of [
+    undefined,
+    new LockBackendError("b", "Denied", undefined, "NOPERM"),
+  ]
+) {
+  test(`a call whose last key ${failure ? "fails" : "is taken"} rejects only after it has released the others`, async () => {
+    const clock = new FakeClock();
+    const on: Backend = Object.assign(memory({ clock }), {
+      areTogether: () => false,
+    });
+    await acquireLock(on, "b");
+    const { release, tryAcquire } = on;
+    on.release = (hold) => pause(clock, 10).then(() => release.call(on, hold));
+    on.tryAcquire = (claim) =>
+      failure && claim.key === "b"
+        ? Promise.reject(failure)
+        : tryAcquire.call(on, claim);
+    const entry = acquireLock(on, ["a", "b"]).catch(() => on.inspect!("a"));
+    await clock.advance(100);
+    assertEquals((await entry).owner, undefined);
+  });
+}

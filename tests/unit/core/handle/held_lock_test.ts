@@ -4,6 +4,7 @@ import { assertEquals, assertInstanceOf, assertRejects } from "@std/assert";
 import {
   acquireLock,
   type Backend,
+  inspectLock,
   LockBackendError,
   type LockEvent,
   LockLostError,
@@ -202,4 +203,30 @@ test("withLock() handles a release that rejects through a thenable", async () =>
     return foreign(failing) as Promise<never>;
   };
   assertEquals(await withLock(on, "k", () => "done"), "done");
+});
+
+test("a release of several keys reports a failure only after the other keys are free", async () => {
+  const clock = new FakeClock();
+  const on: Backend = memory({ clock });
+  const lock = await acquireLock(on, ["a", "b"]);
+  const { release } = on;
+  on.release = (hold) =>
+    hold.key === "a"
+      ? Promise.reject(new LockBackendError("a", "No reply"))
+      : pause(clock, 10).then(() => release.call(on, hold));
+  const info = assertRejects(() => lock.release()).then(() =>
+    inspectLock(on, "b")
+  );
+  await clock.advance(100);
+  assertEquals((await info).held, false);
+});
+
+test("an unclear reply after the end of the lease is no successful release", async () => {
+  const clock = new FakeClock();
+  const on: Backend = memory({ clock });
+  const lock = await acquireLock(on, "k", { ttl: 1 });
+  on.release = () => Promise.resolve("unclear");
+  const releasing = lock.release();
+  clock.stall(2_000);
+  assertEquals(await releasing, false);
 });
