@@ -3,6 +3,7 @@ import {
   assert,
   assertEquals,
   assertInstanceOf,
+  assertRejects,
   assertStrictEquals,
 } from "@std/assert";
 
@@ -11,6 +12,7 @@ import {
   type Backend,
   forceRelease,
   LockBackendError,
+  LockLostError,
   LockNotAcquiredError,
   releaseAll,
   withLock,
@@ -327,7 +329,7 @@ for (
     new LockBackendError("b", "Denied", undefined, "NOPERM"),
   ]
 ) {
-  test(`a call whose last key ${failure ? "fails" : "is taken"} rejects only after it has released the others`, async () => {
+  test(`a call whose last key ${failure ? "fails" : "is taken"} ends only after it has released the others`, async () => {
     const clock = new FakeClock();
     const on: Backend = Object.assign(memory({ clock }), {
       areTogether: () => false,
@@ -339,8 +341,39 @@ for (
       failure && claim.key === "b"
         ? Promise.reject(failure)
         : tryAcquire.call(on, claim);
-    const entry = acquireLock(on, ["a", "b"]).catch(() => on.inspect!("a"));
+    const entry = acquireLock(on, ["a", "b"], { throwOnFail: false }).catch(
+      () => {},
+    ).then(() => on.inspect!("a"));
     await clock.advance(100);
     assertEquals((await entry).owner, undefined);
   });
 }
+
+test("once a key is known to be lost, extend() leaves the others to expire", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const lock = await acquireLock(on, ["a", "b"], { ttl: 1 });
+  await forceRelease(on, "b");
+  for (const ttl of [1, 60]) {
+    await assertRejects(() => lock.extend(ttl), LockLostError);
+  }
+  await clock.advance(2_000);
+  assertEquals((await on.inspect!("a")).owner, undefined);
+});
+
+test("if one of several keys holds other data, the error names that key", async () => {
+  const on: Backend = memory({ clock: new FakeClock() });
+  const { tryAcquire } = on;
+  const fail = (key: string) =>
+    Promise.reject(
+      new LockBackendError(key, "No lock", undefined, "WRONGTYPE"),
+    );
+  on.tryAcquireAll = () => fail("a");
+  on.tryAcquire = (claim) =>
+    claim.key === "b" ? fail("b") : tryAcquire.call(on, claim);
+  const { key } = await assertRejects(
+    () => acquireLock(on, ["a", "b"]),
+    LockBackendError,
+  );
+  assertEquals(key, "b");
+});
