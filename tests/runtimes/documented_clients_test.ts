@@ -16,7 +16,7 @@ const ROWS: Record<string, [title: string, versions: string, kind?: string]> = {
   "redis3": ["node-redis", "3 to 6", "version 3"],
   "redis pool": ["node-redis", "3 to 6", "a pool"],
   "upstash": ["@upstash/redis", "1."],
-  "bun": ["Bun's `RedisClient`", "1.4"],
+  "bun": ["Bun's `RedisClient`", "1.5"],
   "glide": ["Valkey GLIDE", "2"],
   "deno-redis": ["@db/redis", "0.41"],
   "deno-redis pool": ["@db/redis", "0.41"],

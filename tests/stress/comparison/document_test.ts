@@ -44,5 +44,5 @@ test("the summary doesn't score the faults that only fencing survives", () => {
     ),
   ]);
   assertEquals(scoresIn(results), ["1 of 1", "1 of 1"]);
-  assertStringIncludes(summary(results), "In 2 more,");
+  assertStringIncludes(summary(results), "Another 2 faults");
 });
