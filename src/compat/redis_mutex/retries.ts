@@ -7,10 +7,14 @@ import {
   outOfRange,
   wrongType,
 } from "../../core/common/checks.ts";
+import type { Retries } from "../retries.ts";
+
+/** If the pauses are this long on average, round trips add too little to count. */
+const LONG_PAUSE_MS = 1_000;
 
 /**
  * How long to wait for a taken lock, given as the options of promise-retry. The call does not
- * actually retry. It waits in a queue for as long as all the pauses would take together.
+ * actually retry. It waits in a queue for as long as the retries would take.
  */
 export interface RetryOptions {
   /**
@@ -35,11 +39,17 @@ export interface RetryOptions {
   unref?: boolean | undefined;
 }
 
-/** Returns a function that computes the sum of all pauses, in milliseconds. */
+/** How long one call waits. It has no `roundTrips` if they would make no difference. */
+export interface Patience extends Retries {
+  /** The sum of all pauses. */
+  readonly waitMs: number;
+}
+
+/** Returns a function that computes how long a call waits, which can be random. */
 export function readRetries(
   action: string,
   options: RetryOptions = {},
-): () => number {
+): () => Patience {
   if (typeof options !== "object" || options === null) {
     const shown = kindOf(options);
     wrongType(action, "retryOptions must be an object", options, shown);
@@ -59,7 +69,9 @@ export function readRetries(
   }
   checkBoolean(action, "randomize", randomize);
   checkBoolean(action, "forever", forever);
-  if (forever || retries === Infinity) return () => maxRetryTime;
+  if (forever || retries === Infinity) {
+    return () => ({ waitMs: maxRetryTime, roundTrips: 0 });
+  }
   return () => {
     const stretch = randomize ? 1 + Math.random() : 1;
     let sum = 0;
@@ -77,6 +89,11 @@ export function readRetries(
         break;
       }
     }
-    return Math.min(sum, maxRetryTime);
+    const hasTimeLeft = sum < Math.min(maxRetryTime, retries * LONG_PAUSE_MS);
+    return {
+      waitMs: Math.min(sum, maxRetryTime),
+      roundTrips: hasTimeLeft ? retries : 0,
+      mostWaitMs: maxRetryTime,
+    };
   };
 }
