@@ -16,6 +16,7 @@ import {
 } from "./finding.ts";
 import { checkCommands } from "./redis_commands.ts";
 import { checkInfo } from "./redis_info.ts";
+import { checkPrefix } from "./redis_prefix.ts";
 import { fieldOf, type Reading, readServer } from "./redis_script.ts";
 
 const SLOTS = 16_384;
@@ -125,6 +126,7 @@ async function checkServer(
     connection: CONNECTED,
     ...checkCommands(reading, database, [sentAt, systemClock.wall()]),
     ...checkInfo(reading),
+    ...await checkPrefix(redis, reading),
   });
   const id = fieldOf(reading, "run_id");
   return { slot, findings, id, nodes: reading.replies.NODES };

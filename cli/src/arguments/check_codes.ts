@@ -14,6 +14,7 @@ export const CHECK_CODES: readonly string[] = [
   "clock",
   "redis-permissions",
   "redis-database",
+  "redis-prefix",
   "quorum-members",
   "postgres-schema",
   "postgres-subscriber",

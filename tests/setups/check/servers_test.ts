@@ -93,7 +93,7 @@ test("no master of a Cluster is passed over silently", async () => {
     const levelsOf = (wanted: RegExp) =>
       findings.filter(({ code }) => wanted.test(code)).map((it) => it.level);
     assertEquals(levelsOf(/primary/), Array(masters).fill("ok"));
-    assertEquals(levelsOf(/client-/), ["ok"]);
+    assertEquals(levelsOf(/client-/), ["ok", "ok"]);
   }
 });
 
