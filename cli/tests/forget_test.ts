@@ -1,5 +1,11 @@
 /** `show` finds the stored result of `once()` or of an idempotent operation, and `forget` removes it. */
-import { assertEquals, assertMatch, assertStringIncludes } from "@std/assert";
+import {
+  assertEquals,
+  assertFalse,
+  assertMatch,
+  assertRejects,
+  assertStringIncludes,
+} from "@std/assert";
 
 import { acquireLock, type LockTarget, once } from "@dreamer/utils/lock";
 import { runIdempotent } from "@dreamer/utils/lock/idempotency";
@@ -170,6 +176,92 @@ for (const name of ["Redis", "PostgreSQL"]) {
         const json = await ofAnn("show", "text", "--json");
         assertMatch(text.stdout + json.stdout, /^([ -~]+\n){6}$/);
         assertEquals(JSON.parse(json.stdout).result, result);
+      },
+    ],
+
+    [
+      `${name}: work that paid and then threw is not shown as never run`,
+      async () => {
+        const work = () => Promise.reject(new Error("failed after paying"));
+        await assertRejects(() =>
+          runIdempotent(servers[name].on, work, { caller: "ann", key: "threw" })
+        );
+        const { code, stdout } = await ofAnn("show", "threw");
+        assertEquals(code, 1);
+        assertMatch(
+          stdout,
+          /^state +none: nothing is stored.*\nnote +The work may still have paid/,
+        );
+      },
+    ],
+
+    [
+      `${name}: a pasted id with an invisible character gets a warning`,
+      async () => {
+        await pay("pasted", "paid");
+        for (const key of ["pasted ", "pasted\r", "\ufeffpasted"]) {
+          const { code, stderr } = await ofAnn("show", key);
+          assertEquals(code, 1);
+          assertMatch(stderr, /^lock-cli: the KEY starts or ends with a space/);
+        }
+        const ofCaller = await cli(
+          "show",
+          "pasted",
+          "--caller",
+          "ann ",
+          "--json",
+        );
+        assertMatch(
+          JSON.parse(ofCaller.stderr).message,
+          /^--caller starts or ends/,
+        );
+        const ofId = await ofAnn(
+          "forget",
+          "pasted",
+          "--result-id",
+          "1\r",
+          "--json",
+        );
+        assertMatch(
+          JSON.parse(ofId.stderr).message,
+          /^--result-id starts or ends/,
+        );
+      },
+    ],
+
+    [`${name}: a stored key that ends with a space is found`, async () => {
+      await pay("spaced ", "paid");
+      const { code, stderr } = await ofAnn("show", "spaced ");
+      assertEquals([code, stderr], [0, ""]);
+    }],
+
+    [
+      `${name}: show and free never suggest the plain forget for an operation`,
+      async () => {
+        await pay("locked", "paid");
+        for (const args of [["show"], ["free", "--yes"]]) {
+          const { stderr } = await cli(...args, lockOf("locked"));
+          assertStringIncludes(stderr, "lock-cli show KEY --caller ID");
+          assertFalse(stderr.includes("forget"), stderr);
+          const json = await cli(...args, "--json", lockOf("locked"));
+          assertEquals(JSON.parse(json.stderr).event, "idempotent-operation");
+        }
+      },
+    ],
+
+    [
+      `${name}: show --caller says that it may have rounded a long id`,
+      async () => {
+        const headers = { "Content-Type": "application/json" };
+        const ids = { long: "1234567890123456789", short: "9007199254740991" };
+        for (const [key, id] of Object.entries(ids)) {
+          const respond = () => new Response(`{"ids":[${id}]}`, { headers });
+          await wrap(servers[name].on, respond)(post(key));
+        }
+        assertStringIncludes((await ofAnn("show", "long")).stderr, "rounded");
+        const json = await ofAnn("show", "long", "--json");
+        assertEquals(JSON.parse(json.stderr).event, "inexact-number");
+        assertEquals((await ofAnn("show", "short")).stderr, "");
       },
     ],
 
