@@ -17,6 +17,7 @@ import {
 import { Test } from "@nestjs/testing";
 
 import { inspectLock } from "@dreamer/utils/lock";
+import { idOf, openTelemetry } from "../../tests/support/telemetry.ts";
 import {
   after,
   test as watchedTest,
@@ -79,6 +80,27 @@ test("WithLock() locks the resource that the arguments name while the method run
   const accounts = await create(Accounts);
   assertEquals(await accounts.withdraw("user1", 300), 301);
   assertEquals(await isLocked("withdraw:user1"), false);
+});
+
+test("with telemetry, a method of WithLock() runs inside the span of its hold", async () => {
+  using spans = openTelemetry({ keyOf: (key) => key });
+  class Accounts {
+    withdraw(_userId: string): Promise<string | undefined> {
+      return Promise.resolve(spans.activeId());
+    }
+  }
+  decorate(
+    Accounts,
+    "withdraw",
+    WithLock("redis", (userId) => ["withdraw", userId]),
+  );
+  const inside = await (await create(Accounts)).withdraw("user1");
+  const [hold] = spans.named("hold");
+  assertEquals(spans.outcomes(""), ["acquired", "released"]);
+  assertEquals([inside, hold.attributes["lock.key"]], [
+    idOf(hold),
+    "app:lock-withdraw:user1",
+  ]);
 });
 
 /** Creates a service whose method runs until the test finishes it. */

@@ -19,6 +19,9 @@ import { doorsOf } from "../members.mjs";
 export const temporary: string = mkdtempSync(join(tmpdir(), "lock-install-"));
 process.on("exit", () => rmSync(temporary, { recursive: true, force: true }));
 
+/** The packages that the programs in `tools/release/install` import beside the library. */
+export const USED_PACKAGES = ["ioredis@6", "pg@8", "@opentelemetry/api@1"];
+
 /** The source file of each entry point, by the name that users import. */
 export const ENTRY_POINTS: Record<string, string> = Object.fromEntries(
   doorsOf(ROOT, ".").map((
@@ -58,7 +61,7 @@ export async function createProject(
   const folder = join(temporary, name);
   mkdirSync(folder);
   writeFileSync(join(folder, "package.json"), `{ "type": "module" }`);
-  await run(folder, installer, ["add", "ioredis@6", "pg@8", ...packages]);
+  await run(folder, installer, ["add", ...USED_PACKAGES, ...packages]);
   return folder;
 }
 
