@@ -9,9 +9,6 @@ import {
 } from "../../core/common/checks.ts";
 import type { Retries } from "../retries.ts";
 
-/** If the pauses are this long on average, round trips add too little to count. */
-const LONG_PAUSE_MS = 1_000;
-
 /**
  * How long to wait for a taken lock, given as the options of promise-retry. The call does not
  * actually retry. It waits in a queue for as long as the retries would take.
@@ -39,7 +36,7 @@ export interface RetryOptions {
   unref?: boolean | undefined;
 }
 
-/** How long one call waits. It has no `roundTrips` if they would make no difference. */
+/** How long one call waits. */
 export interface Patience extends Retries {
   /** The sum of all pauses. */
   readonly waitMs: number;
@@ -89,10 +86,9 @@ export function readRetries(
         break;
       }
     }
-    const hasTimeLeft = sum < Math.min(maxRetryTime, retries * LONG_PAUSE_MS);
     return {
       waitMs: Math.min(sum, maxRetryTime),
-      roundTrips: hasTimeLeft ? retries : 0,
+      roundTrips: retries,
       mostWaitMs: maxRetryTime,
     };
   };
