@@ -45,5 +45,5 @@ function setCause(error: Error, loss: LockLostError): void {
 
 /** A guarded transaction is safe despite a loss, and `lead()` expects losses. */
 function toleratesLoss({ isGuarded, driver }: HeldLock): boolean {
-  return isGuarded || driver.terms.isLeader === true;
+  return isGuarded || driver.settings.isLeader === true;
 }

@@ -5,7 +5,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { LockNotAcquiredError } from "../../../src/core/common/errors.ts";
 import {
   type AttemptOutcome,
-  type CallerTerms,
+  type CallerSettings,
   shareAttempt,
 } from "../../../src/once/shared_attempts.ts";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
@@ -20,11 +20,11 @@ function scene() {
     readonly begin: () => void;
     readonly end: (outcome: AttemptOutcome) => void;
   }[] = [];
-  const call = (terms: CallerTerms) =>
+  const call = (settings: CallerSettings) =>
     shareAttempt(
       backend,
       "key",
-      terms,
+      settings,
       (waitMs, { begin }) =>
         new Promise((end) => attempts.push({ waitMs, begin, end })),
     );
