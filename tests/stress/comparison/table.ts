@@ -4,6 +4,8 @@ import process from "node:process";
 
 import type { Results } from "./compare.ts";
 import { compared } from "./libraries/all.ts";
+import type { Result } from "./run_scenario.ts";
+import type { Scenario } from "./scenario.ts";
 import { describe, failureOf } from "./verdict.ts";
 
 const LEGEND =
@@ -34,8 +36,26 @@ another run may show none.`;
  * @param servers Their names and versions.
  */
 export function section(results: Results, servers: string): string {
-  const names = Object.keys([...results.values()][0] ?? {});
-  const rows = [...results].map(([scenario, byLibrary]) => [
+  const setup = namesIn(results).map((name) => {
+    const { packages, usage } = compared[name];
+    const own = isOurs(name) ? [versionAt("package.json")] : [];
+    const versions = [...own, ...packages.map(installedVersion)];
+    return `- **${name}** (${versions.join(", ")}): ${usage}`;
+  });
+  return [
+    faultTable(results),
+    LEGEND,
+    `Leases last 2 s, or 10 s where the holder has to keep its lock. Measured with \`npm run faults\` on Node ${process.versions.node}, ${servers}.`,
+    setup.join("\n"),
+  ].join("\n\n");
+}
+
+/** The table with its introduction. The faults on which the libraries differ come first. */
+export function faultTable(results: Results): string {
+  const names = namesIn(results);
+  const differing = [...results].filter(hasMixedVerdicts);
+  const others = [...results].filter((row) => !hasMixedVerdicts(row));
+  const rows = [...differing, ...others].map(([scenario, byLibrary]) => [
     scenario.needsFencing ? `${scenario.title} \\*` : scenario.title,
     ...names.map((name) => {
       const result = byLibrary[name];
@@ -45,18 +65,12 @@ export function section(results: Results, servers: string): string {
     }),
   ]);
   const totals = names.map((name) => `**${passedBy(name, results)}**`);
-  const setup = names.map((name) => {
-    const { packages, usage } = compared[name];
-    return `- **${name}** (${packages.map(withVersion).join(", ")}): ${usage}`;
-  });
   return [
-    LEGEND,
+    `The libraries differ on ${differing.length} of these ${results.size} faults, which come first.`,
     table(["Fault", ...names], [...rows, [
       "**✓**, without the faults marked \\*",
       ...totals,
     ]]),
-    `Leases last 2 s, or 10 s where the holder has to keep its lock. Measured with \`npm run faults\` on Node ${process.versions.node}, ${servers}.`,
-    setup.join("\n"),
   ].join("\n\n");
 }
 
@@ -64,13 +78,31 @@ export function section(results: Results, servers: string): string {
 export function summary(results: Results): string {
   const fenced = [...results.keys()].filter((it) => it.needsFencing).length;
   const ours = passedBy("ours", results);
-  const [best] = Object.keys([...results.values()][0] ?? {})
-    .filter((name) => !name.startsWith("ours"))
+  const [best] = namesIn(results)
+    .filter((name) => !isOurs(name))
     .map((name) => passedBy(name, results))
     .sort((a, b) => parseInt(b) - parseInt(a));
   return `On Redis and Node, this library passes ${ours} [tests with a fault](docs/faults.md), such as a pause, a
 restart or a failover. The best of the others passes ${best}. Another ${fenced} faults defeat any lock
 on one server that lacks [fencing tokens](docs/fencing.md).`;
+}
+
+function namesIn(results: Results): string[] {
+  return Object.keys([...results.values()][0] ?? {});
+}
+
+function isOurs(name: string): boolean {
+  return name.startsWith("ours");
+}
+
+/** Whether one library passed the scenario and another failed it. */
+function hasMixedVerdicts(
+  [scenario, byLibrary]: [Scenario, Record<string, Result | undefined>],
+): boolean {
+  const verdicts = Object.values(byLibrary)
+    .filter((result) => result !== undefined)
+    .map((result) => failureOf(scenario, result) === undefined);
+  return new Set(verdicts).size > 1;
 }
 
 /**
@@ -93,11 +125,13 @@ function table(head: readonly string[], rows: readonly string[][]): string {
 }
 
 /** `redlock 5.0.0-beta.2` */
-function withVersion(name: string): string {
-  const manifest = new URL(
-    `../../../tools/bench/node_modules/${name}/package.json`,
-    import.meta.url,
-  );
-  const { version } = JSON.parse(readFileSync(manifest, "utf8"));
+function installedVersion(name: string): string {
+  return versionAt(`tools/bench/node_modules/${name}/package.json`);
+}
+
+/** Returns the name and the version in the manifest at `path`, from the project's root. */
+function versionAt(path: string): string {
+  const manifest = new URL(`../../../${path}`, import.meta.url);
+  const { name, version } = JSON.parse(readFileSync(manifest, "utf8"));
   return `${name} ${version.replace(/^v/, "")}`;
 }

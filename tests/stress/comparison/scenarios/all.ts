@@ -1,4 +1,4 @@
-/** All scenarios, in the order of the table. */
+/** All scenarios. The table keeps this order, but starts with those on which the libraries differ. */
 import type { Scenario } from "../scenario.ts";
 import { connection } from "./connection.ts";
 import { failover } from "./failover.ts";
