@@ -5,6 +5,7 @@ import type { Report } from "./harness.ts";
 export const ON_EACH_RUNTIME: readonly string[] = [
   "cold",
   "uncontended",
+  "many_keys",
   "contended",
   "idempotent",
   "run_idempotent",

@@ -35,6 +35,21 @@ export function runtimeTablesOf(results: Results): Record<string, string> {
         row.lock === "bare" ? "µs" : "relative to bare",
       ),
     })),
+    many_keys: rowsToTable(
+      (results.node?.reports.many_keys?.rows ?? [])
+        .filter((row) => row.client === "ioredis 6")
+        .map((row) => ({
+          lock: row.lock === "bare"
+            ? `${nameOf(row.lock)}, in locks/s`
+            : nameOf(row.lock),
+          ...columnsOf(
+            results,
+            "many_keys",
+            row,
+            row.lock === "bare" ? "locks/s" : "relative to bare",
+          ),
+        })),
+    ),
     idempotent: rowsToTable(
       ["first requests", "replays"].flatMap((kind) =>
         (results.node?.reports.idempotent?.rows ?? []).map((row) => ({
