@@ -114,6 +114,7 @@ export async function startCluster(
           const before = reassigning;
           reassigning = (async () => {
             await before;
+            await untilEpochsAgree(masters);
             await set(to, "NODE", toId);
             await set(from, "NODE", toId);
             const [other] = masters.filter((it) => it !== from && it !== to);
@@ -132,6 +133,22 @@ export async function startCluster(
     throw error;
   }
   return cluster;
+}
+
+/**
+ * Waits until every master knows the newest epoch. A master that is behind would claim its new slot
+ * with too low an epoch, and lose it to a late message from the former master. The two would then
+ * redirect clients to each other.
+ */
+function untilEpochsAgree(masters: readonly RedisServer[]): Promise<void> {
+  const epochOf = async (master: RedisServer) => {
+    const info = String(await master.command("CLUSTER", "INFO"));
+    return /cluster_current_epoch:(\d+)/.exec(info)![1];
+  };
+  return until(
+    "the masters agree on the epoch",
+    async () => new Set(await Promise.all(masters.map(epochOf))).size === 1,
+  );
 }
 
 /** Starts a node that has no peers and no slots. */
