@@ -127,8 +127,8 @@ async function bunIn(folder) {
  */
 export async function installOldestRuntimes() {
   const folder = join(RUNTIMES, "oldest");
-  await run(isWindows ? "npm.cmd" : "npm", [
-    ...["install", "--prefix", folder, "--include=optional"],
+  await npm(folder, [
+    ...["install", "--include=optional"],
     ...["--no-package-lock", "--prefer-offline", "--no-audit", "--no-fund"],
   ]);
   return { deno: await denoIn(folder), bun: await bunIn(folder) };
@@ -154,18 +154,24 @@ function install(folder, what, extraArgs = []) {
     if (!isCurrent) announce(what, "npm ci");
     installs.set(
       folder,
-      isCurrent ? Promise.resolve() : run(
-        isWindows ? "npm.cmd" : "npm",
-        [
-          // Install everything, even if NODE_ENV or an .npmrc would omit some of it.
-          ...["ci", "--prefix", folder, "--include=dev", "--include=optional"],
-          // Under `npm publish --dry-run`, this command would inherit the dry run.
-          ...["--no-dry-run", "--no-audit", "--no-fund", ...extraArgs],
-        ],
-      ),
+      isCurrent ? Promise.resolve() : npm(folder, [
+        // Install everything, even if NODE_ENV or an .npmrc would omit some of it.
+        ...["ci", "--include=dev", "--include=optional"],
+        // Under `npm publish --dry-run`, this command would inherit the dry run.
+        ...["--no-dry-run", "--no-audit", "--no-fund", ...extraArgs],
+      ]),
     );
   }
   return installs.get(folder);
+}
+
+/**
+ * Runs npm in `folder`. On Windows, npm is a batch file, so cmd.exe reads the arguments. They must
+ * not contain a path, which may have a space or a `&` in it.
+ */
+export function npm(folder, args) {
+  const [command, ...first] = isWindows ? ["cmd", "/d", "/c", "npm"] : ["npm"];
+  return run(command, [...first, "--prefix", ".", ...args], { cwd: folder });
 }
 
 /** Like which(), but ignores a program that is older than the given version. */

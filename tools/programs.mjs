@@ -49,7 +49,6 @@ export function capture(
       cwd,
       env,
       stdio: ["ignore", "pipe", "pipe"],
-      shell: isWindows && command.endsWith(".cmd"),
       // With its own process group, a command that times out is killed along with its children.
       detached: limitMs !== undefined && !isWindows,
     });

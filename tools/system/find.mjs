@@ -28,10 +28,8 @@ function foldersOnPath() {
  * @returns {string | undefined}
  */
 export function which(name) {
-  const endings = process.platform === "win32" ? [".exe", ".cmd"] : [""];
-  return foldersOnPath()
-    .flatMap((folder) => endings.map((ending) => join(folder, name + ending)))
-    .find(existsSync);
+  const file = process.platform === "win32" ? `${name}.exe` : name;
+  return foldersOnPath().map((folder) => join(folder, file)).find(existsSync);
 }
 
 /** Debian's redis-check-rdb acts as the server when it is started as `redis-server`. */

@@ -68,8 +68,13 @@ const CHROMIUM = {
   brew: ["--cask", "chromium"],
 };
 
-/** Installs Redis and PostgreSQL. */
+/** Installs Redis and PostgreSQL for the tests. */
 export async function installServers() {
+  if (process.platform === "win32") {
+    throw new Error(
+      "On Windows, the tests need WSL. Clone the repository there, and run them again",
+    );
+  }
   await installAll([REDIS, POSTGRES]);
 }
 
@@ -125,6 +130,9 @@ async function installAll(programs) {
   if (missing.length === 0) return programs.flatMap(({ find }) => find() ?? []);
 
   const names = missing.map(({ name }) => name).join(" and ");
+  if (process.platform === "win32") {
+    throw new Error(`Cannot install ${names} on Windows`);
+  }
   const command = process.platform === "darwin"
     ? ["brew install", ...missing.flatMap(({ brew = [] }) => brew)]
     : ["sudo apt-get install", ...missing.map(({ apt }) => apt)];
