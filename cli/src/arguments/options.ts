@@ -2,7 +2,12 @@
 import { parseArgs } from "node:util";
 
 import { failUsage } from "../failure.ts";
-import { ALL_OPTIONS, type Subcommand, takesCommand } from "./subcommands.ts";
+import {
+  ALL_OPTIONS,
+  SHELL,
+  type Subcommand,
+  takesCommand,
+} from "./subcommands.ts";
 import { report } from "../terminal/report.ts";
 import {
   isTypo,
@@ -211,7 +216,7 @@ function readCommand(
     }
     if (line.trim() === "") failUsage("-c needs a command");
     checkSeparator(invocation);
-    return ["/bin/sh", "-c", line];
+    return [SHELL, "-c", line];
   }
   const command = afterSeparator ?? [];
   if (takesCommand(subcommand) && command.length === 0) {

@@ -27,6 +27,7 @@ import {
 } from "../system/processes.ts";
 import { toStartFailure } from "./program.ts";
 import { after } from "../system/timers.ts";
+import { killTree } from "./windows.ts";
 
 /** How the command exited. If a signal killed it, `code` is 128 plus the signal's number. */
 export interface ExitStatus {
@@ -145,6 +146,8 @@ export async function start(
     signal: NodeJS.Signals,
     isForAll: boolean = true,
   ): Delivery {
+    // On Windows, the console has already told the command, and any signal of ours would kill it.
+    if (windows) return "sent";
     const isFromTerminal = isAtTerminal && TERMINAL_SIGNALS.includes(signal) &&
       isInForeground();
     const terminalGroup = isFromTerminal ? ownGroup() : undefined;
@@ -158,6 +161,8 @@ export async function start(
 
   async function stop(graceMs: number, onDenied: () => void): Promise<void> {
     const until = performance.now() + graceMs;
+    // Windows can't ask a process to stop. Once the command has exited, its pid may be reused.
+    if (windows && !hasEnded) killTree(pid);
     job.sendToAll("SIGTERM");
     // A stopped process does not handle signals.
     job.sendToFound("SIGCONT");

@@ -7,9 +7,11 @@ import { windows } from "../system/processes.ts";
 import {
   findProblem,
   findProgram,
+  type Launch,
   mayLackInterpreter,
   toStartFailure,
 } from "./program.ts";
+import { resolveOnWindows } from "./windows.ts";
 
 const ENV = "/usr/bin/env";
 
@@ -24,13 +26,15 @@ export function launch(
   env: Record<string, string>,
   leadsGroup: boolean,
 ): ChildProcess {
-  const [file, args] = resolveCommand(argv);
+  const resolve = windows ? resolveOnWindows : resolveCommand;
+  const { file, args, isVerbatim } = resolve(argv);
   try {
     return withoutDenoRewrite(() =>
       spawn(file, args, {
         stdio: inheritedStdio(),
         env: { ...process.env, ...env },
         detached: leadsGroup,
+        windowsVerbatimArguments: isVerbatim,
       })
     );
   } catch (error) {
@@ -62,13 +66,10 @@ function withoutDenoRewrite(start: () => ChildProcess): ChildProcess {
  *
  * @throws {Failure} The command doesn't exist, or can't be run.
  */
-function resolveCommand(
-  [program, ...args]: readonly string[],
-): [string, string[]] {
-  if (windows) return [program, args];
+function resolveCommand([program, ...args]: readonly string[]): Launch {
   const path = findProgram(program);
   const isScript = path !== undefined && mayLackInterpreter(path);
-  if (ignoredSignals.size === 0 && !isScript) return [program, args];
+  if (ignoredSignals.size === 0 && !isScript) return { file: program, args };
   const failure = findProblem(program);
   if (path === undefined || failure !== undefined) throw failure;
   const names = [...ignoredSignals].map((name) => name.replace("SIG", ""));
@@ -76,10 +77,11 @@ function resolveCommand(
     // Unlike a shell, `env` keeps those variables, but only some versions have this option.
     const options = [`--ignore-signal=${names}`, "--"];
     const { status } = spawnSync(ENV, options, { stdio: "ignore" });
-    if (status === 0) return [ENV, [...options, path, ...args]];
+    if (status === 0) return { file: ENV, args: [...options, path, ...args] };
   }
   const restore = names.length > 0 ? `trap '' ${names.join(" ")}; ` : "";
-  return ["/bin/sh", ["-c", `${restore}exec "$@"`, "lock-cli", path, ...args]];
+  const line = `${restore}exec "$@"`;
+  return { file: "/bin/sh", args: ["-c", line, "lock-cli", path, ...args] };
 }
 
 /** Whether the environment has variables that dash drops, such as `app.mode` or bash functions. */

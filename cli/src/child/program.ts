@@ -15,6 +15,14 @@ import { attempt, EXIT, Failure } from "../failure.ts";
 import process from "../system/process.ts";
 import { redact } from "../terminal/text.ts";
 
+/** The arguments and options of `spawn()` that start a command. */
+export interface Launch {
+  readonly file: string;
+  readonly args: string[];
+  /** Whether the arguments are already quoted for Windows. */
+  readonly isVerbatim?: boolean;
+}
+
 /** Returns `program` if it is an existing path, or else its first match on the PATH. */
 export function findProgram(program: string): string | undefined {
   if (program.includes("/")) return existsSync(program) ? program : undefined;
@@ -24,7 +32,8 @@ export function findProgram(program: string): string | undefined {
     paths.find(isFile);
 }
 
-function isFile(path: string): boolean {
+/** Whether `path` exists, and is a regular file. */
+export function isFile(path: string): boolean {
   return attempt(() => statSync(path).isFile()) ?? false;
 }
 
@@ -109,7 +118,8 @@ function codeOf(error: unknown): string {
   return code ?? names.find(([, one]) => one === number)?.[0] ?? "";
 }
 
-function failure(
+/** The error for a program that can't be run. */
+export function failure(
   program: string,
   why: string,
   exitCode: number = EXIT.notExecutable,

@@ -3,7 +3,7 @@
 import { codeOf, SIGNALS } from "./command.ts";
 import { ignoredSignals } from "./inherited.ts";
 import process from "../system/process.ts";
-import { hasTerminal } from "../system/processes.ts";
+import { hasTerminal, windows } from "../system/processes.ts";
 
 /** How long to wait for our own SIGINT to kill lock-cli, before exiting normally. */
 const INTERRUPT_MS = 200;
@@ -26,7 +26,8 @@ export class Interruption extends Error {
  */
 export function exit(exitCode: number): void {
   const wasCancelled = isInterrupted && exitCode === codeOf("SIGINT");
-  if (!wasCancelled || !hasTerminal()) process.exit(exitCode);
+  // On Windows, a process that kills itself exits with 1.
+  if (!wasCancelled || windows || !hasTerminal()) process.exit(exitCode);
   process.removeAllListeners("SIGINT");
   setTimeout(() => process.exit(exitCode), INTERRUPT_MS);
   process.kill(process.pid, "SIGINT");

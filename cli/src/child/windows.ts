@@ -1,0 +1,89 @@
+/**
+ * Starts and stops a command on Windows. There, commands such as `npm` are batch files, which only
+ * cmd.exe can run, and there are neither signals nor process groups.
+ */
+import { spawnSync } from "node:child_process";
+import { win32 } from "node:path";
+
+import process from "../system/process.ts";
+import { failure, isFile, type Launch } from "./program.ts";
+
+/** The shell that runs the line of `-c`, and batch files. */
+export const CMD = "cmd.exe";
+
+/** The endings of the files that Windows runs, in the order in which it tries them. */
+const ENDINGS = [".com", ".exe", ".bat", ".cmd"];
+/** How long `taskkill` may take. If it fails, only the command itself is killed. */
+const KILL_MS = 5_000;
+
+function systemProgram(name: string): string {
+  return win32.join(process.env.SystemRoot ?? "C:\\Windows", "System32", name);
+}
+
+/**
+ * Returns how to start a command.
+ *
+ * @throws {Failure} The command can't be run.
+ */
+export function resolveOnWindows(
+  [program, ...args]: readonly string[],
+): Launch {
+  // This command stands for our option `-c`. The shell itself has no such option.
+  if (program === CMD && args[0] === "-c" && args.length === 2) {
+    return inCmd(program, args[1].trim());
+  }
+  const file = findOnWindows(program);
+  if (file === undefined && isFile(program)) {
+    throw failure(
+      program,
+      "it is not a program; put its interpreter before it",
+    );
+  }
+  // The runtime starts any other program, and also finds aliases that `stat()` can't read.
+  if (file === undefined || !/\.(bat|cmd)$/i.test(file)) {
+    return { file: program, args };
+  }
+  return inCmd(program, [file, ...args].map(quoteForBatch).join(" "));
+}
+
+/** Searches the working directory last, so that a file in it can't replace an installed program. */
+function findOnWindows(program: string): string | undefined {
+  const isPath = /[\\/:]/.test(program);
+  const folders = isPath ? [] : (process.env.PATH ?? "").split(";");
+  const hasEnding = ENDINGS.includes(win32.extname(program).toLowerCase());
+  return [...folders.filter(Boolean), ""]
+    .map((folder) => win32.resolve(folder.replaceAll('"', ""), program))
+    .flatMap((path) => hasEnding ? [path] : ENDINGS.map((end) => path + end))
+    .find(isFile);
+}
+
+/** Returns how to run `line` in cmd.exe. `program` is the name for an error message. */
+function inCmd(program: string, line: string): Launch {
+  // cmd.exe would silently drop the rest, even inside quotes.
+  if (/[\r\n]/.test(line)) {
+    throw failure(program, "on Windows, a command can't have a line break");
+  }
+  // These options override the registry, which may run a script first, turn off `%cd:~,%`, or turn
+  // on the expansion of `!NAME!`.
+  const args = ["/d", "/e:on", "/v:off", "/s", "/c", `"${line}"`];
+  return { file: systemProgram(CMD), args, isVerbatim: true };
+}
+
+/** Quotes a word, so that it stays text for cmd.exe and for a program that gets it through `%*`. */
+export function quoteForBatch(word: string): string {
+  // A batch file sees the quotes in `%1`, so a plain word gets none. A final backslash is not
+  // plain, because it would escape the closing quote of `"%~1"`.
+  if (/^[\w.:/\\@+-]+$/.test(word) && !word.endsWith("\\")) return word;
+  const text = word.replace(/\\+(?="|$)/g, "$&$&").replaceAll('"', '""');
+  // cmd.exe expands `%NAME%` even inside quotes. An empty part of `%cd%` after each `%` prevents it.
+  return `"${text.replaceAll("%", "%%cd:~,%")}"`;
+}
+
+/** Terminates a process and its descendants. It finds them through their parents. */
+export function killTree(pid: number): void {
+  const args = ["/pid", `${pid}`, "/t", "/f"];
+  spawnSync(systemProgram("taskkill.exe"), args, {
+    stdio: "ignore",
+    timeout: KILL_MS,
+  });
+}
