@@ -28,6 +28,7 @@ import {
   isAlive,
   launch,
   lockCli,
+  needingLinux,
   PROGRAM,
   ROOT,
   runToExit,
@@ -381,7 +382,7 @@ testFew([
     },
   ],
 
-  [
+  ...needingLinux("date(1)", [
     "during an outage, the command is stopped before its lease expires",
     async () => {
       const tryBy = async (how: "freeze" | "kill") => {
@@ -408,7 +409,7 @@ testFew([
       };
       await Promise.all([tryBy("freeze"), tryBy("kill")]);
     },
-  ],
+  ]),
 
   ["a brief outage doesn't stop the command, and isn't reported", async () => {
     await using own = await startRedis();

@@ -28,6 +28,7 @@ import type { Outcome } from "./support/caller.ts";
 import {
   callShared,
   lockCli,
+  needingLinux,
   runToExit,
   scratchFile,
   testFew,
@@ -257,7 +258,7 @@ testFew([
     );
   }],
 
-  [
+  ...needingLinux("/proc", [
     "a password on the command line is removed from the process list",
     async () => {
       const url = `redis://:${QUOTED}@127.0.0.1:${closed.port}`;
@@ -294,7 +295,7 @@ testFew([
       ];
       assertEquals(await runToExit(named, { env }), silent);
     },
-  ],
+  ]),
 
   ["the database and the Unix socket come from the URL", async () => {
     const shell = ["sh", "-c", "echo up; cat"];

@@ -95,8 +95,17 @@ export interface Cli extends AsyncDisposable {
   waitForOutput(pattern: RegExp): Promise<void>;
 }
 
+type NamedTest = readonly [name: string, fn: () => unknown];
+
+/** Returns a test for `testFew()` on Linux. Elsewhere, it reports that the system lacks `what`. */
+export function needingLinux(what: string, one: NamedTest): NamedTest[] {
+  if (process.platform === "linux") return [one];
+  test.unavailable(one[0], `it needs ${what} of Linux`);
+  return [];
+}
+
 /** Runs tests concurrently, but only a few at a time, because starting lock-cli is expensive. */
-export function testFew(tests: Parameters<typeof test.sideBySide>[0]): void {
+export function testFew(tests: readonly NamedTest[]): void {
   // After a wait, the library stays subscribed for a moment, so its timers need time to finish.
   test.sideBySide(tests, timersEnd, { atOnce: 6 });
 }
