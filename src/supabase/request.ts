@@ -1,5 +1,6 @@
 /** Calls the exposed function through supabase-js. */
 
+import { generateId } from "../core/backend/results.ts";
 import { systemClock } from "../core/util/clock.ts";
 import { EXPOSED, type Operation } from "./exposed.ts";
 import { responseError } from "./failure.ts";
@@ -47,7 +48,7 @@ export async function send(
   operation: Operation,
   argument: object,
 ): Promise<string> {
-  const nonce = crypto.randomUUID();
+  const nonce = generateId();
   const parameters = { operation, argument: JSON.stringify(argument), nonce };
   const abort = new AbortController();
   const limitMs = operation === "keep_result" ? UPLOAD_MS : ABORT_MS;

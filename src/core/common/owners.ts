@@ -19,6 +19,11 @@ const HEX = Array.from("0123456789abcdef", (digit) => digit.charCodeAt(0));
 const random = new Uint8Array(BLOCK);
 /** The character codes of the owner that is being generated, up to and including the mark. */
 const codes = Array.from({ length: OWNER_LENGTH }, () => MARK.charCodeAt(0));
+/**
+ * The exact time, which is mixed into the digits of each owner. The copies of a snapshot can share
+ * the state of the runtime's generator, and then only the time tells them apart.
+ */
+const time = new DataView(new ArrayBuffer(8));
 let next = BLOCK;
 let usedAt = 0;
 
@@ -52,10 +57,14 @@ export function generateOwner(
     next = 0;
   }
   usedAt = now;
+  // We add only the end of the wall time, or the sum would lose its finest digits.
+  time.setFloat64(0, performance.now() + now % 1e6);
   const leaseAt = DIGITS - lease.length;
   for (let i = 0; i < DIGITS; i++) {
+    // Eight digits get the low halves of the time's bytes, and the next eight get the high halves.
+    const mask = time.getUint8(i % 8) >> (i & 8 ? 4 : 0);
     codes[i] = i < leaseAt
-      ? HEX[random[next++] & 15]
+      ? HEX[(random[next++] ^ mask) & 15]
       : lease.charCodeAt(i - leaseAt);
   }
   // Build the string in one piece. A client would have to flatten a concatenated string first.

@@ -180,6 +180,22 @@ test("the late copy of forgetResult() keeps the next run's result", async () => 
   assertEquals(await run(), 2);
 });
 
+test("forgetResult() works in each copy of a snapshot, although their UUIDs are the same", async () => {
+  let runs = 0;
+  const run = () => once(locks(), "restored", () => ++runs, { keep: 600 });
+  const { randomUUID } = crypto;
+  const uuid = crypto.randomUUID();
+  crypto.randomUUID = () => uuid;
+  try {
+    for (const nth of [1, 2]) {
+      assertEquals(await run(), nth);
+      assertEquals(await forgetResult(locks(), "restored"), true);
+    }
+  } finally {
+    crypto.randomUUID = randomUUID;
+  }
+});
+
 test("the late copy of a negative extension doesn't shorten the lease again", async () => {
   const lock = new Lock({ id: "shortened", redis: locks(), lease: 1_000_000 });
   assert(await lock.acquire());

@@ -43,6 +43,33 @@ for (const byMs of [1_000, -1_000]) {
   });
 }
 
+test("copies of a snapshot generate different owners and inboxes, although their random bytes are the same", () => {
+  const { getRandomValues } = crypto;
+  const { now } = Date;
+  const own = Object.getOwnPropertyDescriptor(performance, "now");
+  const wall = now() + 1_000;
+  /** Returns the first 16 digits of the owner that a copy generates at these times. */
+  function digitsAt([monotonic, laterMs]: number[]): string {
+    performance.now = () => monotonic;
+    Date.now = () => wall + laterMs;
+    return generateOwner().slice(0, 16);
+  }
+  crypto.getRandomValues = (array) => {
+    (array as unknown as Uint8Array).fill(7);
+    return array;
+  };
+  try {
+    // The wall clock barely moves, so all of these owners come from one block.
+    const times = [[5, 0], [5.000_001, 0], [5.001, 0], [9, 0], [5, 1]];
+    assertEquals(new Set(times.map(digitsAt)).size, times.length);
+  } finally {
+    Date.now = now;
+    crypto.getRandomValues = getRandomValues;
+    if (own === undefined) Reflect.deleteProperty(performance, "now");
+    else Object.defineProperty(performance, "now", own);
+  }
+});
+
 often("the fields of an owner can be read back", (random) => {
   const label = pick(
     [undefined, "", "a:b", "&9", "#", "line\nend", "ü"],
