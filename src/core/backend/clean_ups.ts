@@ -1,4 +1,4 @@
-/** Waits briefly for the clean-up after a call that didn't get its lock. */
+/** Waits briefly for the clean-up of requests that a call no longer needs. */
 
 import { type Backend, clockOf } from "./backend.ts";
 import { type Clock, within } from "../util/clock.ts";
@@ -7,7 +7,7 @@ import { type Clock, within } from "../util/clock.ts";
 export const CLEAN_UP_WAIT_MS = 100;
 
 /**
- * Waits up to 100 ms until the backend has removed what a failed call left on the server. The
+ * Waits up to 100 ms until the backend has removed what a call left on the server. The
  * process may exit right after the call, and node-redis only sends a command in the next turn of
  * the event loop.
  */

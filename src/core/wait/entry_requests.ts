@@ -15,6 +15,7 @@ export class EntryRequests {
   lastNumber = 0;
   /** The release of the entry's lock, once it has been sent. */
   release: Promise<unknown> | undefined;
+  #sent = 0;
   #pending = 0;
   #mayBeDelayed = false;
   #onSettled: (() => void) | undefined;
@@ -22,6 +23,14 @@ export class EntryRequests {
   /** Whether every request has had its reply, and no copy of one can still be on its way. */
   get areSettled(): boolean {
     return this.#pending === 0 && !this.#mayBeDelayed;
+  }
+
+  /**
+   * Whether a request may still reach the server after the grant. If only one was sent, the grant
+   * shows that it has arrived, even if its reply is slower than the notification.
+   */
+  get mayArrive(): boolean {
+    return this.#sent > 1 && !this.areSettled;
   }
 
   /** Calls `listener` when the requests become settled. It replaces any earlier listener. */
@@ -32,6 +41,7 @@ export class EntryRequests {
   /** Counts a request that is about to be sent. */
   begin(sentAt: Moment): void {
     this.firstSentAt ??= sentAt;
+    this.#sent++;
     this.#pending++;
   }
 

@@ -71,6 +71,17 @@ test("a free lock takes two requests, a new event five and a replay one", async 
   assertEquals(await operationsOf(handle), ["read_result"]);
 });
 
+test("after a wait, a release still takes one request", async () => {
+  const holder = await acquireLock(postgres(project.owner.client), "waited");
+  let polls = 0;
+  using _ = project.api.behind(async (operation, forward) => {
+    if (operation === "enqueue" && ++polls === 2) await holder.release();
+    return await forward();
+  });
+  const lock = await acquireLock(locks(), "waited", { waitMs: 60_000 });
+  assertEquals(await operationsOf(() => lock.release()), ["release"]);
+});
+
 test("grants and releases wait for the disk, whatever the role's settings are", async () => {
   await project.root.query(`CREATE TABLE commits (setting text);
     CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN

@@ -248,6 +248,53 @@ test("a notification that comes during the release does not overtake it", async 
   await Promise.all([other, clock.advance(200)]);
 });
 
+test("a release that may have overtaken a poll withdraws it before it resolves", async () => {
+  const { clock, on, queue, wait } = start();
+  Object.assign(queue, { canReorder: true });
+  const holder = await acquireLock(on, "k", { ttl: TTL });
+  const waiting = wait();
+  await settle();
+  let sendPoll = () => {};
+  replace(queue, "enqueue", (enqueue) => async (requests) => {
+    await new Promise<void>((go) => sendPoll = go);
+    return await enqueue(requests);
+  });
+  const withdrawn: string[] = [];
+  replace(queue, "withdraw", (withdraw) => (request) => {
+    withdrawn.push(request.owner);
+    withdraw(request);
+  });
+  await clock.advance(1_900);
+  await holder.release();
+  const lock = await held(waiting);
+  assertEquals(await lock.release(), true);
+  // The process may exit or be frozen now, so it can't wait for the poll's reply.
+  assertEquals(withdrawn, [lock.owner]);
+  sendPoll();
+  await settle();
+});
+
+test("a release withdraws nothing if only the reply to the first request is missing", async () => {
+  const { on, queue, wait } = start();
+  Object.assign(queue, { canReorder: true });
+  const holder = await acquireLock(on, "k");
+  let sendReply = () => {};
+  replace(queue, "enqueue", (enqueue) => async (requests) => {
+    const replies = await enqueue(requests);
+    await new Promise<void>((go) => sendReply = go);
+    return replies;
+  });
+  let withdrawals = 0;
+  replace(queue, "withdraw", () => () => void withdrawals++);
+  const waiting = wait();
+  await settle();
+  await holder.release();
+  assertEquals(await (await held(waiting)).release(), true);
+  assertEquals(withdrawals, 0);
+  sendReply();
+  await settle();
+});
+
 /**
  * Lets `queue` unsubscribe like a real server's, and returns a check for whether it is subscribed.
  */
