@@ -161,6 +161,19 @@ test("under bash, TMOUT doesn't trigger the watchdog", async () => {
   assertEquals(await command.exited, 0);
 });
 
+test("the watchdog grants --grace if kill rejects `--`, as in BusyBox", async () => {
+  const tidy = "trap 'sleep 0.3; exit 3' TERM; echo up; sleep 60 & wait";
+  await using command = launch("sh", ["-c", tidy]);
+  await command.waitForOutput(/up/);
+  const strictKill =
+    'kill() { command kill "$@" && case " $* " in *" -- "*) false; esac; }';
+  await using _guard = launch("sh", [
+    ...["-c", strictKill + WATCHDOG, "guard", "600"],
+    ...[`${command.pid}`, `${command.pid}`, `LOCK_JOB=${crypto.randomUUID()}`],
+  ]);
+  assertEquals(await command.exited, 3);
+});
+
 test("a process counts as running while any of its threads runs", () => {
   const statusWith = (threads: number) =>
     `Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 ${threads} 0 4711`.split(" ");

@@ -159,7 +159,16 @@ export class Job {
 
   get #rootProcess(): Process {
     const pid = this.#root;
-    return { pid, parent: 0, group: pid, session: pid, start: "", mark: "" };
+    // The command may share our group, which `ownGroup()` reports as 0 if it can't be listed.
+    const group = this.#leadsGroup ? pid : 0;
+    return {
+      pid,
+      parent: 0,
+      group,
+      session: group,
+      start: "",
+      mark: undefined,
+    };
   }
 
   #isOwn({ pid, group, session, start, mark }: Process): boolean {

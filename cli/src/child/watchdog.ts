@@ -21,6 +21,7 @@ import process from "../system/process.ts";
  *
  * `LC_ALL=C` reads process names as bytes, because Linux may truncate them within a character.
  * `TMOUT` is unset because it would make bash stop reading while lock-cli is still running.
+ * `kill` gets no `--`, which BusyBox rejects, and no `-s`, after which dash rejects a process group.
  */
 export const WATCHDOG: string = `
 trap '' HUP INT QUIT TERM USR1 USR2 TSTP
@@ -51,7 +52,7 @@ all() {
 }
 send() {
   status=1
-  for one in $pids; do kill -s "$1" -- "$one" && status=0; done
+  for one in $pids; do kill "-$1" "$one" && status=0; done
   return $status
 }
 while read -r _; do set -- "$1" "" "" "$4"; done
