@@ -14,9 +14,11 @@ import { createHmac, timingSafeEqual } from "node:crypto";
 declare const EdgeRuntime: { waitUntil(work: Promise<unknown>): void };
 
 const env = (name: string) => Deno.env.get(name)!;
+const secretKeys = JSON.parse(env("SUPABASE_SECRET_KEYS") || "{}");
 const admin = createClient(
   env("SUPABASE_URL"),
-  env("SUPABASE_SERVICE_ROLE_KEY"),
+  // An older project may have only the legacy key.
+  secretKeys.default ?? env("SUPABASE_SERVICE_ROLE_KEY"),
 );
 
 /** Stands in for your sender's check of its signature. */

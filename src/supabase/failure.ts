@@ -40,6 +40,14 @@ export function responseError(
   return Object.assign(error, { code, status });
 }
 
+/**
+ * Whether PostgREST ran nothing, because the token is too new for its clock. The gateway replaces
+ * a secret key with a new token, and that clock can lag briefly, so the right key gets this too.
+ */
+export function isTooNew(cause: unknown): boolean {
+  return Object(cause).message === "JWT issued at future";
+}
+
 /** Creates the `LockBackendError` for a request that failed with `cause`. */
 export function apiFailure(
   action: string,
@@ -55,6 +63,7 @@ export function apiFailure(
       reply,
     );
   const reply = String(code || status);
+  if (isTooNew(cause)) return create("the API's clock is behind", reply);
   const why = isMissing(cause) ? NOT_INSTALLED : WHY[reply] ?? WHY[status];
   if (why !== undefined) return create(why, reply);
   if (replyOf(cause) !== undefined) return failure(action, key, cause, false);

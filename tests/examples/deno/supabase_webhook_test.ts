@@ -23,14 +23,17 @@ before(async () => {
   await project.api.reload();
 });
 
-async function startInstance() {
+const SECRET_KEY = { SUPABASE_SECRET_KEYS: '{"default": "service-key"}' };
+const LEGACY_KEY = { SUPABASE_SERVICE_ROLE_KEY: "service-key" };
+
+async function startInstance(key: Record<string, string>) {
   const file = new URL("../edge_runtime.ts", import.meta.url);
   const address = `127.0.0.1:${await freePort()}`;
   const script = spawnScript(file, [], {
     DENO_SERVE_ADDRESS: `tcp:${address}`,
     SUPABASE_URL: project.api.url,
-    SUPABASE_SERVICE_ROLE_KEY: "service-key",
     WEBHOOK_SECRET: SECRET,
+    ...key,
   });
   const url = `http://${address}`;
   await script.next("ready");
@@ -49,8 +52,8 @@ const creditsOf = (event: string) =>
   project.owner.query(`SELECT cents FROM credits WHERE event = '${event}'`);
 
 test("duplicates that reach two instances together credit the account once", async () => {
-  await using first = await startInstance();
-  await using second = await startInstance();
+  await using first = await startInstance(SECRET_KEY);
+  await using second = await startInstance(LEGACY_KEY);
   const { api } = project;
   // Hold back the credit until the other instance waits for the lock.
   using _ = api.behind(async (operation, forward) => {
@@ -71,7 +74,7 @@ test("duplicates that reach two instances together credit the account once", asy
 });
 
 test("neither a forged event nor a failed credit counts as done", async () => {
-  await using instance = await startInstance();
+  await using instance = await startInstance(SECRET_KEY);
   assertEquals(await instance.deliver("failing", 30, "guessed"), 401);
   assertEquals(await instance.deliver("failing", -1), 500);
   assertEquals(await instance.deliver("failing", 40), 200);

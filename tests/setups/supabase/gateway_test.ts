@@ -95,6 +95,36 @@ for (const [what, failure] of Object.entries(FAILURES)) {
   }
 }
 
+/** What PostgREST replies, without running the request, if its clock lags behind the gateway's. */
+const TOO_NEW: Reply = [
+  401,
+  '{"code": "PGRST303", "message": "JWT issued at future"}',
+];
+
+for (const name of ["read_result", "acquire", "keep_result", "release"]) {
+  test(`a token that is too new for ${name}: a call without a wait pays once`, async () => {
+    let count = 0;
+    using _ = project.api.behind((operation, forward) =>
+      operation === name && ++count === 1 ? Promise.resolve(TOO_NEW) : forward()
+    );
+    let payments = 0;
+    const options = { caller: name, key: "too new", waitMs: 0 };
+    const pay = () => runIdempotent(locks(), () => ++payments, options);
+    assertEquals([await pay(), await pay()], [1, 1]);
+    assert(count > 1);
+  });
+}
+
+test("a clock that stays behind ends even a wait without a limit", async () => {
+  using _ = project.api.behind(() => Promise.resolve(TOO_NEW));
+  const error = await assertRejects(
+    () => once(locks(), "behind", () => 1, { waitMs: Infinity }),
+    LockBackendError,
+    "the API's clock is behind",
+  );
+  assertEquals(error.isTransient, false);
+});
+
 test("behind a gateway that sends each request twice, work runs once", async () => {
   using _ = project.api.behind((_, forward) => forward().then(forward));
   let runs = 0;
