@@ -4,6 +4,7 @@ import type { SupabaseClient } from "@supabase/supabase-js";
 
 import {
   acquireLock,
+  DistributedLock,
   fencedSet,
   forceRelease,
   inspectLock,
@@ -82,6 +83,25 @@ test("after a wait, a release still takes one request", async () => {
   assertEquals(await operationsOf(() => lock.release()), ["release"]);
 });
 
+test("waiters count as metered, so they poll less often", () => {
+  assertEquals(Object(locks().queue).isMetered, true);
+});
+
+test("the release of a custom owner doesn't refuse that owner on a host with a slower clock", async () => {
+  const owner = crypto.randomUUID();
+  const lock = new DistributedLock(locks(), "custom", owner, 600);
+  assert(await lock.acquire());
+  const argument = { key: "custom", owner, seq: Date.now() + 600_000 };
+  await connect().rpc("dreamer_lock_call", {
+    operation: "release",
+    argument: JSON.stringify(argument),
+    nonce: "",
+  }).throwOnError();
+  assertEquals(await lock.release(), false);
+  assert(await lock.acquire());
+  assert(await lock.release());
+});
+
 test("grants and releases wait for the disk, whatever the role's settings are", async () => {
   await project.root.query(`CREATE TABLE commits (setting text);
     CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
@@ -117,6 +137,29 @@ test("a client with generated types fits, and gets the same backend each time", 
   const client: unknown = connect();
   const on = supabaseLocks(client as SupabaseClient<With<Empty>>);
   assert(on === supabaseLocks(client as SupabaseClient<With<Listed>>));
+});
+
+test("work can return a query of supabase-js, which is not a Promise", async () => {
+  type Empty = Record<never, never>;
+  type Functions = { shout: { Args: { word: string }; Returns: string } };
+  const client = connect() as unknown as SupabaseClient<
+    { public: { Tables: Empty; Views: Empty; Functions: Functions } }
+  >;
+  await project.owner.query(`CREATE FUNCTION shout(word text) RETURNS text
+    LANGUAGE sql AS 'SELECT upper(word)'`);
+  await project.api.reload();
+  const query = () => client.rpc("shout", { word: "hey" });
+  const shout = () => query().throwOnError();
+  const options = { caller: "shouts", key: 1 };
+
+  const replies: { data: string }[] = [
+    await withLock(locks(), "shout", shout),
+    await once(locks(), "shout", shout),
+    await runIdempotent(locks(), shout, options),
+  ];
+  assertEquals(replies.map((it) => it.data), ["HEY", "HEY", "HEY"]);
+  // @ts-expect-error Without `throwOnError()`, a failure would be stored as the result.
+  await runIdempotent(locks(), query, options);
 });
 
 test("a client in the wrong place is refused with the remedy", async () => {
