@@ -1,25 +1,45 @@
 /** Matches keys against glob patterns, as Redis does. */
 
 /**
- * Converts a Redis glob pattern to a regular expression. It supports `*`, `?`, `[a-z]`, `[^a]`, and
- * a backslash to escape a character.
+ * Matches one part of a pattern: an escaped character, a pair of brackets, a bracket that is never
+ * closed together with the rest of the pattern, or any other character.
  */
-export function glob(pattern: string): RegExp {
-  const source = pattern.replace(
-    /\\(.)|\[(\^?)((?:\\.|[^\]])*)\]|[*?]|[\s\S]/g,
-    onePart,
-  );
-  return new RegExp(`^${source}$`, "s");
+const PART = /\\(.)|\[(\^?)((?:\\.|[^\\\]])*)\]|(\[.*)|./gs;
+
+/**
+ * Returns a function that tells whether a key matches a Redis glob pattern. It supports `*`, `?`,
+ * `[a-z]`, `[^a]`, and a backslash to escape a character.
+ */
+export function glob(pattern: string): (key: string) => boolean {
+  const source = pattern.replace(PART, onePart);
+  // In a single expression, each star would multiply the time by up to the length of the key. So we
+  // search for the pieces between the stars, one after the other. The first match of a piece is
+  // always the best, because it leaves the most room for the rest.
+  const pieces = `^${source}$`.split(".*").map((it) => new RegExp(it, "gs"));
+  return (key) => {
+    let from = 0;
+    for (const piece of pieces) {
+      piece.lastIndex = from;
+      if (!piece.test(key)) return false;
+      from = piece.lastIndex;
+    }
+    return true;
+  };
 }
 
-/** Converts one character, wildcard or pair of brackets. */
+/** Converts one part to a regular expression. Only a star gives the text `.*`. */
 function onePart(
   all: string,
   escaped?: string,
   not?: string,
   members?: string,
+  unclosed?: string,
 ): string {
   if (escaped !== undefined) return quote(escaped);
+  if (unclosed !== undefined) {
+    // No later bracket can be closed either, so we don't search for its end again.
+    return unclosed.replace(/\\(.)|./gs, (one, it) => onePart(one, it));
+  }
   if (members !== undefined) {
     return `[${not}${members.replace(/\\(.)|(.)-(.)|[\s\S]/gs, oneOfClass)}]`;
   }

@@ -86,6 +86,8 @@ export function derivedKey(
  * lock.
  */
 export function isDerived(key: string): boolean {
-  return /\{[^}]+\}.*:(line|holders|watch|fence|seen|check|result)$/s
-    .test(key);
+  // One expression for the whole name would search for the closing brace again at each opening one.
+  const tagAt = key.search(/\{[^}]/);
+  return tagAt >= 0 && key.includes("}", tagAt) &&
+    /:(line|holders|watch|fence|seen|check|result)$/.test(key);
 }
