@@ -317,6 +317,19 @@ for (const roundTripMs of [1_200, 2_000]) {
   });
 }
 
+test("an error reply from a distant server fails no other call", async () => {
+  const { on, server, run } = scene();
+  Object.assign(server, { roundTripMs: 1_200, perTick: 1_000 });
+  const { tryAcquire } = on;
+  on.tryAcquire = async (claim) => {
+    const reply = await tryAcquire(claim);
+    if (claim.key !== "k600") return reply;
+    throw new LockBackendError(claim.key, "Not a lock", null, "WRONGTYPE");
+  };
+  const outcomes = [...await run(15_000, 10), ...await run(5_000)];
+  assertEquals(ranIn(outcomes), 1_499);
+});
+
 test("no call fails if replies start to take over a second", async () => {
   const { server, run } = scene();
   server.perTick = 1_000;
