@@ -222,6 +222,15 @@ testFew([
     assertEquals([cache.key, cache.isForeign], ["c:cache", true]);
   }],
 
+  ["ls --waiting lists a lock that another program holds", async () => {
+    await server.command("SET", "mixed:1", "a token", "PX", 60_000);
+    await using _ = await wait("mixed:1", "web-1");
+    await until("ls --waiting lists the lock", async () => {
+      const { stdout } = await invoke("ls", "--waiting", "mixed:*");
+      return /\nmixed:1 +another program +\S+ +1\n$/.test(stdout);
+    });
+  }],
+
   [
     "show prints the state of a lock, and exits with 1 if it is free",
     async () => {

@@ -5,7 +5,7 @@ import { assert, assertEquals, assertNotMatch } from "@std/assert";
 
 import { Failure } from "../src/failure.ts";
 import { readAddresses, type RedisAddress } from "../src/servers/addresses.ts";
-import { readDuration, showDuration } from "../src/terminal/text.ts";
+import { readDuration, redact, showDuration } from "../src/terminal/text.ts";
 import { often, pick, spoilText } from "../../tests/support/scenarios/spoil.ts";
 
 const URLS = [
@@ -35,6 +35,25 @@ often(
     } finally {
       delete process.env.SPOILT_URL;
     }
+  },
+);
+
+often("no part of a password in a parameter is shown", (random) => {
+  const password = `s3cret${pick([..."@/:?#= '"], random)}s3cret`;
+  const login = pick(["", "app@", "app:s3cret@"], random);
+  const url = `postgres://${login}db.example/shop?password=${password}`;
+  assertNotMatch(redact(url), /s3cret/);
+});
+
+often(
+  "no part of a login's password is shown, even if it looks like a parameter",
+  (random) => {
+    const middle = pick(
+      ["?password=", "&sslpassword=", "@?password=&"],
+      random,
+    );
+    const url = `postgres://app:s3cret${middle}s3cret@db.example/shop`;
+    assertNotMatch(redact(url), /s3cret/);
   },
 );
 

@@ -6,6 +6,7 @@ import { Buffer } from "node:buffer";
 import {
   acquireLock,
   forceRelease,
+  inspectLock,
   LockBackendError,
   redis,
 } from "@dreamer/utils/lock";
@@ -30,11 +31,14 @@ after(async () => {
 
 test("forceRelease() rejects if it can't release a lock because its value is not text", async () => {
   await client.set("raw", Buffer.from([0xff, 0xfe]), "PX", 60_000);
-  await assertRejects(
-    () => forceRelease(client, "raw"),
-    LockBackendError,
-    "not text",
-  );
+  const { id } = await inspectLock(client, "raw");
+  for (const options of [{}, { id }]) {
+    await assertRejects(
+      () => forceRelease(client, "raw", options),
+      LockBackendError,
+      "not text",
+    );
+  }
   assertEquals(await client.del("raw"), 1);
 });
 

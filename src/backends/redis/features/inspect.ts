@@ -352,27 +352,22 @@ async function forceRelease(
   key: string,
   isMeant: (owner: string) => boolean = () => true,
 ): Promise<boolean> {
-  const holders = derivedKey(redis, key, "holders");
-  const readOwners = () =>
-    afterMove(() =>
-      run(redis, OWNERS, [key, holders], [])
-        .catch(failing("release", key, redis))
-    );
-  const owners = await readOwners();
+  const owners = await readOwners(redis, key);
   const meant = owners.filter(isMeant);
   if (meant.length > 0) noteProgress(redis);
-  const release = async (owner: string) => {
-    const isFreed = await forceReleaseOwner(redis, backend, { key, owner });
-    if (isFreed || !owner.includes(UNDECODED)) return;
-    // Valid text can contain this character too, and its holder may just have released the lock.
-    if (!(await readOwners()).includes(owner)) return;
-    const why = "its value is not text, so delete the key by hand";
-    throw new LockBackendError(key, `Cannot release "${key}": ${why}`);
-  };
+  const release = (owner: string) =>
+    forceReleaseOwner(redis, backend, { key, owner });
   for (let i = 0; i < meant.length; i += MOST_AT_ONCE) {
     await Promise.all(meant.slice(i, i + MOST_AT_ONCE).map(release));
   }
   return owners.length > 0;
+}
+
+function readOwners(redis: RedisAdapter, key: string): Promise<string[]> {
+  const holders = derivedKey(redis, key, "holders");
+  return afterMove(() =>
+    run(redis, OWNERS, [key, holders], []).catch(failing("release", key, redis))
+  );
 }
 
 /** Releases the lock on behalf of its owner, and notifies the owner's process. */
@@ -389,5 +384,11 @@ async function forceReleaseOwner(
     noteProgress(redis);
     await run(redis, NOTIFY_END, [key], [inbox, owner]).catch(() => {});
   }
-  return isReleased(verdict);
+  if (isReleased(verdict)) return true;
+  // Valid text can contain this character too, and its holder may just have released the lock.
+  const isBinary = owner.includes(UNDECODED) &&
+    (await readOwners(redis, key)).includes(owner);
+  if (!isBinary) return false;
+  const why = "its value is not text, so delete the key by hand";
+  throw new LockBackendError(key, `Cannot release "${key}": ${why}`);
 }
