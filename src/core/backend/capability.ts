@@ -14,7 +14,7 @@ export type BackendWith<Member extends keyof Backend> =
 /**
  * Returns `backend` if it has `member`.
  *
- * @param what Describes the targets that have the member, for the error message.
+ * @param what Describes the targets on Redis that have the member, for the error message.
  * @throws {TypeError} `backend` doesn't have the member.
  */
 export function requireMember<Member extends keyof Backend>(
@@ -24,12 +24,10 @@ export function requireMember<Member extends keyof Backend>(
   what: string,
 ): BackendWith<Member> {
   if (backend[member] === undefined) {
-    wrongType(
-      action,
-      `it needs ${what}`,
-      backend,
-      backend.name,
-    );
+    // The author of a custom backend needs the name of the member, and has no quorum or SCAN.
+    const isOnRedis = backend.name === "redis" || backend.servers !== undefined;
+    const needed = isOnRedis ? what : `a backend with \`${member}\``;
+    wrongType(action, `it needs ${needed}`, backend, backend.name);
   }
   return backend as BackendWith<Member>;
 }
