@@ -1,4 +1,4 @@
-/** The adapter for `pg` subscribes only if its pool is open and can create a connection. */
+/** The adapter for `pg` subscribes only if its pool is open, and reports why it can't. */
 import { assertEquals } from "@std/assert";
 
 import { pgPool } from "../../../../../src/backends/postgres/clients/pg.ts";
@@ -39,6 +39,42 @@ testInFakeTime("pg: closing the pool ends the subscription", async () => {
   );
   assertEquals(happened, ["ended", "closed"]);
 });
+
+const TRANSLATED = [
+  ["connect", "ВАЖНО", "28P01", "cut"],
+  ["query", "ERROR", "42501", "failed"],
+  ["query", "致命错误", "57P01", "cut"],
+] as const;
+
+for (const [step, severity, code, outcome] of TRANSLATED) {
+  testInFakeTime(
+    `pg: the subscription reports ${code} with the severity ${severity}`,
+    async () => {
+      const error = Object.assign(new Error(), { code, severity });
+      class Client {
+        readonly processID = step === "connect" ? null : 7;
+        connect = () =>
+          step === "connect" ? Promise.reject(error) : Promise.resolve();
+        query = () => Promise.reject(error);
+        end = () => Promise.resolve();
+        on(): void {}
+      }
+      const unused = () => Promise.reject(new Error("not used"));
+      const pool = { Client, totalCount: 0, query: unused, connect: unused };
+      const happened: unknown[] = [];
+      const close = pgPool(pool).listen!("lock:inbox:0123456789abcdef", {
+        onMessage() {},
+        onReady() {},
+        onFail: (reason) => happened.push("failed", reason),
+        onCut: (refusal) => happened.push("cut", refusal),
+        onClosed() {},
+      });
+      await until("it is reported", () => happened.length > 0);
+      close();
+      assertEquals(happened, [outcome, error]);
+    },
+  );
+}
 
 test("waiters poll through a wrapper that has only the members of PgPool", () => {
   const unused = () => Promise.reject(new Error("not used"));
