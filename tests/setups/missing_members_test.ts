@@ -9,7 +9,7 @@ import {
   once,
 } from "@dreamer/utils/lock";
 import { runIdempotent } from "@dreamer/utils/lock/idempotency";
-import { minimalBackend } from "../support/models/minimal_backend.ts";
+import { minimalBackend } from "../../examples/minimal_backend.ts";
 import { test } from "../support/test.ts";
 import { FakeClock } from "../support/time/fake_clock.ts";
 

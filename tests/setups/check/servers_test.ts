@@ -9,7 +9,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { systemClock } from "../../../src/core/util/clock.ts";
 import { allClusterClients } from "../../support/redis/cluster_clients.ts";
-import { minimalBackend } from "../../support/models/minimal_backend.ts";
+import { minimalBackend } from "../../../examples/minimal_backend.ts";
 import { pglite } from "../../support/postgres/clients.ts";
 import { startSmallPostgres } from "../../support/postgres/server.ts";
 import { startCluster } from "../../support/redis/cluster.ts";
