@@ -44,6 +44,12 @@ export function findPgBouncer() {
   return which("pgbouncer") ?? ["/usr/sbin/pgbouncer"].find(existsSync);
 }
 
+/** Returns the Python that can import Debian's redis-py. Another one may come first on PATH. */
+export function findRedisPy() {
+  const isInstalled = existsSync("/usr/lib/python3/dist-packages/redis");
+  return isInstalled ? "/usr/bin/python3" : undefined;
+}
+
 /**
  * Returns the folder with `initdb` and `postgres`. Neither Debian nor Homebrew puts it on PATH.
  *

@@ -3,7 +3,13 @@
 import process from "node:process";
 
 import { announce, capture, run } from "../programs.mjs";
-import { findPgBouncer, findRedis, postgresFolder, which } from "./find.mjs";
+import {
+  findPgBouncer,
+  findRedis,
+  findRedisPy,
+  postgresFolder,
+  which,
+} from "./find.mjs";
 import { unpackPostgres, unpackRedis } from "./unpack.mjs";
 
 /**
@@ -106,6 +112,12 @@ export async function installCliUtilities() {
   const programs = Object.entries(packages)
     .map(([name, apt]) => ({ name, apt, find: () => which(name) }));
   await installAll(programs).catch((error) => console.error(error.message));
+}
+
+/** Installs redis-py, for the test of a lock that Python shares. The other tests can run without it. */
+export async function installRedisPy() {
+  const program = { name: "redis-py", apt: "python3-redis", find: findRedisPy };
+  await installAll([program]).catch((error) => console.error(error.message));
 }
 
 /** Programs are installed one at a time, because apt-get fails while another one is running. */
