@@ -30,7 +30,8 @@ export function beginHold(
 ): () => void {
   const hold = { span, since: performance.now(), until: Infinity };
   const [histories, leave] = enter(on, keys);
-  // A hold that ended longer ago than it lasted can't cover half a wait, so the list stays short.
+  // A wait links only to a hold that covers more than half of it. A hold that has been over for
+  // longer than it lasted can no longer do that, so we forget it.
   const canExplain = ({ since, until }: Hold) =>
     until - since > hold.since - until;
   for (const it of histories) it.holds = [...it.holds.filter(canExplain), hold];

@@ -67,8 +67,8 @@ export class SubscriptionWatch {
       // A request that is new to the server can't have been dropped or notified.
       const isNew = ticket === undefined || replaces !== undefined;
       if (!reply.granted) {
-        // A poll that arrives after its owner has held and released the lock also finds its request
-        // gone.
+        // The server also reports a request as dropped if the poll was delayed until its owner had
+        // held and released the lock. We know such an owner, so ignore that report.
         if (reply.wasDropped) {
           wasDropped ||= !isNew && !this.#knows(owner);
         }

@@ -43,7 +43,8 @@ export interface ClientHooks {
   onReconnect?: ((listener: () => void) => () => void) | undefined;
   /**
    * A number that changes whenever the client may have sent requests a second time, usually after a
-   * reconnect. The first copy of such a request can still arrive later, and grant a lock again.
+   * reconnect. The first copy of such a request can still arrive later, and grant a lock again. A
+   * backend that can't see its resends returns a new number at each read.
    */
   readonly resendCount?: number | undefined;
   /**

@@ -87,9 +87,8 @@ export interface Inspection {
   /**
    * Releases a lock for all its holders. Returns whether the lock was held.
    *
-   * @param isMeant Call this for each holder that the server reports, and leave the holder alone if
-   * it returns `false`. That happens once the call has timed out, because the holder may then be a
-   * later one.
+   * @param isMeant Release a holder only if this returns `true` for its owner. It returns `false`
+   * after the call has timed out, because a later caller may hold the lock by then.
    */
   forceRelease?:
     | ((key: string, isMeant?: (owner: string) => boolean) => Promise<boolean>)
