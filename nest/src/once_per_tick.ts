@@ -32,6 +32,7 @@ const MOST_ATTEMPTS = 3;
  * - The clocks of the instances may differ by up to 10 minutes.
  * - If the running instance dies, another one runs the method after the lock's `lockTimeout`.
  * - If the method throws, NestJS logs the error, and the method runs again at the next tick.
+ * - If the server is unreachable, NestJS logs the error, and this instance skips the tick.
  * - A run that lasts until the next tick overlaps with the next run, as it would with `@Cron()`
  *   alone. To prevent that, put {@linkcode WithLock} directly below this decorator. If the server
  *   fails while `WithLock` acquires its lock, each instance tries up to three times to start the

@@ -6,7 +6,7 @@ import type { IfTaken, LockOptions } from "../core/common/options.ts";
 import { namesOf } from "../core/common/settings.ts";
 import { warnIfLikeMs, warnIfLikeTime } from "../core/common/units.ts";
 
-/** The most that a function in `keep` can add to `FOREVER_MS` without leaving the safe integers. */
+/** The longest time that a `keep` function can return. Adding `stale` to it still gives a safe integer. */
 const LONGEST_COMPUTED_MS = 2 ** 51;
 
 /** Options of {@linkcode once}. */
@@ -75,7 +75,7 @@ export interface OnceOptionsFor<Result>
   /**
    * How long to remember the result, in seconds, or a function that computes this from the result.
    * Only the process that ran `fn` calls the function. A negative number from it counts as 0, and
-   * `stale` is added in any case. Default: 0.
+   * `stale` is added in any case, so leave that out if an expired result is useless. Default: 0.
    *
    * If the function throws or returns no number, the call rejects. Other processes that were
    * waiting still get the result, but it is not remembered.

@@ -38,6 +38,15 @@ const MOST_KEYS = 16;
  * Creates spans and metrics for the locks in this process, including those of `once()`, idempotent
  * work and the compatible classes, but not of `lead()`. A later call replaces an earlier one.
  *
+ * Only the outcomes `lost` and `failed` are errors, and have an `error.type`. A function that throws
+ * still `ran`. A call is also `lost` if it loses its lock before your function runs, or if you leave
+ * the lock to expire. `lock.reason` explains a loss or a refused retry.
+ *
+ * A wait links to an exclusive hold of the same process if that hold covers more than half of the
+ * wait. To find any other holder, pass `{ keyOf: (key) => key }`, and search for `lock.hold` spans
+ * with the same `lock.key`. A hold is exported only when it ends, so use the status page for a stuck
+ * one.
+ *
  * @param api The module `@opentelemetry/api`. Its SDK may start before or after this call.
  * @returns A function that stops the telemetry. Spans in progress still end.
  * @throws {TypeError} `api` is not that module, or an option is invalid.

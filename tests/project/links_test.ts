@@ -1,7 +1,7 @@
-/** No link between the pages is broken. */
+/** No link between the pages is broken, and an index leads to each page. */
 import { assertEquals } from "@std/assert";
 import { existsSync, readFileSync } from "node:fs";
-import { dirname, join } from "node:path";
+import { basename, dirname, join, relative } from "node:path";
 
 import { test } from "../support/test.ts";
 import { pages, ROOT } from "./pages.ts";
@@ -30,4 +30,16 @@ test("links between pages lead to a file, and to a heading if they name one", ()
     }
   }
   assertEquals(broken, []);
+});
+
+test("each page of the manual is in the index of its folder, and each folder in the main index", () => {
+  const isListed = (page: string) => {
+    const folder = dirname(page);
+    const isIndex = basename(page) === "README.md";
+    const index = join(isIndex ? dirname(folder) : folder, "README.md");
+    const link = `](${relative(dirname(index), page)})`;
+    return readFileSync(join(ROOT, index), "utf8").includes(link);
+  };
+  const manual = pages.filter((page) => page.startsWith("docs/"));
+  assertEquals(manual.filter((page) => !isListed(page)), []);
 });

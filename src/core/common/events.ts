@@ -126,7 +126,12 @@ export interface RefreshFailedEvent extends LockEventBase {
 }
 
 /**
- * An event for an observer. Durations are in milliseconds.
+ * An event for an observer. Durations are in milliseconds. An error in your observer becomes an
+ * uncaught exception, but doesn't affect the lock.
+ *
+ * Renewals, abort listeners and the events `lost`, `extended` and `waiting` run on shared timers.
+ * They can see another request's `AsyncLocalStorage` context and appear in its trace, so identify a
+ * lock by the event's `key` and `label`.
  *
  * This union is fixed, so a `switch` over all its types keeps compiling after an upgrade. To handle
  * {@linkcode RefreshFailedEvent} as well, declare your observer's parameter as
