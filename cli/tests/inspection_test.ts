@@ -16,11 +16,9 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { clients, type OpenClient } from "../../tests/support/redis/clients.ts";
 import { FakeTimers } from "../../tests/support/time/fake_timers.ts";
 import { runtime } from "../../tests/support/processes/process.ts";
-import {
-  type RedisServer,
-  startRedis,
-} from "../../tests/support/redis/server.ts";
-import { after, before, test } from "../../tests/support/test.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
+import { useRedis } from "../../tests/support/servers.ts";
+import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
 import { locksOf, tableOf } from "../src/commands/inspect.ts";
 import { showHolder } from "../src/terminal/report.ts";
@@ -38,17 +36,14 @@ import {
 import { SHORT_LEASE } from "./support/on_server.ts";
 import { openTerminal, terminalMissing, word } from "./support/terminal.ts";
 
-let server: RedisServer;
 let other: OpenClient;
 let env: { REDIS_URL: string };
-before(async () => {
-  server = await startRedis();
-  other = await clients[0].open(server.url);
-  env = { REDIS_URL: server.url };
-});
-after(async () => {
-  await other.close();
-  await server.stop();
+const server = useRedis({
+  async setUp() {
+    other = await clients[0].open(server.url);
+    env = { REDIS_URL: server.url };
+  },
+  tearDown: () => other.close(),
 });
 
 /** Acquires `key` through the library. */

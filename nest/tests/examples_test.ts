@@ -17,16 +17,8 @@ import { acquireLock, inspectLock, redis } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { pgKind } from "../../tests/support/postgres/clients.ts";
 import { startPostgres } from "../../tests/support/postgres/server.ts";
-import {
-  type RedisServer,
-  startRedis,
-} from "../../tests/support/redis/server.ts";
-import {
-  after,
-  before,
-  test as watchedTest,
-  timersEnd,
-} from "../../tests/support/test.ts";
+import { useRedis } from "../../tests/support/servers.ts";
+import { test as watchedTest } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
 import { ledger } from "../examples/ledger.ts";
 import {
@@ -44,18 +36,14 @@ enableDecorators();
 const { Bank } = await import("../examples/bank.ts");
 const { Health } = await import("../examples/health.ts");
 
-let server: RedisServer;
 let client: Redis;
-before(async () => {
-  server = await startRedis();
-  client = new Redis(server.url);
-  // Some examples read this when they load, so each test imports those itself.
-  process.env.REDIS_URL = server.url;
-});
-after(async () => {
-  client.disconnect();
-  await server.stop();
-  await timersEnd();
+const server = useRedis({
+  setUp() {
+    client = new Redis(server.url);
+    // Some examples read this when they load, so each test imports those itself.
+    process.env.REDIS_URL = server.url;
+  },
+  tearDown: () => client.disconnect(),
 });
 
 function test(name: string, fn: () => unknown): void {

@@ -34,25 +34,12 @@ import {
   redisMutexLockAdapter,
   type RedisMutexLockOptions,
 } from "@dreamer/utils/lock/redis-mutex";
-import {
-  type RedisServer,
-  startRedis,
-} from "../../tests/support/redis/server.ts";
-import {
-  after,
-  before,
-  test as watchedTest,
-  timersEnd,
-} from "../../tests/support/test.ts";
+import { useRedis } from "../../tests/support/servers.ts";
+import { test as watchedTest } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
 import { DistributedLockModule, getLockToken, InjectLock } from "../mod.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(async () => {
-  await server.stop();
-  await timersEnd();
-});
+const server = useRedis();
 
 /** A test whose leftover timers are checked only at the end of this file. */
 function test(name: string, fn: () => unknown): void {

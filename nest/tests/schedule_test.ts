@@ -20,17 +20,9 @@ import {
 } from "@nestjs/schedule";
 import process from "node:process";
 
-import {
-  type RedisServer,
-  startRedis,
-} from "../../tests/support/redis/server.ts";
+import { useRedis } from "../../tests/support/servers.ts";
 import { stall } from "../../tests/support/time/stall.ts";
-import {
-  after,
-  before,
-  test as watchedTest,
-  timersEnd,
-} from "../../tests/support/test.ts";
+import { test as watchedTest } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
 import { steadyTime } from "../../tests/support/time/steady_time.ts";
 import {
@@ -44,12 +36,7 @@ import {
 import { copyIdentity } from "../src/metadata.ts";
 import { decorate } from "./decorate.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(async () => {
-  await server.stop();
-  await timersEnd();
-});
+const server = useRedis();
 
 /** This date is far ahead, so only the tests call the jobs. All calls are for the same tick. */
 const LATER = new Date(Date.now() + 86_400_000);

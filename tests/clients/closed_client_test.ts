@@ -14,8 +14,9 @@ import {
 import { clients } from "../support/redis/clients.ts";
 import { spawnScript } from "../support/processes/process.ts";
 import { startProxy } from "../support/network/proxy.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd, timersLeft } from "../support/test.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd, timersLeft } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
 const WAITER = new URL("../support/programs/waiter.ts", import.meta.url);
@@ -24,9 +25,7 @@ const STAYS_SUBSCRIBED = {
   allowTimers: "a subscription outlives its last waiter by a second",
 };
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 test("no timer is left after one wait, or after several waits and releaseAll()", async () => {
   for (const { name, isNotified, open } of clients) {

@@ -13,12 +13,11 @@ import { Redis } from "ioredis";
 import { createClient } from "redis";
 import { Closing } from "../support/closing.ts";
 import { clients } from "../support/redis/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test } from "../support/test.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { useRedis } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 const OWNER = crypto.randomUUID();
 const handle = (on: LockTarget, options = {}) =>

@@ -20,12 +20,11 @@ import {
   createLazyClient,
 } from "../support/redis/deno_redis.ts";
 import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 const to = ({ port }: RedisServer): ConnectOptions => ({
   hostname: "127.0.0.1",

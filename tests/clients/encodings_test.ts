@@ -14,19 +14,15 @@ import {
   type LockTarget,
 } from "@dreamer/utils/lock";
 import { sameAsTheLast } from "../support/redis/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 
-let server: RedisServer;
 let client: Redis;
-before(async () => {
-  server = await startRedis();
-  client = new Redis(server.url);
-});
-after(async () => {
-  client.disconnect();
-  await server.stop();
-  await timersEnd();
+const server = useRedis({
+  setUp() {
+    client = new Redis(server.url);
+  },
+  tearDown: () => client.disconnect(),
 });
 
 test("a lock can be released, inspected and listed beside foreign data", async () => {

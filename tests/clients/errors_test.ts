@@ -43,20 +43,17 @@ import {
   wrong,
 } from "../support/errors.ts";
 import { startProxy } from "../support/network/proxy.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
-let server: RedisServer;
 let client: Redis;
-before(async () => {
-  server = await startRedis();
-  client = new Redis(server.url);
-});
-after(async () => {
-  client.disconnect();
-  await server.stop();
-  await timersEnd();
+const server = useRedis({
+  setUp() {
+    client = new Redis(server.url);
+  },
+  tearDown: () => client.disconnect(),
 });
 
 test("a client that can't connect is named as the cause", async () => {

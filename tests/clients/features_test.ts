@@ -15,15 +15,10 @@ import { onceContract } from "../contracts/once.ts";
 import { permitsContract } from "../contracts/permits.ts";
 import { severalKeysContract } from "../contracts/several_keys.ts";
 import { allClients, sameAsTheLast } from "../support/redis/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(async () => {
-  await server.stop();
-  await timersEnd();
-});
+const server = useRedis();
 
 for (const kind of allClients) {
   const { name, isNotified, open } = kind;

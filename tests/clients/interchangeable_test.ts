@@ -27,13 +27,11 @@ import {
   untilGone,
   untilQueued,
 } from "../support/redis/queue_scene.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 /** Asserts that no key is left except the index of queues, which expires by itself. */
 async function assertNoKeys(): Promise<void> {

@@ -18,13 +18,11 @@ import { ioredis } from "../../src/backends/redis/clients/ioredis.ts";
 import { fourMethods } from "../support/redis/clients.ts";
 import { openIoredis } from "../support/redis/configured_clients.ts";
 import { startProxy } from "../support/network/proxy.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd, watched } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd, watched } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 test("a reconnect is noticed even if the first lock precedes the ready event", async () => {
   const client = new Redis(server.url);

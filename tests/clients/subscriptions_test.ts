@@ -12,17 +12,16 @@ import {
   openNodeRedis,
 } from "../support/redis/configured_clients.ts";
 import { documentedUser } from "../support/redis/documented_user.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
 const SUBSCRIBED = {
   allowTimers: "the subscription outlives its last waiter by a second",
 };
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 /** Counts the processes that are subscribed. */
 async function subscribers(): Promise<number> {

@@ -24,13 +24,12 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { freePort } from "../support/network/ports.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 type Words = (string | number)[];
 

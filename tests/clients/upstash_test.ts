@@ -23,23 +23,21 @@ import {
 } from "@dreamer/utils/lock";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
 import { Closing } from "../support/closing.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 import {
   startUpstash,
   type UpstashServer,
 } from "../support/redis/upstash_server.ts";
 
-let server: RedisServer;
 let rest: UpstashServer;
-before(async () => {
-  server = await startRedis();
-  rest = await startUpstash(server.url);
-});
-after(async () => {
-  await rest.stop();
-  await server.stop();
+const server = useRedis({
+  async setUp() {
+    rest = await startUpstash(server.url);
+  },
+  tearDown: () => rest.stop(),
 });
 
 function upstash(settings: object = {}): UpstashRedis {

@@ -9,8 +9,8 @@ import {
   type DistributedLock,
   fencedSet,
 } from "@dreamer/utils/lock";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 
 const PAGE = readFileSync(
   new URL("../../docs/fencing.md", import.meta.url),
@@ -72,15 +72,12 @@ function openBank() {
   };
 }
 
-let server: RedisServer;
 let redis: Redis;
-before(async () => {
-  server = await startRedis();
-  redis = new Redis(server.url);
-});
-after(async () => {
-  redis.disconnect();
-  await server.stop();
+const server = useRedis({
+  setUp() {
+    redis = new Redis(server.url);
+  },
+  tearDown: () => redis.disconnect(),
 });
 
 /** Lets one holder's lease expire, acquires the lock again, and returns both fencing tokens. */

@@ -26,13 +26,12 @@ import {
   untilGone,
   untilQueued,
 } from "../support/redis/queue_scene.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersLeft } from "../support/test.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersLeft } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 for (const { name, open, isNotified } of clients) {
   if (isNotified) continue;

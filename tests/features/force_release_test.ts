@@ -10,23 +10,20 @@ import {
   LockBackendError,
   redis,
 } from "@dreamer/utils/lock";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 
-let server: RedisServer;
 let client: Redis;
 let other: Redis;
 
-before(async () => {
-  server = await startRedis();
-  [client, other] = [new Redis(server.url), new Redis(server.url)];
-});
-
-after(async () => {
-  client.disconnect();
-  other.disconnect();
-  await timersEnd();
-  await server.stop();
+const server = useRedis({
+  setUp() {
+    [client, other] = [new Redis(server.url), new Redis(server.url)];
+  },
+  tearDown() {
+    client.disconnect();
+    other.disconnect();
+  },
 });
 
 test("forceRelease() rejects if it can't release a lock because its value is not text", async () => {

@@ -11,24 +11,21 @@ import {
 } from "@dreamer/utils/lock";
 import { FakeClock } from "../support/time/fake_clock.ts";
 import { keysLeft } from "../support/redis/keys_left.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
-let server: RedisServer;
 let client: Redis;
 let other: Redis;
 
-before(async () => {
-  server = await startRedis();
-  [client, other] = [new Redis(server.url), new Redis(server.url)];
-});
-
-after(async () => {
-  client.disconnect();
-  other.disconnect();
-  await timersEnd();
-  await server.stop();
+const server = useRedis({
+  setUp() {
+    [client, other] = [new Redis(server.url), new Redis(server.url)];
+  },
+  tearDown() {
+    client.disconnect();
+    other.disconnect();
+  },
 });
 
 const SUBSCRIBED = { allowTimers: "a waiter stays subscribed for a second" };

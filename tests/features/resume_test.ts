@@ -23,16 +23,12 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { runtimeClients } from "../support/redis/clients.ts";
 import { FakeClock } from "../support/time/fake_clock.ts";
 import { startProxy } from "../support/network/proxy.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd, timersLeft } from "../support/test.ts";
+import { startRedis } from "../support/redis/server.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd, timersLeft } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(async () => {
-  await server.stop();
-  await timersEnd();
-});
+const server = useRedis();
 
 const exists = (key: string) => server.command("EXISTS", key);
 const leftMs = async (key: string) => Number(await server.command("PTTL", key));

@@ -16,28 +16,21 @@ import {
 import { guard, postgres } from "@dreamer/utils/lock/postgres";
 import { expireOnPostgres } from "../contracts/stores.ts";
 import { type OpenPostgres, pgKind } from "../support/postgres/clients.ts";
-import {
-  type PostgresServer,
-  startPostgres,
-} from "../support/postgres/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { usePostgres } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 import { CREATE_TABLE, ORMS } from "./orms.ts";
 
-let server: PostgresServer;
 let admin: OpenPostgres;
 let here: Backend;
 let there: Backend;
-before(async () => {
-  server = await startPostgres();
-  admin = await pgKind.open(server.url);
-  await admin.query(CREATE_TABLE);
-  here = postgres(admin.client);
-  there = postgres(admin.client);
-});
-after(async () => {
-  await admin.close();
-  await server.stop();
-  await timersEnd();
+const server = usePostgres({
+  async setUp() {
+    admin = await pgKind.open(server.url);
+    await admin.query(CREATE_TABLE);
+    here = postgres(admin.client);
+    there = postgres(admin.client);
+  },
+  tearDown: () => admin.close(),
 });
 
 async function isCommitted(key: string): Promise<boolean> {

@@ -11,23 +11,17 @@ import {
 } from "../support/postgres/batches.ts";
 import { pgKind, POOL_SIZE } from "../support/postgres/clients.ts";
 import { setupOf } from "../support/postgres/revisions.ts";
-import {
-  type PostgresServer,
-  startSmallPostgres,
-} from "../support/postgres/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { usePostgres } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 
-let server: PostgresServer;
 const openAs = (user: string) =>
   pgKind.open(server.url.replace("lock@", `${user}@`));
-before(async () => {
-  server = await startSmallPostgres();
-  await using root = await openAs("postgres");
-  await root.query("CREATE ROLE app LOGIN");
-});
-after(async () => {
-  await server.stop();
-  await timersEnd();
+const server = usePostgres({
+  hasOneDatabase: true,
+  async setUp() {
+    await using root = await openAs("postgres");
+    await root.query("CREATE ROLE app LOGIN");
+  },
 });
 
 const REVISIONS = {

@@ -20,21 +20,17 @@ import {
   LockNotAcquiredError,
 } from "@dreamer/utils/lock";
 import { runtimeClients } from "../support/redis/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 
-let server: RedisServer;
 /** The client that all the other libraries use. */
 let redis: Redis;
 
-before(async () => {
-  server = await startRedis();
-  redis = new Redis(server.url);
-});
-
-after(async () => {
-  redis.disconnect();
-  await server.stop();
+const server = useRedis({
+  setUp() {
+    redis = new Redis(server.url);
+  },
+  tearDown: () => redis.disconnect(),
 });
 
 /** Releases the other library's lock, if it is still held. */

@@ -9,13 +9,11 @@ import {
 } from "@dreamer/utils/lock";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { clients } from "../support/redis/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { useRedis } from "../support/servers.ts";
+import { test, timersEnd } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 /** Runs `fn` while these ACL rules restrict the default user. */
 async function without(

@@ -18,28 +18,21 @@ import {
   pglite,
   postgresJs,
 } from "../support/postgres/clients.ts";
-import {
-  type PostgresServer,
-  startPostgres,
-} from "../support/postgres/server.ts";
-import { after, before, test, timersEnd } from "../support/test.ts";
+import { usePostgres } from "../support/servers.ts";
+import { test } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
 const STAYS_SUBSCRIBED = {
   allowTimers: "a subscription outlives its last waiter by a second",
 };
 
-let server: PostgresServer;
 let admin: OpenPostgres;
-before(async () => {
-  server = await startPostgres();
-  admin = await pgKind.open(server.url);
-  await admin.query("CREATE TABLE entry (key text, text text)");
-});
-after(async () => {
-  await admin.close();
-  await server.stop();
-  await timersEnd();
+const server = usePostgres({
+  async setUp() {
+    admin = await pgKind.open(server.url);
+    await admin.query("CREATE TABLE entry (key text, text text)");
+  },
+  tearDown: () => admin.close(),
 });
 
 const textsOf = async (key: string, { query }: OpenPostgres = admin) =>

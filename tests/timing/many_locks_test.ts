@@ -3,9 +3,9 @@ import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, type DistributedLock } from "@dreamer/utils/lock";
 import { runtimeClients } from "../support/redis/clients.ts";
-import { type RedisServer, startRedis } from "../support/redis/server.ts";
+import { useRedis } from "../support/servers.ts";
 import { sleep } from "../support/time/sleep.ts";
-import { after, before, test, timersLeft } from "../support/test.ts";
+import { test, timersLeft } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
 const LOCKS = 1_000;
@@ -14,9 +14,7 @@ const TTL = 10;
 const PERIOD_MS = TTL * 1000 / 3;
 const MOST_PER_PERIOD = 10;
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 /** How many scripts clients have run since the last `CONFIG RESETSTAT`. */
 async function scriptsRun(): Promise<number> {

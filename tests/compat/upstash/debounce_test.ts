@@ -15,15 +15,14 @@ import { connect, everything } from "../../../src/connect.ts";
 import { clients } from "../../support/redis/clients.ts";
 import { FakeClock } from "../../support/time/fake_clock.ts";
 import { type Script, spawnScript } from "../../support/processes/process.ts";
-import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { startRedis } from "../../support/redis/server.ts";
+import { useRedis } from "../../support/servers.ts";
 import { sleep } from "../../support/time/sleep.ts";
-import { after, before, test } from "../../support/test.ts";
+import { test } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 import { onClock, type World, worlds } from "../worlds.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 // Each of these tests takes a second, so they run concurrently.
 test.sideBySide(worlds.map(({ name, open }) => [

@@ -15,21 +15,14 @@ import { Lock } from "@dreamer/utils/lock/upstash";
 import { connect, everything } from "../../../src/connect.ts";
 import { clients } from "../../support/redis/clients.ts";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
-import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { startRedis } from "../../support/redis/server.ts";
+import { useRedis } from "../../support/servers.ts";
 import { sleep } from "../../support/time/sleep.ts";
-import {
-  after,
-  before,
-  test,
-  timersEnd,
-  timersLeft,
-} from "../../support/test.ts";
+import { test, timersEnd, timersLeft } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 import { assertLease, onClock, type World, worlds } from "../worlds.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 const LISTENS_ON = "a waiter stays subscribed for a second";
 

@@ -28,14 +28,13 @@ import {
 import { untilFree } from "../../support/scenarios/lock_samples.ts";
 import { type Proxy, startProxy } from "../../support/network/proxy.ts";
 import { untilGone } from "../../support/redis/queue_scene.ts";
-import { type RedisServer, startRedis } from "../../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../../support/test.ts";
+import { startRedis } from "../../support/redis/server.ts";
+import { useRedis } from "../../support/servers.ts";
+import { test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 import { worksAgain } from "../../support/scenarios/works_again.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 /** Tests a client that rejects commands while it is disconnected. */
 function offlineTest(

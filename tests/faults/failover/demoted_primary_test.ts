@@ -24,12 +24,11 @@ import { concurrently } from "../../support/concurrently.ts";
 import { claimOf, direct } from "../../support/redis/direct.ts";
 import { freePort } from "../../support/network/ports.ts";
 import { type RedisServer, startRedis } from "../../support/redis/server.ts";
-import { after, before, test } from "../../support/test.ts";
+import { useRedis } from "../../support/servers.ts";
+import { test } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 const PATIENT = { ttl: 30, waitMs: 25_000, localTurns: 0 } as const;
 const NOT_READY_CODES = [

@@ -11,24 +11,18 @@ import {
   pgKind,
   RECOMMENDED_POOL,
 } from "../../support/postgres/clients.ts";
-import {
-  type PostgresServer,
-  startPostgres,
-} from "../../support/postgres/server.ts";
+import { usePostgres } from "../../support/servers.ts";
 import { startProxy } from "../../support/network/proxy.ts";
-import { after, before, test, timersEnd } from "../../support/test.ts";
+import { test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 
-let server: PostgresServer;
 let app: OpenPostgres;
-before(async () => {
-  server = await startPostgres();
-  app = await pgKind.open(server.url);
-  await acquireLock(postgres(app.client), "installs the schema");
-});
-after(async () => {
-  await app.close();
-  await server.stop();
+const server = usePostgres({
+  async setUp() {
+    app = await pgKind.open(server.url);
+    await acquireLock(postgres(app.client), "installs the schema");
+  },
+  tearDown: () => app.close(),
 });
 
 test("a standby is not trusted to say that a key is free or has no result", async () => {

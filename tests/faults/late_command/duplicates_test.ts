@@ -9,14 +9,12 @@ import { acquireLock } from "@dreamer/utils/lock";
 import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
 import { fourMethods } from "../../support/redis/clients.ts";
 import { claimOf, direct } from "../../support/redis/direct.ts";
-import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { useRedis } from "../../support/servers.ts";
 import { assertUuidIsReusable } from "../../support/scenarios/same_uuid.ts";
-import { after, before, test, timersEnd } from "../../support/test.ts";
+import { test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 /**
  * Returns a backend whose client reconnects at each command, and copies of those commands.

@@ -9,13 +9,11 @@ import { RedisBackend } from "../../../src/backends/redis/backend.ts";
 import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
 import { clients } from "../../support/redis/clients.ts";
 import { claimOf, direct } from "../../support/redis/direct.ts";
-import { type RedisServer, startRedis } from "../../support/redis/server.ts";
-import { after, before, test, timersEnd } from "../../support/test.ts";
+import { useRedis } from "../../support/servers.ts";
+import { test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 const want = (replicas: number) =>
   server.command("CONFIG", "SET", "min-replicas-to-write", replicas);

@@ -12,8 +12,8 @@ import {
   RELEASE_TO_NEXT,
   SEVERAL,
 } from "../../../src/backends/redis/scripts/queue.ts";
-import { type RedisServer, startRedis } from "../../support/redis/server.ts";
-import { after, before, test } from "../../support/test.ts";
+import { useRedis } from "../../support/servers.ts";
+import { test } from "../../support/test.ts";
 import { seededRandom } from "../../support/random.ts";
 
 const SCHEDULES = 3_000;
@@ -30,9 +30,7 @@ const START_MS = Date.UTC(2030, 0, 1) + 42;
  */
 const EXPIRY_SCALE = 1_000_000;
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 const functions = (enqueue: string, release: string) =>
   `{enqueue = function(KEYS, ARGV) ${enqueue} end,

@@ -12,17 +12,15 @@ import {
   type Scripts,
 } from "../../support/models/permits_world.ts";
 import { planted } from "../../support/models/planted_mistakes.ts";
-import { type RedisServer, startRedis } from "../../support/redis/server.ts";
-import { after, before, isFull, test } from "../../support/test.ts";
+import { useRedis } from "../../support/servers.ts";
+import { isFull, test } from "../../support/test.ts";
 
 const COUNT = Number(process.env.PERMITS_SCHEDULES ?? 150);
 const FIRST_SEED = Number(process.env.PERMITS_SEED ?? 1);
 /** Schedules spend most of their time waiting, so many can run concurrently. */
 const CONCURRENCY = 24;
 
-let server: RedisServer;
-before(async () => void (server = await startRedis()));
-after(() => server.stop());
+const server = useRedis();
 
 /** Runs `count` schedules, and throws the error of the first one that fails. */
 async function runAll(
