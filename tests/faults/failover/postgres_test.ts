@@ -36,7 +36,7 @@ test("a standby is not trusted to say that a key is free or has no result", asyn
   assertEquals(replies, ["25006", "25006"]);
 });
 
-test("a standby returns a stored result, unless the read decides whether the callback runs", async () => {
+test("a standby serves a stored result, but refuses the read that once() makes under its lock", async () => {
   await once(postgres(app.client), "kept", () => 1, { keep: 600 });
   // The SQL functions recognize a standby by this setting.
   const options = encodeURIComponent("-c default_transaction_read_only=on");

@@ -171,7 +171,7 @@ for (const first of ["rename", "shorten"] as const) {
   });
 }
 
-test("scripts for an old server don't grow with each backend that shares a client", async () => {
+test("on an old server, locks still work after 200 backends have shared one client", async () => {
   const port = oldServer([]) as RedisAdapter;
   for (let i = 0; i < 200; i++) {
     const backend = new RedisBackend(port);

@@ -62,7 +62,7 @@ test("a first server that only replies to other calls counts as unresponsive", a
   await clock.advance(10_000);
 });
 
-test("a distant server doesn't count as unresponsive if a short wait needs several replies", async () => {
+test("a short wait on a slow server is refused, and doesn't mark that server as unresponsive", async () => {
   const clock = new FakeClock();
   const servers = remoteServers(clock);
   const [first] = servers;
