@@ -34,3 +34,8 @@ test("on Windows, -c refuses a second line, which cmd.exe would drop", () => {
   assertThrows(() => run("echo a\necho b"), Error, "line break");
   assertEquals(run("echo a\n").args.at(-1), '"echo a"');
 });
+
+test("on Windows, -c refuses a line that is too long for cmd.exe", () => {
+  const argv = [CMD, "-c", `echo ${"a".repeat(9_000)}`];
+  assertThrows(() => resolveOnWindows(argv), Error, "can't exceed");
+});

@@ -13,7 +13,7 @@ import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { cp, mkdir, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
-import { basename, join } from "node:path";
+import { basename, delimiter, join } from "node:path";
 import process from "node:process";
 
 import { npm } from "../install.mjs";
@@ -48,7 +48,17 @@ for (const runtime of RUNTIMES) {
 }
 await npm(project, ["run", "locked"]);
 console.log("ok  npm starts the installed lock-cli");
-if (process.platform === "win32") {
+if (process.platform === "win32") await tryWindows();
+
+async function tryWindows() {
+  // Yarn puts such a batch file first on the PATH.
+  const shims = join(home, "shims");
+  await createFolder(shims, { "node.cmd": "@exit /b 9\r\n" });
+  env.PATH = shims + delimiter + env.PATH;
+  await expect("lock-cli prefers a program to a batch file", [
+    ...["node", CLI, "run", `lock:smoke:${process.pid}`],
+    ...["--", "node", "--version"],
+  ]);
   await expect("the tests ask for WSL", ["node", "tools/test/main.mjs"], {
     cwd: clone,
     code: 1,

@@ -42,7 +42,10 @@ function isExecutable(path: string): boolean {
 }
 
 /** Reads the first line of a file, up to 256 bytes. */
-function firstLineOf(path: string, encoding: "latin1" | "utf-8"): string {
+export function firstLineOf(
+  path: string,
+  encoding: "latin1" | "utf-8",
+): string {
   const fd = attempt(() => openSync(path, "r"));
   // The file may be executable, but not readable.
   if (fd === undefined) return "#!";

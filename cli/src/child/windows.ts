@@ -6,13 +6,15 @@ import { spawnSync } from "node:child_process";
 import { win32 } from "node:path";
 
 import process from "../system/process.ts";
-import { failure, isFile, type Launch } from "./program.ts";
+import { failure, firstLineOf, isFile, type Launch } from "./program.ts";
 
 /** The shell that runs the line of `-c`, and batch files. */
 export const CMD = "cmd.exe";
 
-/** The endings of the files that Windows runs, in the order in which it tries them. */
-const ENDINGS = [".com", ".exe", ".bat", ".cmd"];
+const PROGRAM_ENDING = /\.(com|exe)$/i;
+const BATCH_ENDING = /\.(bat|cmd)$/i;
+/** The most characters that cmd.exe reads. */
+const LONGEST_LINE = 8_191;
 /** How long `taskkill` may take. If it fails, only the command itself is killed. */
 const KILL_MS = 5_000;
 
@@ -32,28 +34,43 @@ export function resolveOnWindows(
   if (program === CMD && args[0] === "-c" && args.length === 2) {
     return inCmd(program, args[1].trim());
   }
-  const file = findOnWindows(program);
-  if (file === undefined && isFile(program)) {
-    throw failure(
-      program,
-      "it is not a program; put its interpreter before it",
-    );
+  const batchFile = findBatchFile(program);
+  if (batchFile !== undefined) {
+    return inCmd(program, [batchFile, ...args].map(quoteForBatch).join(" "));
   }
-  // The runtime starts any other program, and also finds aliases that `stat()` can't read.
-  if (file === undefined || !/\.(bat|cmd)$/i.test(file)) {
-    return { file: program, args };
-  }
-  return inCmd(program, [file, ...args].map(quoteForBatch).join(" "));
+  // The runtime finds a program by itself, and also finds aliases that `stat()` can't read.
+  return { file: program, args };
 }
 
-/** Searches the working directory last, so that a file in it can't replace an installed program. */
-function findOnWindows(program: string): string | undefined {
-  const isPath = /[\\/:]/.test(program);
+/**
+ * Returns the batch file that `name` stands for, unless there is a program of that name. Yarn, for
+ * example, puts a node.cmd first on the PATH. Through that file, a job would survive if lock-cli
+ * were killed, whereas Windows ends a program that lock-cli has started itself.
+ *
+ * @throws {Failure} `name` is a file that Windows can't run.
+ */
+function findBatchFile(name: string): string | undefined {
+  if (BATCH_ENDING.test(name)) return find(name, [""]);
+  if (PROGRAM_ENDING.test(name) || find(name, [".com", ".exe"])) return;
+  const batchFile = find(name, [".bat", ".cmd"]);
+  if (batchFile === undefined && isScript(name)) {
+    throw failure(name, "it is not a program; put its interpreter before it");
+  }
+  return batchFile;
+}
+
+/** Whether `path` is a file without the signature of a program, which may have any ending. */
+function isScript(path: string): boolean {
+  return isFile(path) && !firstLineOf(path, "latin1").startsWith("MZ");
+}
+
+/** Searches the working directory last, so that a file in it can't replace an installed one. */
+function find(name: string, endings: readonly string[]): string | undefined {
+  const isPath = /[\\/:]/.test(name);
   const folders = isPath ? [] : (process.env.PATH ?? "").split(";");
-  const hasEnding = ENDINGS.includes(win32.extname(program).toLowerCase());
   return [...folders.filter(Boolean), ""]
-    .map((folder) => win32.resolve(folder.replaceAll('"', ""), program))
-    .flatMap((path) => hasEnding ? [path] : ENDINGS.map((end) => path + end))
+    .map((folder) => win32.resolve(folder.replaceAll('"', ""), name))
+    .flatMap((path) => endings.map((ending) => path + ending))
     .find(isFile);
 }
 
@@ -62,6 +79,10 @@ function inCmd(program: string, line: string): Launch {
   // cmd.exe would silently drop the rest, even inside quotes.
   if (/[\r\n]/.test(line)) {
     throw failure(program, "on Windows, a command can't have a line break");
+  }
+  if (line.length > LONGEST_LINE) {
+    const why = `on Windows, a command can't exceed ${LONGEST_LINE} characters`;
+    throw failure(program, why);
   }
   // These options override the registry, which may run a script first, turn off `%cd:~,%`, or turn
   // on the expansion of `!NAME!`.
