@@ -5,6 +5,7 @@ import { systemClock } from "../core/util/clock.ts";
 import { retry } from "../core/util/retry.ts";
 import { EXPOSED, type Operation } from "./exposed.ts";
 import { isTooNew, responseError } from "./failure.ts";
+import { repeatMs } from "./repeats.ts";
 
 /** The member of a supabase-js client that the library uses. Any `Database` type fits. */
 export interface SupabaseRpcClient {
@@ -37,20 +38,8 @@ const ABORT_MS = 10_000;
 const UPLOAD_MS = 60_000;
 
 /**
- * For how long to repeat a request whose token is too new. That ends before its caller gives up, so
- * a clock that stays wrong gives a lasting error, and doesn't look like an outage.
- */
-const REPEAT_MS = 2_500;
-/** The operations that differ from that. */
-const REPEAT_MS_OF: Partial<Record<Operation, number>> = {
-  // Without its result, the work would run again.
-  keep_result: 15_000,
-  // This clean-up has its own retries, whose pauses don't keep the process alive.
-  withdraw: 0,
-};
-
-/**
- * Runs an operation, and returns its result as JSON.
+ * Runs an operation, and returns its result as JSON. It briefly repeats a request whose token is
+ * too new, because the API hasn't run that request.
  *
  * @throws A cause for `apiFailure()`.
  */
@@ -60,13 +49,13 @@ export function send(
   argument: object,
 ): Promise<string> {
   const attempt = () => sendOnce(client, operation, argument);
-  const until = systemClock.now() + (REPEAT_MS_OF[operation] ?? REPEAT_MS);
+  const until = systemClock.now() + repeatMs(operation, argument);
   return retry(systemClock, attempt, isTooNew, until);
 }
 
 /**
- * Sends one request. It has a random nonce, so that a cache that looks at the body never has a reply for it.
- * The function repeats the nonce, and we believe no reply without it.
+ * Sends one request. It has a random nonce, so that a cache that looks at the body never has a reply
+ * for it. The function repeats the nonce, and we believe no reply without it.
  */
 async function sendOnce(
   client: SupabaseRpcClient,

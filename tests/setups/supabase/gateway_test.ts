@@ -3,7 +3,7 @@ import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import {
   acquireLock,
-  type DistributedLock,
+  DistributedLock,
   forceRelease,
   forgetResult,
   inspectLock,
@@ -20,6 +20,7 @@ import { expireOnPostgres } from "../../contracts/stores.ts";
 import type { Gateway, Reply } from "../../support/supabase/data_api.ts";
 import { useProject } from "../../support/supabase/project.ts";
 import { test } from "../../support/test.ts";
+import { until } from "../../support/time/until.ts";
 
 const { project, connect } = useProject();
 const locks = () => supabaseLocks(connect());
@@ -114,6 +115,27 @@ for (const name of ["read_result", "acquire", "keep_result", "release"]) {
     assert(count > 1);
   });
 }
+
+test("a custom owner's request isn't repeated, because it could outlive its call and free the next hold", async () => {
+  const lock = new DistributedLock(locks(), "reused", "worker-1", 600);
+  const refuseOnce = (name: string) => {
+    let count = 0;
+    return project.api.behind((operation, forward) =>
+      operation === name && ++count === 1 ? Promise.resolve(TOO_NEW) : forward()
+    );
+  };
+  {
+    using _ = refuseOnce("acquire");
+    await assertRejects(() => lock.acquire(), LockBackendError, "is behind");
+  }
+  assert(await lock.acquire());
+  using _ = refuseOnce("release");
+  await assertRejects(() => lock.release(), LockBackendError, "is behind");
+  await until(
+    "the clean-up has released the lock",
+    async () => !(await inspectLock(locks(), "reused")).held,
+  );
+});
 
 test("a clock that stays behind ends even a wait without a limit", async () => {
   using _ = project.api.behind(() => Promise.resolve(TOO_NEW));
