@@ -12,6 +12,8 @@ const REPEAT_MS_OF: Partial<Record<Operation, number>> = {
   keep_result: 15_000,
   // This clean-up has its own retries, whose pauses don't keep the process alive.
   withdraw: 0,
+  // Its caller gives up when the lease ends. A later repeat could free a reused owner's next hold.
+  release: 0,
 };
 
 /**
@@ -20,18 +22,21 @@ const REPEAT_MS_OF: Partial<Record<Operation, number>> = {
  * like an outage.
  *
  * A custom owner doesn't contain its lease, so its request isn't repeated at all. If that request
- * outlived its call, it could free the next hold of the same owner.
+ * outlived its call, it could change the next hold of the same owner.
  */
 export function repeatMs(operation: Operation, argument: object): number {
-  return REPEAT_MS_OF[operation] ?? ownersIn(argument).reduce(
-    (ms, owner) => Math.min(ms, (leaseIn(owner)?.leaseMs ?? 0) / 2),
-    REPEAT_MS,
-  );
+  return REPEAT_MS_OF[operation] ??
+    leasesIn(argument).reduce((ms, it) => Math.min(ms, it / 2), REPEAT_MS);
 }
 
-/** Returns the owners that an argument names, including the new owner of a `rename`. */
-function ownersIn(argument: unknown): string[] {
-  if (Array.isArray(argument)) return argument.flatMap(ownersIn);
-  const { owner, to, claims } = Object(argument);
-  return claims ? ownersIn(claims) : [owner, to].filter(Boolean);
+/**
+ * Returns the leases that an argument requests, and those in its owners. They differ if a program
+ * reuses a generated owner as a custom one.
+ */
+function leasesIn(argument: unknown): number[] {
+  if (Array.isArray(argument)) return argument.flatMap(leasesIn);
+  const { claims, owner, to, ttlMs = Infinity } = Object(argument);
+  if (claims) return leasesIn(claims);
+  const owners = [owner, to].filter(Boolean);
+  return [ttlMs, ...owners.map((it) => leaseIn(it)?.leaseMs ?? 0)];
 }

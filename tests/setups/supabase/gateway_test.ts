@@ -102,7 +102,7 @@ const TOO_NEW: Reply = [
   '{"code": "PGRST303", "message": "JWT issued at future"}',
 ];
 
-for (const name of ["read_result", "acquire", "keep_result", "release"]) {
+for (const name of ["read_result", "acquire", "keep_result"]) {
   test(`a token that is too new for ${name}: a call without a wait pays once`, async () => {
     let count = 0;
     using _ = project.api.behind((operation, forward) =>

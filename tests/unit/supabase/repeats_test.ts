@@ -18,7 +18,13 @@ test("a request is repeated for half of its shortest lease at most", () => {
 
 test("a request that names a custom owner isn't repeated", () => {
   const owner = ownerFor(60_000);
-  assertEquals(repeatMs("release", { owner: "worker-1" }), 0);
+  assertEquals(repeatMs("acquire", { owner: "worker-1" }), 0);
   assertEquals(repeatMs("rename", { owner, to: "worker-1" }), 0);
   assertEquals(repeatMs("extend", { claims: [{ owner }, { owner: "a" }] }), 0);
+});
+
+test("no request of a reused owner outlives its call, whatever lease that owner once had", () => {
+  const owner = ownerFor(60_000);
+  assertEquals(repeatMs("acquire", { owner, ttlMs: 1_000 }), 500);
+  assertEquals(repeatMs("release", { owner }), 0);
 });
