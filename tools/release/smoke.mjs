@@ -51,14 +51,17 @@ console.log("ok  npm starts the installed lock-cli");
 if (process.platform === "win32") await tryWindows();
 
 async function tryWindows() {
-  // Yarn puts such a batch file first on the PATH.
+  // Yarn puts such a batch file first on the PATH. The working directory gets one too.
   const shims = join(home, "shims");
   await createFolder(shims, { "node.cmd": "@exit /b 9\r\n" });
+  await cp(join(shims, "node.cmd"), join(project, "node.cmd"));
   env.PATH = shims + delimiter + env.PATH;
-  await expect("lock-cli prefers a program to a batch file", [
-    ...["node", CLI, "run", `lock:smoke:${process.pid}`],
-    ...["--", "node", "--version"],
-  ]);
+  for (const runtime of RUNTIMES) {
+    await expect(`${runtime[0]}: no batch file replaces a program`, [
+      ...[...runtime, CLI, "run", `lock:smoke:${process.pid}`],
+      ...["--", "node", "--version"],
+    ]);
+  }
   await expect("the tests ask for WSL", ["node", "tools/test/main.mjs"], {
     cwd: clone,
     code: 1,

@@ -11,7 +11,8 @@ import { failure, firstLineOf, isFile, type Launch } from "./program.ts";
 /** The shell that runs the line of `-c`, and batch files. */
 export const CMD = "cmd.exe";
 
-const PROGRAM_ENDING = /\.(com|exe)$/i;
+/** The endings of the files that Windows runs. */
+const ENDING = /\.(com|exe|bat|cmd)$/i;
 const BATCH_ENDING = /\.(bat|cmd)$/i;
 /** The most characters that cmd.exe reads. */
 const LONGEST_LINE = 8_191;
@@ -34,29 +35,30 @@ export function resolveOnWindows(
   if (program === CMD && args[0] === "-c" && args.length === 2) {
     return inCmd(program, args[1].trim());
   }
-  const batchFile = findBatchFile(program);
-  if (batchFile !== undefined) {
-    return inCmd(program, [batchFile, ...args].map(quoteForBatch).join(" "));
+  const file = findCommand(program);
+  if (file === undefined && isScript(program)) {
+    throw failure(
+      program,
+      "it is not a program; put its interpreter before it",
+    );
   }
-  // The runtime finds a program by itself, and also finds aliases that `stat()` can't read.
-  return { file: program, args };
+  if (file !== undefined && BATCH_ENDING.test(file)) {
+    return inCmd(program, [file, ...args].map(quoteForBatch).join(" "));
+  }
+  // The runtime searches for a program by itself, and also finds aliases that `stat()` can't read.
+  // But without the ending, Bun and Deno could pick a batch file instead.
+  const needsEnding = file !== undefined && !ENDING.test(program);
+  return { file: needsEnding ? program + win32.extname(file) : program, args };
 }
 
 /**
- * Returns the batch file that `name` stands for, unless there is a program of that name. Yarn, for
- * example, puts a node.cmd first on the PATH. Through that file, a job would survive if lock-cli
- * were killed, whereas Windows ends a program that lock-cli has started itself.
- *
- * @throws {Failure} `name` is a file that Windows can't run.
+ * Returns the file that `name` stands for, and prefers a program to a batch file. Yarn, for example,
+ * puts a node.cmd first on the PATH. Through that file, a job would survive if lock-cli were killed,
+ * whereas Windows ends a program that lock-cli has started itself.
  */
-function findBatchFile(name: string): string | undefined {
-  if (BATCH_ENDING.test(name)) return find(name, [""]);
-  if (PROGRAM_ENDING.test(name) || find(name, [".com", ".exe"])) return;
-  const batchFile = find(name, [".bat", ".cmd"]);
-  if (batchFile === undefined && isScript(name)) {
-    throw failure(name, "it is not a program; put its interpreter before it");
-  }
-  return batchFile;
+function findCommand(name: string): string | undefined {
+  if (ENDING.test(name)) return find(name, [""]);
+  return find(name, [".com", ".exe"]) ?? find(name, [".bat", ".cmd"]);
 }
 
 /** Whether `path` is a file without the signature of a program, which may have any ending. */
