@@ -5,6 +5,7 @@ import { REVISION } from "../backends/postgres/schema.ts";
 import type { LockBackendError } from "../core/common/errors.ts";
 import { CONNECTED, inTime, notConnected } from "./connection.ts";
 import { type CheckOutcomes, ok, unknown, warning } from "./finding.ts";
+import { WHY_UPGRADE } from "./postgres_schema.ts";
 import { OVERDUE_MS } from "./postgres_sweep.ts";
 
 const MIGRATE =
@@ -25,7 +26,7 @@ export async function checkApi(api: DataApi): Promise<CheckOutcomes> {
       ? ok("The role can use the schema.")
       : warning(
         "The schema dreamer_lock is from an older release.",
-        MIGRATE,
+        `${MIGRATE} ${WHY_UPGRADE}`,
       ),
     "postgres-sweep": status.unsweptMs < OVERDUE_MS
       ? ok("No sweep is overdue.")

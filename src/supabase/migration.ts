@@ -5,8 +5,8 @@ import { checkString, outOfRange } from "../core/common/checks.ts";
 import { createExposed, EXPOSED } from "./exposed.ts";
 
 /**
- * The helpers would inherit this path from their callers, so it adds no protection. It keeps the
- * server from inlining them, but dozens of warnings would hide the project's real ones.
+ * The few helpers that lack a path don't need one. It keeps the server from inlining them, but their
+ * warnings would hide the project's real ones.
  */
 const SET_PATHS =
   `-- Supabase's Security Advisor reports each function that has no search_path of its own.

@@ -31,6 +31,22 @@ test("every public function except inspect and list is VOLATILE", async () => {
   await app.close();
 });
 
+test("only an owner with exactly 32 digits has an inbox and permits", async () => {
+  await using db = await pgKind.open(urlOf("lock", await newDatabase("marks")));
+  await db.query(SETUP);
+  const read = (start: string) =>
+    db.query(
+      "SELECT dreamer_lock.inbox(o), dreamer_lock.permits(o) " +
+        `FROM concat('${start}', '@ab*#&8:a@b&9') o`,
+    );
+  const digits = "0123456789abcdef".repeat(2);
+  assertEquals(await read(digits), [{ inbox: "ab*", permits: 8 }]);
+  const fewer = digits.slice(1);
+  for (const start of [fewer, `${digits}0`, `${fewer}g`, `${fewer}@`]) {
+    assertEquals(await read(start), [{ inbox: null, permits: 0 }], start);
+  }
+});
+
 test("processes that start concurrently install the schema once", async () => {
   const name = await newDatabase("many");
   const all = await Promise.all(

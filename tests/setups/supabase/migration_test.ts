@@ -1,5 +1,5 @@
 /** What the migration sets up, and what `checkSetup()` can see of it. */
-import { assertEquals, assertThrows } from "@std/assert";
+import { assertEquals, assertMatch, assertThrows } from "@std/assert";
 
 import { acquireLock, once } from "@dreamer/utils/lock";
 import { checkSetup } from "@dreamer/utils/lock/check";
@@ -66,8 +66,10 @@ test("it enables pg_cron if it is missing, and schedules a job that ends the war
 
 test("checkSetup() reports an older revision, which the migration upgrades", async () => {
   const version = /CREATE OR REPLACE FUNCTION dreamer_lock\.version\(\)[^;]*;/;
-  await project.owner.query(version.exec(setupOf(6))![0]);
+  await project.owner.query(version.exec(setupOf(7))![0]);
   assertEquals((await problems())[0], "postgres-schema: warning");
+  const { findings: [{ remedy }] } = await checkSetup(locks());
+  assertMatch(remedy, /new migration.* can run its own SQL as the owner/);
   await project.owner.query(migration());
   assertEquals(await problems(), ["failover: unknown"]);
 });

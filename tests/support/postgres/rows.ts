@@ -15,8 +15,9 @@ export async function addResults(
   const until = state === "kept" ? "Infinity" : "1";
   await query(
     `INSERT INTO dreamer_lock.locks (id, gen, key, result, result_until, used)
-    SELECT name, 1, name, 'a 0 ' || repeat('7', 500), '${until}', dreamer_lock.ms() - 3600000
-    FROM generate_series(1, ${count}) i, concat('${prefix}', i) name`,
+    SELECT name, since, name, 'a 0 ' || repeat('7', 500), '${until}', since
+    FROM generate_series(1, ${count}) i, concat('${prefix}', i) name,
+      floor(dreamer_lock.ms() - 3600000) since`,
   );
 }
 

@@ -2,9 +2,10 @@
 export const LOCKS: string = String.raw`
 -- Makes one attempt, without joining the queue.
 CREATE OR REPLACE FUNCTION dreamer_lock.acquire(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE request jsonb := a::jsonb; requester text := request->>'owner';
-  lock_key text := request->>'key'; lock_id text := dreamer_lock.id(lock_key); lock_row record;
-  now_ms float8 := dreamer_lock.ms(); live_holders jsonb; new_holders jsonb; outcome record;
+DECLARE request pg_catalog.jsonb := a::jsonb; requester pg_catalog.text := request->>'owner';
+  lock_key pg_catalog.text := request->>'key'; lock_id pg_catalog.text := dreamer_lock.id(lock_key);
+  lock_row pg_catalog.record; now_ms pg_catalog.float8 := dreamer_lock.ms();
+  live_holders pg_catalog.jsonb; new_holders pg_catalog.jsonb; outcome pg_catalog.record;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   SELECT l.gen, l.n, l.waiting, l.holders INTO lock_row FROM dreamer_lock.locks l
@@ -42,8 +43,9 @@ END $$;
 -- Acquires all keys or none. Like every function that locks several rows, it goes through the keys
 -- in order, so that two calls can't deadlock.
 CREATE OR REPLACE FUNCTION dreamer_lock.acquire_all(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE item record; request jsonb; requester text; lock_row dreamer_lock.locks; outcome record;
-  now_ms float8; replies jsonb[]; refusal jsonb; is_passed_on boolean;
+DECLARE item pg_catalog.record; request pg_catalog.jsonb; requester pg_catalog.text;
+  lock_row dreamer_lock.locks; outcome pg_catalog.record; now_ms pg_catalog.float8;
+  replies pg_catalog.jsonb[]; refusal pg_catalog.jsonb; is_passed_on boolean;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   -- Without this inner block, a refusal would also undo the setting from check_transaction().
@@ -97,8 +99,8 @@ END $$;
 
 -- Grants or enqueues each request. The requests for one key are handled in the order of its queue.
 CREATE OR REPLACE FUNCTION dreamer_lock.enqueue(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE item record; outcome record; is_change boolean := false;
-  previous jsonb; reply jsonb; replies jsonb[];
+DECLARE item pg_catalog.record; outcome pg_catalog.record; is_change boolean := false;
+  previous pg_catalog.jsonb; reply pg_catalog.jsonb; replies pg_catalog.jsonb[];
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   FOR item IN SELECT value AS request, ordinality AS nth,
@@ -123,9 +125,10 @@ END $$;
 -- Enqueues the request in "next", if there is one, and passes the lock to the first waiter.
 -- "isHurried" in the reply means that a crash may undo the release, so the client flushes it later.
 CREATE OR REPLACE FUNCTION dreamer_lock.release(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE request jsonb := a::jsonb; holder text := request->>'owner'; next_request jsonb := request->'next';
-  lock_id text := dreamer_lock.id(request->>'key');
-  lock_row dreamer_lock.locks; outcome record; now_ms float8 := dreamer_lock.ms();
+DECLARE request pg_catalog.jsonb := a::jsonb; holder pg_catalog.text := request->>'owner';
+  next_request pg_catalog.jsonb := request->'next';
+  lock_id pg_catalog.text := dreamer_lock.id(request->>'key'); lock_row dreamer_lock.locks;
+  outcome pg_catalog.record; now_ms pg_catalog.float8 := dreamer_lock.ms();
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   IF next_request IS NULL AND NOT dreamer_lock.is_bound(lock_id, holder) THEN
@@ -162,8 +165,8 @@ END $$;
 
 -- Withdraws a request, even if it hasn't arrived yet, and releases the lock if it was granted.
 CREATE OR REPLACE FUNCTION dreamer_lock.withdraw(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE request jsonb := a::jsonb; requester text := request->>'owner'; lock_row dreamer_lock.locks;
-  outcome record; was_held boolean;
+DECLARE request pg_catalog.jsonb := a::jsonb; requester pg_catalog.text := request->>'owner';
+  lock_row dreamer_lock.locks; outcome pg_catalog.record; was_held boolean;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   lock_row := dreamer_lock.open(request->>'key', true);
@@ -184,8 +187,9 @@ END $$;
 -- Makes each lock expire ttlMs from now, and writes each row only once. It never shortens a lease
 -- if "atLeast" is set, or if the request arrives after a later extension.
 CREATE OR REPLACE FUNCTION dreamer_lock.extend(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE request jsonb := a::jsonb; at_least boolean := (request->>'atLeast')::boolean; claim record;
-  lock_row record; now_ms float8; lease jsonb; until_ms float8; changes jsonb; replies jsonb[];
+DECLARE request pg_catalog.jsonb := a::jsonb; at_least boolean := (request->>'atLeast')::boolean;
+  claim pg_catalog.record; lock_row pg_catalog.record; now_ms pg_catalog.float8; lease pg_catalog.jsonb;
+  until_ms pg_catalog.float8; changes pg_catalog.jsonb; replies pg_catalog.jsonb[];
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   FOR claim IN SELECT id, nth, element->>'owner' AS owner, (element->>'ttlMs')::float8 AS ttl,
@@ -223,13 +227,15 @@ END $$;
 -- Adds ms, which may be negative, to what is left of the lease. It shortens nothing if it
 -- arrives after a later extension.
 CREATE OR REPLACE FUNCTION dreamer_lock.prolong(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE request jsonb := a::jsonb; holder text := request->>'owner';
+DECLARE request pg_catalog.jsonb := a::jsonb; holder pg_catalog.text := request->>'owner';
   lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
-  now_ms float8 := dreamer_lock.ms(); live_holders jsonb := dreamer_lock.live(lock_row.holders, now_ms);
-  verdict text := dreamer_lock.verdict(live_holders, holder);
-  seq float8 := (request->>'seq')::float8; last_seq float8 := (live_holders->holder->>3)::float8;
-  ms float8 := (request->>'ms')::float8;
-  left_ms float8 := greatest(0, coalesce((live_holders->holder->>1)::float8 - now_ms, 0) +
+  now_ms pg_catalog.float8 := dreamer_lock.ms();
+  live_holders pg_catalog.jsonb := dreamer_lock.live(lock_row.holders, now_ms);
+  verdict pg_catalog.text := dreamer_lock.verdict(live_holders, holder);
+  seq pg_catalog.float8 := (request->>'seq')::float8;
+  last_seq pg_catalog.float8 := (live_holders->holder->>3)::float8;
+  ms pg_catalog.float8 := (request->>'ms')::float8;
+  left_ms pg_catalog.float8 := greatest(0, coalesce((live_holders->holder->>1)::float8 - now_ms, 0) +
     CASE WHEN seq < last_seq THEN greatest(0, ms) ELSE ms END);
 BEGIN
   PERFORM dreamer_lock.check_transaction();
@@ -243,10 +249,10 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION dreamer_lock.rename(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE request jsonb := a::jsonb; holder text := request->>'owner';
+DECLARE request pg_catalog.jsonb := a::jsonb; holder pg_catalog.text := request->>'owner';
   lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
-  live_holders jsonb := dreamer_lock.live(lock_row.holders, dreamer_lock.ms());
-  verdict text := dreamer_lock.verdict(live_holders, holder);
+  live_holders pg_catalog.jsonb := dreamer_lock.live(lock_row.holders, dreamer_lock.ms());
+  verdict pg_catalog.text := dreamer_lock.verdict(live_holders, holder);
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   -- If the request was sent twice, the first copy may have renamed the lock already.
@@ -268,9 +274,11 @@ END $$;
 
 -- Raises the key's last fencing token to at least the given one. A quorum needs this.
 CREATE OR REPLACE FUNCTION dreamer_lock.raise_fence(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE request jsonb := a::jsonb; lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
-  now_ms float8 := dreamer_lock.ms();
-  verdict text := dreamer_lock.verdict(dreamer_lock.live(lock_row.holders, now_ms), request->>'owner');
+DECLARE request pg_catalog.jsonb := a::jsonb;
+  lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
+  now_ms pg_catalog.float8 := dreamer_lock.ms();
+  verdict pg_catalog.text :=
+    dreamer_lock.verdict(dreamer_lock.live(lock_row.holders, now_ms), request->>'owner');
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   IF verdict = 'done' THEN
@@ -283,8 +291,10 @@ END $$;
 
 -- Releases the lock of the given owners, and notifies those that have an inbox.
 CREATE OR REPLACE FUNCTION dreamer_lock.force_release(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE request jsonb := a::jsonb; lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
-  live_holders jsonb := dreamer_lock.live(lock_row.holders, dreamer_lock.ms()); holder text; outcome record;
+DECLARE request pg_catalog.jsonb := a::jsonb;
+  lock_row dreamer_lock.locks := dreamer_lock.open(request->>'key', false);
+  live_holders pg_catalog.jsonb := dreamer_lock.live(lock_row.holders, dreamer_lock.ms());
+  holder pg_catalog.text; outcome pg_catalog.record;
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   FOR holder IN SELECT jsonb_object_keys(lock_row.holders) LOOP
@@ -302,7 +312,7 @@ END $$;
 -- can acquire the lock until that transaction ends.
 CREATE OR REPLACE FUNCTION dreamer_lock.guard(k text, o text) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE lock_key ALIAS FOR k; holder ALIAS FOR o;
-  all_holders jsonb; lock_id text := dreamer_lock.id(lock_key);
+  all_holders pg_catalog.jsonb; lock_id pg_catalog.text := dreamer_lock.id(lock_key);
 BEGIN
   -- The two times are equal outside a transaction, unless the client prepared the statement.
   -- PGlite is exempt, because its clock is too coarse for this test.

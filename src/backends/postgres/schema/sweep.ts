@@ -20,7 +20,7 @@ export const SWEEP: string = String.raw`
 -- Makes this transaction the only one that sweeps. Returns false if another one is sweeping, or if
 -- no sweep is due.
 CREATE OR REPLACE FUNCTION dreamer_lock.claim_sweep(idle_since float8) RETURNS boolean
-LANGUAGE plpgsql AS $$
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
   -- The lock on the row is not enough, because a copy of the schema has no row yet.
   IF NOT pg_try_advisory_xact_lock(${SWEEPER_LOCK}) THEN RETURN false; END IF;
@@ -31,13 +31,13 @@ END $$;
 
 -- Removes and returns the bookmark. Without one, the sweep starts before the first id.
 CREATE OR REPLACE FUNCTION dreamer_lock.take_bookmark(OUT last_id text, OUT search_ms float8)
-LANGUAGE sql AS $$
+LANGUAGE sql SET search_path = pg_catalog, pg_temp AS $$
   WITH bookmark AS (DELETE FROM dreamer_lock.withdrawn WHERE owner = '' RETURNING id, seq)
   SELECT coalesce(min(id), ''), coalesce(min(seq), 0) FROM bookmark
 $$;
 
 CREATE OR REPLACE FUNCTION dreamer_lock.leave_bookmark(last_id text, search_ms float8) RETURNS void
-LANGUAGE sql AS $$
+LANGUAGE sql SET search_path = pg_catalog, pg_temp AS $$
   INSERT INTO dreamer_lock.withdrawn VALUES ('', last_id, search_ms, dreamer_lock.ms())
 $$;
 
@@ -45,7 +45,7 @@ $$;
 -- keeps a token, result or value only loses its holders and waiters. Returns whether it was removed.
 CREATE OR REPLACE FUNCTION dreamer_lock.sweep_row(
   lock_id text, lock_gen bigint, lock_holders jsonb, is_kept boolean, now_ms float8
-) RETURNS boolean LANGUAGE plpgsql AS $$
+) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
   IF dreamer_lock.present(lock_id, lock_holders, now_ms) <> '{}'
     OR EXISTS (SELECT FROM dreamer_lock.queue w WHERE w.id = lock_id AND w.asked > now_ms - 10000) THEN
@@ -66,9 +66,10 @@ END $$;
 -- returns the last id that it has dealt with. At the end of the table, that id is NULL.
 CREATE OR REPLACE FUNCTION dreamer_lock.sweep_rows(
   INOUT last_id text, idle_since float8, for_ms float8, OUT removed int, OUT search_ms float8
-) LANGUAGE plpgsql AS $$
-DECLARE now_ms float8 := dreamer_lock.ms(); stop_at float8 := now_ms + for_ms;
-  range_end text; range_size int; lock_row record; locked int := 0; found_at float8; removal_ms float8 := 0;
+) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE now_ms pg_catalog.float8 := dreamer_lock.ms(); stop_at pg_catalog.float8 := now_ms + for_ms;
+  range_end pg_catalog.text; range_size int; lock_row pg_catalog.record; locked int := 0;
+  found_at pg_catalog.float8; removal_ms pg_catalog.float8 := 0;
 BEGIN
   removed := 0;
   <<ranges>> LOOP
@@ -101,7 +102,7 @@ END $$;
 -- at most, because a stall of the server during the search would be multiplied too. The time for
 -- removing rows doesn't count, because postponing that work would only pile it up.
 CREATE OR REPLACE FUNCTION dreamer_lock.pause_sweeps(now_ms float8, idle_ms float8, search_ms float8)
-RETURNS void LANGUAGE sql AS $$
+RETURNS void LANGUAGE sql SET search_path = pg_catalog, pg_temp AS $$
   -- The next sweep is due idle_ms after this time, which is in the future if the pause is longer.
   UPDATE dreamer_lock.swept SET at = now_ms + idle_ms * least(59, greatest(0, 300 * search_ms / 60000 - 1))
 $$;
@@ -109,12 +110,12 @@ $$;
 -- Starts or continues a sweep. Any process may call it at any time. It returns its argument if
 -- another call is needed, null if it had nothing to do, and otherwise how many rows it has removed.
 CREATE OR REPLACE FUNCTION dreamer_lock.sweep(a text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE request jsonb := a::jsonb; now_ms float8 := dreamer_lock.ms();
-  idle_ms float8 := coalesce((request->>'idleMs')::float8, 60000);
-  for_ms float8 := coalesce((request->>'forMs')::float8, 150);
+DECLARE request pg_catalog.jsonb := a::jsonb; now_ms pg_catalog.float8 := dreamer_lock.ms();
+  idle_ms pg_catalog.float8 := coalesce((request->>'idleMs')::float8, 60000);
+  for_ms pg_catalog.float8 := coalesce((request->>'forMs')::float8, 150);
   -- After this long, no delayed request can still arrive.
-  late_ms float8 := coalesce((request->>'lateMs')::float8, 600000);
-  bookmark record; step record;
+  late_ms pg_catalog.float8 := coalesce((request->>'lateMs')::float8, 600000);
+  bookmark pg_catalog.record; step pg_catalog.record;
 BEGIN
   PERFORM dreamer_lock.check_transaction(), dreamer_lock.hurry();
   IF NOT dreamer_lock.claim_sweep(now_ms - idle_ms) THEN RETURN 'null'; END IF;
@@ -130,11 +131,12 @@ BEGIN
 END $$;
 
 -- Returns for how many ms no sweep has finished, or up to an hour less. If none ever has, the
--- oldest of a few rows shows how long the table has been in use.
+-- oldest of a few rows shows how long the table has been in use. A row's gen starts at the time of
+-- its creation, and stays close to that even if its key is always in use.
 CREATE OR REPLACE FUNCTION dreamer_lock.unswept_ms(a text) RETURNS text LANGUAGE sql AS $$
   SELECT greatest(0, dreamer_lock.ms() - coalesce(
     (SELECT max(at) FROM dreamer_lock.swept WHERE at > 0),
-    (SELECT min(nullif(used, 0)) FROM (SELECT used FROM dreamer_lock.locks ORDER BY id LIMIT ${RANGE_SIZE}) few)
+    (SELECT min(gen) FROM (SELECT gen FROM dreamer_lock.locks ORDER BY id LIMIT ${RANGE_SIZE}) few)
   ))::text
 $$;
 `;
