@@ -14,6 +14,7 @@ import {
 import { clients } from "../support/redis/clients.ts";
 import { spawnScript } from "../support/processes/process.ts";
 import { startProxy } from "../support/network/proxy.ts";
+import { areInLine } from "../support/redis/line.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { useRedis } from "../support/servers.ts";
 import { test, timersEnd, timersLeft } from "../support/test.ts";
@@ -104,12 +105,13 @@ test(
     const [here, there] = await Promise.all(
       [1, 2].map(() => Promise.all(urls.map((url) => open(url)))),
     );
+    const options = { serverTimeoutMs: 10_000 };
     const holder = await acquireLock(
-      redlock(there.map(({ client }) => client)),
+      redlock(there.map(({ client }) => client), options),
       "closed",
     );
     const waiting = acquireLock(
-      redlock(here.map(({ client }) => client)),
+      redlock(here.map(({ client }) => client), options),
       "closed",
       { waitMs: Infinity },
     );
@@ -183,9 +185,11 @@ for (const [name, open] of Object.entries(kinds)) {
     const lock = await acquireLock(holder.client, "k", { ttl: 60 });
     const options = { ttl: 60, waitMs: 40_000 };
     const waiting = acquireLock(waiter.client, "k", options);
+    // The server can't see that a polling waiter has gone, and would give it the next turn.
     await until(
-      "the waiter is queued",
-      async () => await server.command("EXISTS", "{k}:line"),
+      "the waiter is queued, and can be notified",
+      async () =>
+        areInLine(await server.command("ZRANGE", "{k}:line", 0, -1), 1),
     );
     const popped = waiter.pop();
     const closed = waiter.close();

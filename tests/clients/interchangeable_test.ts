@@ -220,6 +220,7 @@ const inBytes: Record<string, () => Promise<[LockTarget, () => unknown]>> = {
     const client = await GlideClient.createClient({
       addresses: [{ host: hostname, port: Number(port) }],
       defaultDecoder: Decoder.Bytes,
+      requestTimeout: 10_000,
     });
     return [client, () => client.close()];
   },
@@ -258,7 +259,7 @@ for (const [name, open] of Object.entries(inBytes)) {
     }
     const several = await acquireLock(on, [`${key}:1`, `${key}:2`]);
     const found: string[] = [];
-    for await (const { key } of listLocks(on, "bytes:*")) found.push(key);
+    for await (const info of listLocks(on, `${key}:*`)) found.push(info.key);
     assertEquals(found.sort(), [`${key}:1`, `${key}:2`]);
     assertEquals(await several.release(), true);
     const results = [1, 2].map((n) => once(on, `${key}:once`, () => ({ n })));

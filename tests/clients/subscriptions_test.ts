@@ -47,21 +47,25 @@ for (const [name, settings] of SETTINGS) {
         "no other client is subscribed",
         async () => await subscribers() === 0,
       );
-      const events: LockEvent[] = [];
+      const failures: LockEvent[] = [];
       const on = redis(it.client as never, {
-        onEvent: (event) => events.push(event),
+        onEvent(event) {
+          // A slow connection is reported too, but it still subscribes.
+          if (event.type !== "push-failed") return;
+          if (!/Subscribing timed out/.test(`${event.error}`)) {
+            failures.push(event);
+          }
+        },
       });
       const holder = await acquireLock(on, "settings");
       const waiting = acquireLock(on, "settings", { waitMs: 20_000 });
       await until(
         "the subscription has succeeded or failed",
-        async () =>
-          await subscribers() === 1 ||
-          events.some(({ type }) => type === "push-failed"),
+        async () => await subscribers() === 1 || failures.length > 0,
       );
       await holder.release();
       await (await waiting).release();
-      assertEquals(events.filter(({ type }) => type === "push-failed"), []);
+      assertEquals(failures, []);
       it.close();
     },
     SUBSCRIBED,

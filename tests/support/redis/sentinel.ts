@@ -65,8 +65,8 @@ export async function startGroup(patienceMs = 60_000): Promise<RedisGroup> {
       const text = String(
         await sentinel.command("SENTINEL", "REPLICAS", GROUP),
       );
-      return text.includes(String(replica.port)) &&
-        text.includes("master-link-status,ok");
+      // Don't look for its port, because under `npm run shake` that is the port of a proxy.
+      return text.includes("master-link-status,ok");
     });
     return {
       primary,
