@@ -10,13 +10,13 @@ import process from "node:process";
 import { pathToFileURL } from "node:url";
 
 import { installPackages } from "./install.mjs";
-import { installRedis } from "./system/packages.mjs";
+import { installServers } from "./system/packages.mjs";
 import { compile } from "./compile.mjs";
 
 const MAIN = "tests/stress/simulation/main.ts";
 
 await installPackages();
-await installRedis();
+await installServers();
 const compiled = await compile([MAIN]);
 process.setSourceMapsEnabled(true);
 await import(pathToFileURL(compiled[MAIN]).href);

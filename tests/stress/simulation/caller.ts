@@ -4,17 +4,16 @@ import type {
   LockLostError,
   LockOptions,
 } from "../../../mod.ts";
-import type { Checker, Hold, Participant, Wanted } from "./checker.ts";
+import type { Checker } from "./checker.ts";
+import { workGuarded } from "./guarded.ts";
 import type { Random } from "./random.ts";
 import type { Modules } from "./program.ts";
+import type { Hold, Participant, Wanted } from "./records.ts";
 import type { Site } from "./site.ts";
 import type { Timeline } from "./timeline.ts";
 
 /** A participant, together with its own instance of the library. */
-export interface Process extends Participant {
-  readonly library: Modules["library"];
-  readonly ownersOf: Modules["ownersOf"];
-}
+export type Process = Participant & Modules;
 
 /** What all callers of a schedule share. */
 export interface Stage {
@@ -128,16 +127,19 @@ export class Caller {
   async #scoped(
     wanted: Wanted,
     call: (work: (lock: DistributedLock) => Promise<void>) => Promise<unknown>,
-    mostMs = LONGEST_WORK_MS,
+    { mostMs = LONGEST_WORK_MS, mayGuard = wanted.capacity === 1 } = {},
   ): Promise<void> {
     const { checker } = this.#stage;
+    const { guard } = this.#process.client;
     const pending = checker.beginCall(this.#process, wanted);
     let hold: Hold | undefined;
     try {
       await call(async (lock) => {
         checker.endCall(pending);
         hold = this.#beginHold(wanted, lock);
-        await this.#work(hold, mostMs);
+        const work = () => this.#work(hold!, mostMs);
+        const isGuarded = guard && mayGuard && this.#random.uses("guard");
+        await (isGuarded ? workGuarded(checker, hold, work) : work());
         checker.endHold(hold);
       });
       checker.endCall(pending);
@@ -160,7 +162,7 @@ export class Caller {
       this.#scoped(
         wanted,
         (work) => library.withLock(client.target, key, work, options),
-        count > 1 ? 20 : LONGEST_WORK_MS,
+        { mostMs: count > 1 ? 20 : LONGEST_WORK_MS },
       )));
   }
 
@@ -187,7 +189,7 @@ export class Caller {
 
   #once(): Promise<void> {
     const { library, client } = this.#process;
-    const { timeline, results, checker, site } = this.#stage;
+    const { timeline, results, checker } = this.#stage;
     const { wanted, options: { ttl, waitMs, signal } } = this.#request(true);
     const key = `lock:once${Math.floor(timeline.now / 2_000)}`;
     const options = { ttl, waitMs, signal, keep: 3_600 };
@@ -201,11 +203,12 @@ export class Caller {
         }, options);
         const first = results.get(key) ?? result;
         results.set(key, result);
-        const mayBeLost = site.shards.some(({ hasLostData }) => hasLostData);
-        if (first !== result && !mayBeLost) {
+        if (first !== result && !checker.excuses.mayHaveLostResult) {
           checker.report("once() has two results", key);
         }
       },
+      // With a guard, the call would resolve even if its lock was lost and its result isn't stored.
+      { mayGuard: false },
     );
   }
 
@@ -274,6 +277,7 @@ export class Caller {
     }
     checker.endHold(hold);
     // If nobody resumes the lock, it stays on the server until its lease ends.
+    // api.md: "`JSON.stringify(lock)` gives the lock up."
     checker.excuse(hold.owners);
     const next = this.#random.pick(processes);
     const successor = new Caller(this.#stage, next, this.#random.fork());

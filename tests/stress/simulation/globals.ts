@@ -60,8 +60,10 @@ export function globalsOf(host: Host): Record<string, unknown> {
       },
       // The real `digest()` would finish in real time, outside the simulated clock.
       subtle: {
-        digest: (_: string, bytes: Uint8Array) =>
-          Promise.resolve(createHash("sha1").update(bytes).digest()),
+        digest: (algorithm: string, bytes: Uint8Array) =>
+          Promise.resolve(
+            createHash(algorithm.replace("-", "")).update(bytes).digest(),
+          ),
       },
     },
     require(name: string) {

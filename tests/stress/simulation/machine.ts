@@ -109,16 +109,25 @@ export class Machine {
   /** Pauses the machine for `ms`. A sleep also stops its monotonic clock. */
   async pause(ms: number, isSleep: boolean): Promise<void> {
     if (!this.isRunning) return;
-    const pending = this.#pending = [] as Pending[];
+    const thaw = this.freeze();
     this.pausedMs += ms;
     await this.#timeline.pause(ms);
-    if (isSleep) this.#sleptMs += ms;
-    this.#pending = undefined;
-    // As in every real runtime, timers fire before the replies that arrived during the pause.
-    pending.sort((a, b) => Number(b.isTimer) - Number(a.isTimer));
-    for (const { run, isTimer } of pending) {
-      this.#timeline.after(0, () => this.post(run, isTimer));
-    }
+    // Count a little less, or rounding could turn the monotonic clock back.
+    if (isSleep) this.#sleptMs += ms - 1e-9;
+    thaw();
+  }
+
+  /** Stops a running machine until the returned function is called. Its clocks continue. */
+  freeze(): () => void {
+    const pending = this.#pending = [] as Pending[];
+    return () => {
+      this.#pending = undefined;
+      // As in every real runtime, timers fire before the replies that arrived during the pause.
+      pending.sort((a, b) => Number(b.isTimer) - Number(a.isTimer));
+      for (const { run, isTimer } of pending) {
+        this.#timeline.after(0, () => this.post(run, isTimer));
+      }
+    };
   }
 
   /** Sets the wall clock forward by `ms`, or back if `ms` is negative. */

@@ -2,10 +2,13 @@
 import process from "node:process";
 import { parseArgs } from "node:util";
 
-import { MISTAKES, withMistake } from "./mistakes.ts";
+import { plant } from "./mistakes.ts";
+import { POSTGRES_MISTAKES } from "./postgres/mistakes.ts";
+import { startPostgresEngine } from "./postgres/site.ts";
 import { programOf, readSources, type Sources } from "./program.ts";
+import { REDIS_MISTAKES } from "./redis/mistakes.ts";
+import { startRedisEngine } from "./redis/site.ts";
 import { runSchedule } from "./schedule.ts";
-import { Store } from "./store.ts";
 
 const options = parseArgs({
   options: {
@@ -17,6 +20,8 @@ const options = parseArgs({
     trace: { type: "boolean", default: false },
     /** Plants each mistake in turn, and searches for it for up to `seconds`. */
     mistakes: { type: "boolean", default: false },
+    /** Uses PostgreSQL and Supabase instead of Redis. */
+    postgres: { type: "boolean", default: false },
   },
 }).values;
 
@@ -27,10 +32,12 @@ for (const signal of ["SIGINT", "SIGTERM"]) {
 
 const first = numberIn("seed");
 const seconds = options.trace ? 0 : numberIn("seconds");
-const store = await Store.start();
+const [engine, mistakes] = options.postgres
+  ? [await startPostgresEngine(), POSTGRES_MISTAKES]
+  : [await startRedisEngine(), REDIS_MISTAKES];
 const sources = await readSources();
 const isFine = options.mistakes ? await findMistakes() : await findProblems();
-await store[Symbol.asyncDispose]();
+await engine[Symbol.asyncDispose]();
 process.exitCode = isFine ? 0 : 1;
 
 /** Runs schedules with consecutive seeds for `seconds`, and yields their results. */
@@ -41,7 +48,7 @@ async function* resultsOf(sources: Sources) {
   let seed = first;
   do yield {
     seed,
-    ...await runSchedule(program, store, seed++, print),
+    ...await runSchedule(program, engine, seed++, print),
   }; while (performance.now() < endsAt);
 }
 
@@ -67,10 +74,10 @@ async function findProblems(): Promise<boolean> {
 /** Prints how soon each planted mistake is found, and returns whether all were found. */
 async function findMistakes(): Promise<boolean> {
   let areFound = true;
-  for (const name of Object.keys(MISTAKES) as (keyof typeof MISTAKES)[]) {
+  for (const [name, mistake] of Object.entries(mistakes)) {
     let outcome: string | undefined;
     for await (
-      const { seed, problems } of resultsOf(withMistake(sources, name))
+      const { seed, problems } of resultsOf(plant(sources, mistake))
     ) {
       if (problems.size === 0) continue;
       outcome = `"${[...problems.keys()][0]}" in schedule ${seed - first + 1}`;

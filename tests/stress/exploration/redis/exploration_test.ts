@@ -1,50 +1,53 @@
-/** Runs the schedules of `npm run explore` that have one fault, and a few that have two. */
+/** Runs the schedules on Redis that have one fault, and a few that have two. */
 import { assert, assertEquals } from "@std/assert";
 
-import { startRedis } from "../../support/redis/server.ts";
-import { after, test } from "../../support/test.ts";
-import { plant, withMistake } from "../simulation/mistakes.ts";
-import { programOf, readSources, type Sources } from "../simulation/program.ts";
-import { CachedStore } from "./cached_store.ts";
-import { type Fault, type Kind, LONGEST_MS } from "./faults.ts";
-import { type Scenario, SCENARIOS } from "./scenarios.ts";
-import { runSchedule } from "./schedule.ts";
-import { explore, type Run } from "./search.ts";
+import { after, test } from "../../../support/test.ts";
+import { plant } from "../../simulation/mistakes.ts";
+import {
+  programOf,
+  readSources,
+  type Sources,
+} from "../../simulation/program.ts";
+import { REDIS_MISTAKES } from "../../simulation/redis/mistakes.ts";
+import { type Fault, type Kind, LONGEST_MS } from "../faults.ts";
+import { type Scenario, SCENARIOS } from "../scenarios.ts";
+import { runSchedule } from "../schedule.ts";
+import { explore, findFirstProblems, type Run } from "../search.ts";
+import { startRedisRig } from "./rig.ts";
 
 const LIMIT = { timeoutMs: 200_000 };
 const UNNOTICED = "another holder goes unnoticed";
 
 const sources = await readSources();
-const store = new CachedStore(await startRedis());
-after(() => store[Symbol.asyncDispose]());
+const rig = await startRedisRig();
+after(() => rig[Symbol.asyncDispose]());
 
 function runnerOf(sources: Sources, scenario: Scenario): Run {
   const program = programOf(sources);
-  return (faults) => runSchedule(program, store, scenario, faults);
-}
-
-/** Returns the problems of the first schedule that has any. */
-async function firstProblems(
-  schedules: ReturnType<typeof explore>,
-): Promise<string[]> {
-  for await (const { faults, result: { problems } } of schedules) {
-    if (problems.size === 0) continue;
-    return [...problems.keys(), JSON.stringify(faults)];
-  }
-  return [];
+  return (faults) => runSchedule(program, rig, scenario, faults);
 }
 
 for (const [name, scenario] of Object.entries(SCENARIOS)) {
   test(`no single fault breaks a safety guarantee in "${name}"`, async () => {
     const schedules = explore(runnerOf(sources, scenario), { maxFaults: 1 });
-    assertEquals(await firstProblems(schedules), []);
+    assertEquals(await findFirstProblems(schedules), []);
   }, LIMIT);
 }
 
 test("the exploration finds a planted mistake", async () => {
-  const wrong = withMistake(sources, "a sleep is not noticed");
+  const wrong = plant(sources, REDIS_MISTAKES["a sleep is not noticed"]);
   const run = runnerOf(wrong, SCENARIOS.renewal);
-  assert((await firstProblems(explore(run, { maxFaults: 1 }))).length > 0);
+  assert((await findFirstProblems(explore(run, { maxFaults: 1 }))).length > 0);
+}, LIMIT);
+
+test("the exploration finds idempotent work that runs again", async () => {
+  const wrong = plant(
+    sources,
+    REDIS_MISTAKES["a result isn't read under the lock"],
+  );
+  const run = runnerOf(wrong, SCENARIOS.idempotency);
+  const [found] = await findFirstProblems(explore(run, { maxFaults: 1 }));
+  assertEquals(found, "idempotent work runs again");
 }, LIMIT);
 
 /**
@@ -62,7 +65,9 @@ async function afterDelayedHeartbeat(
   );
   const delay: Fault = { point, kind: "delay-requests", ms: LONGEST_MS };
   const limits = { maxFaults: 2, kinds: [kind] };
-  return await firstProblems(explore(run, limits, [delay], points[point].at));
+  return await findFirstProblems(
+    explore(run, limits, [delay], points[point].at),
+  );
 }
 
 /**

@@ -2,9 +2,9 @@
  * Stores the data of the simulated servers in the databases of one real Redis. It runs the real
  * scripts on the simulated clock, so expiry times are kept in a sorted set.
  */
-import { type RedisServer, startRedis } from "../../support/redis/server.ts";
-import type { Reply } from "../../support/redis/resp.ts";
-import { SEVERAL } from "../../../src/backends/redis/scripts/queue.ts";
+import { type RedisServer, startRedis } from "../../../support/redis/server.ts";
+import type { Reply } from "../../../support/redis/resp.ts";
+import { SEVERAL } from "../../../../src/backends/redis/scripts/queue.ts";
 
 /** When each owner's lease on one key ends. */
 export type Leases = ReadonlyMap<string, number>;
@@ -104,7 +104,7 @@ end)
 if not isDone then reply = {err = reply} end
 local locks = {}
 for _, key in ipairs(hasWritten and named or {}) do
-  if string.find(key, "^lock:%w+$") then
+  if string.find(key, "^lock:%w+$") or string.find(key, "^lock:idempotency:") then
     local owner = real.call("GET", key)
     locks[#locks + 1] = {key,
       owner == "${SEVERAL}" and real.call("ZRANGE", "{" .. key .. "}:holders", 0, -1, "WITHSCORES") or

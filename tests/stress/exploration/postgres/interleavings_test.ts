@@ -7,15 +7,15 @@ import { assert, assertEquals } from "@std/assert";
 import pg from "pg";
 
 import { SETUP } from "@dreamer/utils/lock/postgres";
-import { mayShare } from "../../support/postgres/audit.ts";
+import { mayShare } from "../../../support/postgres/audit.ts";
 import {
   addPauses,
   GATE,
   isWaiting,
   REPORTS_WAITS,
-} from "../../support/postgres/pauses.ts";
-import { usePostgres } from "../../support/servers.ts";
-import { test } from "../../support/test.ts";
+} from "../../../support/postgres/pauses.ts";
+import { usePostgres } from "../../../support/servers.ts";
+import { test } from "../../../support/test.ts";
 
 /** A state is made at `START`, which is long enough before `NOW` for a sweep. */
 const [START, NOW, LEASE_END] = [1, 100_000, 101_000];

@@ -4,15 +4,16 @@
  */
 import { assertEquals } from "@std/assert";
 
-import type { LockOptions, LockTarget } from "../../../mod.ts";
-import { after, test } from "../../support/test.ts";
-import { Machine } from "./machine.ts";
-import { Network } from "./network.ts";
-import { programOf, readSources } from "./program.ts";
-import { Random } from "./random.ts";
-import { ENTRY, HOST, Site } from "./site.ts";
+import type { LockOptions, LockTarget } from "../../../../mod.ts";
+import { after, test } from "../../../support/test.ts";
+import { Machine } from "../machine.ts";
+import { Network } from "../network.ts";
+import { programOf, readSources } from "../program.ts";
+import { Random } from "../random.ts";
+import { ENTRY, HOST } from "../site.ts";
+import { RedisSite } from "./site.ts";
 import { Store } from "./store.ts";
-import { Timeline } from "./timeline.ts";
+import { Timeline } from "../timeline.ts";
 
 const KEY = "lock:a";
 /** A time that outlasts every test. */
@@ -136,8 +137,8 @@ async function startSite() {
   const timeline = new Timeline();
   const random = new Random(0);
   const network = new Network(timeline, random);
-  const surroundings = { timeline, store, onCommand() {}, onChange() {} };
-  const server = new Site("managed", surroundings).shards[0].primary;
+  const observer = { timeline, onCommand() {}, onChange() {} };
+  const server = new RedisSite("managed", store, observer).shards[0].primary;
 
   function startProcess(name: string, isPolling = false) {
     const machine = new Machine(name, timeline, random);

@@ -2,9 +2,9 @@
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
 
-import { parseReply, type Reply } from "../../support/redis/resp.ts";
-import type { Connection, Listener } from "./network.ts";
-import type { Timeline } from "./timeline.ts";
+import { parseReply, type Reply } from "../../../support/redis/resp.ts";
+import type { Connection, Listener } from "../network.ts";
+import type { Timeline } from "../timeline.ts";
 
 /** A reply, which may contain maps. */
 export type ServerReply = Reply | ServerReply[] | {

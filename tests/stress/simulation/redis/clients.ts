@@ -1,32 +1,13 @@
-/** Opens the client of a simulated machine, using a real client library where there is one. */
+/** Opens the Redis client of a simulated machine, using a real client library where there is one. */
 import { Buffer } from "node:buffer";
 import type { Duplex } from "node:stream";
 
-import type { CommandFunction, LockTarget } from "../../../mod.ts";
-import { encode, parseReply } from "../../support/redis/resp.ts";
-import type { Random } from "./random.ts";
-import type { Modules } from "./program.ts";
-import { ENTRY, GROUP, HOST, type Site } from "./site.ts";
-
-/** A client, or a quorum of them. */
-export interface Client {
-  readonly name: string;
-  readonly target: LockTarget;
-  /** Whether the client reports reconnects, which lets the library resend lost releases. */
-  readonly showsReconnects: boolean;
-  /** Whether the client supports the option `replicas`. */
-  readonly supportsReplicas: boolean;
-  /** Whether the client uses other connections while one is unresponsive. */
-  readonly hasSpareConnections: boolean;
-  close(): void;
-}
-
-/** What is needed to open a client. */
-export interface Dependencies {
-  readonly modules: Modules;
-  readonly random: Random;
-  connect(port: number): Duplex;
-}
+import type { CommandFunction, LockTarget } from "../../../../mod.ts";
+import { encode, parseReply } from "../../../support/redis/resp.ts";
+import type { Client, Dependencies } from "../client.ts";
+import { ENTRY, HOST } from "../site.ts";
+import { GROUP, type Setup } from "./setups.ts";
+import type { Shard } from "./shard.ts";
 
 type Emitter = { on(event: "error", listener: () => void): unknown };
 type Ioredis = LockTarget & Emitter & { disconnect(): void };
@@ -43,12 +24,16 @@ type NodeRedisModule = Record<
   (...options: unknown[]) => NodeRedis
 >;
 
-/** Opens a random kind of client that can reach `site`. */
-export function openClient(site: Site, dependencies: Dependencies): Client {
+/** Opens a random kind of client that suits the setup. */
+export function openClient(
+  setup: Setup,
+  shards: readonly Shard[],
+  dependencies: Dependencies,
+): Client {
   const { random, modules } = dependencies;
-  const node = { host: HOST, port: site.shards[0].primary.port };
+  const node = { host: HOST, port: shards[0].primary.port };
   const entry = { host: HOST, port: ENTRY };
-  switch (site.setup) {
+  switch (setup) {
     case "managed":
       return openSingle(ENTRY, dependencies);
     case "sentinel":
@@ -70,15 +55,12 @@ export function openClient(site: Site, dependencies: Dependencies): Client {
           rootNodes: [{ socket: node }],
         });
     case "quorum": {
-      const all = site.shards.map(({ primary }) =>
+      const all = shards.map(({ primary }) =>
         openSingle(primary.port, dependencies)
       );
       return {
         name: all.map(({ name }) => name).join(" + "),
         target: modules.library.redlock(all.map(({ target }) => target)),
-        showsReconnects: false,
-        supportsReplicas: false,
-        hasSpareConnections: false,
         close: () => all.forEach((client) => client.close()),
       };
     }
@@ -117,7 +99,6 @@ function ioredis(
     target: client,
     showsReconnects: kind === "Redis",
     supportsReplicas: true,
-    hasSpareConnections: false,
     close: () => client.disconnect(),
   };
 }
@@ -164,8 +145,6 @@ function byRequests(port: number, { connect }: Dependencies): Client {
   return {
     name: "function",
     target,
-    showsReconnects: false,
-    supportsReplicas: false,
     hasSpareConnections: true,
     close: () => open.forEach((socket) => socket.destroy()),
   };

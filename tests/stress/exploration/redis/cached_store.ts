@@ -1,11 +1,11 @@
 /** Remembers the outcome of each script, because most schedules repeat the commands of others. */
-import type { RedisServer } from "../../support/redis/server.ts";
-import { hashOf } from "../simulation/server.ts";
+import type { RedisServer } from "../../../support/redis/server.ts";
+import { hashOf } from "../../simulation/redis/server.ts";
 import {
   type Circumstances,
   type Outcome,
   Store,
-} from "../simulation/store.ts";
+} from "../../simulation/redis/store.ts";
 
 /** Saves database 0 in database 1, under the hash of its contents, and returns the hash. */
 const SAVE = `local keys, dumps = redis.call("KEYS", "*"), {}

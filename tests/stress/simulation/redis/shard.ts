@@ -1,7 +1,8 @@
 /** Simulates a primary and its replica, including replication and failover. */
 import { hashOf, type Peer, Server, type ServerReply } from "./server.ts";
 import { type Leases, PLAIN, type Store } from "./store.ts";
-import { EPOCH, type Timeline } from "./timeline.ts";
+import type { Observer } from "../site.ts";
+import { EPOCH } from "../timeline.ts";
 
 /** One copy of the data, with the leases on each of its keys. */
 export interface Data {
@@ -10,17 +11,12 @@ export interface Data {
 }
 
 /** The services and callbacks that a shard gets from the rest of the simulation. */
-export interface Surroundings {
-  readonly timeline: Timeline;
+export interface Surroundings extends Observer {
   readonly store: Store;
   /** Lets a Cluster reply in place of `node`, for example with a redirection. */
   intercept?(node: Node, words: readonly string[]): ServerReply | undefined;
   /** Delivers a message that was published in `shard`. */
   publish(shard: Shard, channel: string, text: string): void;
-  /** Called when a command arrives from `peer`. */
-  onCommand(words: readonly string[], peer: Peer): void;
-  /** Called when a lock has changed. */
-  onChange(): void;
   /** Called when a new primary has replaced `former`. */
   onPromotion?(shard: Shard, former: Node): void;
 }
@@ -62,7 +58,7 @@ export class Node extends Server {
     const role = this.isPrimary ? "master" : "slave";
     if (name === "INFO") return `role:${role}\r\nloading:${+isLoading}\r\n`;
     if (!KNOWN.test(name)) return new Error(`ERR unknown command '${name}'`);
-    this.#around.onCommand(words, peer);
+    this.#around.onCommand(words, peer.connection);
     if (isLoading) return new Error("LOADING Redis is loading the dataset");
     const intercepted = this.#around.intercept?.(this, words);
     if (intercepted !== undefined) return intercepted;

@@ -1,0 +1,56 @@
+/** Adds the scenarios that need transactions, batches, or requests that overtake each other. */
+import { KEYS } from "../actor.ts";
+import { type Scenario, SCENARIOS } from "../scenarios.ts";
+
+/** The scenarios for PostgreSQL, by name. */
+export const POSTGRES_SCENARIOS: Record<string, Scenario> = {
+  ...SCENARIOS,
+  // A makes one attempt without waiting.
+  "attempt": {
+    targets: ["A"],
+    run: (a, b) => [
+      a.at(0, () => a.withLock(a.work(300), { waitMs: 0 })),
+      b.at(100, () => b.withLock(b.work(100))),
+    ],
+  },
+  // A gives up just as its turn comes.
+  "giving-up": {
+    targets: ["A"],
+    run: (a, b) => [
+      b.at(0, () => b.withLock(b.work(300))),
+      a.at(50, () => a.withLock(a.work(100), { waitMs: 245 })),
+      b.at(500, () => b.withLock(b.work(100))),
+    ],
+  },
+  // A shortens its lease and extends it again, without awaiting the first reply.
+  "two-extensions": {
+    targets: ["A"],
+    run: (a, b) => [
+      a.at(0, () =>
+        a.withLock((lock) => {
+          lock.extend(2).catch(() => {});
+          return lock.extend(20).then(a.work(3_000));
+        })),
+      b.at(100, () => b.withLock(b.work(100))),
+    ],
+  },
+  // A waits for the lock, and then guards a transaction with it.
+  "guard": {
+    targets: ["A"],
+    run: (a, b) => [
+      b.at(0, () => b.withLock(b.work(300))),
+      a.at(50, () => a.withLock(a.guarded(a.work(300)))),
+      b.at(400, () => b.withLock(b.work(100))),
+    ],
+  },
+  // If A has a single connection, a release and an attempt share a statement.
+  "batch": {
+    targets: ["A"],
+    run: (a, b) => [
+      a.at(0, () => a.withLock(a.work(100), {}, KEYS.slice(1))),
+      a.at(100.25, () => a.withLock(a.work(300), {}, ["lock:c"])),
+      a.at(100.25, () => a.withLock(a.work(300))),
+      b.at(200, () => b.withLock(b.work(100))),
+    ],
+  },
+};
