@@ -55,9 +55,50 @@ export const allSentinelClients: readonly SentinelClientKind[] = [
   },
 ];
 
-/** The clients for all other suites. The full tier uses every client. */
+/** The clients with the settings that `docs/redis.md` recommends. */
+const documentedClients: readonly SentinelClientKind[] = [
+  {
+    name: "ioredis by sentinel, as documented",
+    async open({ sentinel: { host, port } }) {
+      const { Redis } = await import("ioredis");
+      return await openIoredis(
+        new Redis({
+          sentinels: [{ host, port }],
+          name: GROUP,
+          lazyConnect: true,
+          failoverDetector: true,
+          sentinelReconnectStrategy: () => 1_000,
+          sentinelCommandTimeout: 1_000,
+          connectTimeout: 2_000,
+          socketTimeout: 5_000,
+          reconnectOnError: ({ message }) =>
+            /\b(READONLY|LOADING|MASTERDOWN) /.test(message) && 2,
+        }),
+      );
+    },
+  },
+  {
+    name: "redis sentinel, as documented",
+    async open(group) {
+      const { createSentinel } = await import("redis");
+      return await openNodeRedis(createSentinel({
+        ...settings(group),
+        reserveClient: true,
+        sentinelClientOptions: {
+          pingInterval: 1_000,
+          socket: { socketTimeout: 3_000, connectTimeout: 1_000 },
+        },
+      }));
+    },
+  },
+];
+
+/**
+ * The clients for all other suites. The full tier uses every client. Only it has those with the
+ * documented settings, whose short timeouts could fail on a busy machine.
+ */
 export const sentinelClients: readonly SentinelClientKind[] = isFull
-  ? allSentinelClients
+  ? [...allSentinelClients, ...documentedClients]
   : allSentinelClients.filter(({ name }) => !/5/.test(name));
 
 function settings({ sentinel: { host, port } }: RedisGroup) {
