@@ -1,5 +1,5 @@
 /** Finds overlapping holders in the writes of a register. */
-import type { Write } from "./register.ts";
+import type { Write } from "../servers/register.ts";
 
 /** What the writes for one exclusive lock show. */
 export interface Findings {

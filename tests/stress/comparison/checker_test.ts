@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import { check } from "./checker.ts";
-import type { Write } from "./register.ts";
+import type { Write } from "../servers/register.ts";
 import { failureOf } from "./verdict.ts";
 import { test } from "../../support/test.ts";
 

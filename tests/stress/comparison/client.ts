@@ -1,8 +1,9 @@
 /** Starts a client process, and lets a scenario control and observe it. */
-import { type Script, spawnScript } from "../../support/processes/process.ts";
-import { type Proxy, startProxy } from "../../support/network/proxy.ts";
+import type { Proxy } from "../../support/network/proxy.ts";
+import type { Script } from "../../support/processes/process.ts";
+import type { Protocol } from "../servers/clients.ts";
+import { startBehindProxies } from "../servers/process.ts";
 import type { Order } from "./client_process.ts";
-import type { Protocol } from "./libraries/clients.ts";
 
 const PROCESS = new URL("./client_process.ts", import.meta.url);
 
@@ -60,28 +61,21 @@ export interface ClientSettings {
   readonly ports: readonly number[];
 }
 
-/** How long a process may take to start on a busy machine. */
-export const START_MS = 120_000;
 /** How long a call may be overdue before it counts as hung. */
 const GRACE_MS = 10_000;
 
 /** Starts a client. */
 export async function startClient(settings: ClientSettings): Promise<Client> {
-  const { library, key, leaseMs, registerUrl, protocol, ports } = settings;
-  const links = await Promise.all(ports.map((port) => startProxy(port)));
-  const urls = links.map(({ host, port }) => `${protocol}://${host}:${port}`);
-  const script = spawnScript(PROCESS, [library, registerUrl, ...urls]);
-  await script.next("ready", START_MS);
+  const { library, key, leaseMs, registerUrl } = settings;
+  const started = await startBehindProxies(
+    PROCESS,
+    [library, registerUrl],
+    settings,
+  );
+  const { script, links } = started;
   const order = (message: Order) => script.send(message);
   let outcome: Outcome = {};
-  let isKilled = false;
   let settled: Promise<void> = Promise.resolve();
-
-  async function stop(): Promise<void> {
-    isKilled = true;
-    script.kill();
-    await script.exited;
-  }
 
   return {
     links,
@@ -94,7 +88,7 @@ export async function startClient(settings: ClientSettings): Promise<Client> {
       order({ do: "acquire", hold, key, leaseMs, waitMs, isUnchecked });
       const entered = new Promise<void>((enter) => {
         settled = observe(script, current, enter).catch((error) => {
-          if (isKilled) return;
+          if (started.isKilled) return;
           current.hasCrashed = true;
           current.error = reasonOf(error);
         }).finally(enter);
@@ -108,13 +102,10 @@ export async function startClient(settings: ClientSettings): Promise<Client> {
     cancel: () => order({ do: "cancel" }),
     suspend: () => script.kill("SIGSTOP"),
     resume: () => script.kill("SIGCONT"),
-    kill: stop,
+    kill: started.kill,
     block: (ms) => order({ do: "block", ms }),
     setClock: (ms) => order({ do: "setClock", ms }),
-    async [Symbol.asyncDispose]() {
-      await stop();
-      await Promise.all(links.map((link) => link.stop()));
-    },
+    [Symbol.asyncDispose]: started[Symbol.asyncDispose],
   };
 }
 

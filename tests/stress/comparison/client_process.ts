@@ -8,7 +8,7 @@ import { args, lines, say } from "../../support/processes/child.ts";
 import { sleep } from "../../support/time/sleep.ts";
 import { stall } from "../../support/time/stall.ts";
 import { libraryNamed } from "./libraries/all.ts";
-import { openRegister } from "./register.ts";
+import { openRegister } from "../servers/register.ts";
 
 /** A command from the scenario. */
 export type Order =

@@ -8,9 +8,9 @@ import {
   type Outcome,
   startClient,
 } from "./client.ts";
-import { type Group, groups } from "./group.ts";
+import { type Group, groups } from "../servers/group.ts";
 import { libraryNamed } from "./libraries/all.ts";
-import { openRegister } from "./register.ts";
+import { openRegister } from "../servers/register.ts";
 import type { Scenario } from "./scenario.ts";
 import { postgresServer, startDatabase } from "../servers/postgres.ts";
 import { DURABLE, redisServer } from "../servers/redis.ts";

@@ -2,7 +2,7 @@
 import type { RedisServer } from "../../support/redis/server.ts";
 import type { Server } from "../servers/server.ts";
 import type { Client } from "./client.ts";
-import type { GroupKind } from "./libraries/clients.ts";
+import type { GroupKind } from "../servers/clients.ts";
 
 /** The servers and processes of one run, which no other run shares. */
 export interface Stage {

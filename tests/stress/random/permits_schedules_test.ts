@@ -10,8 +10,8 @@ import {
   PermitsWorld,
   SCRIPTS,
   type Scripts,
-} from "../../support/models/permits_world.ts";
-import { planted } from "../../support/models/planted_mistakes.ts";
+} from "./permits_world.ts";
+import { planted } from "./planted_mistakes.ts";
 import { useRedis } from "../../support/servers.ts";
 import { isFull, test } from "../../support/test.ts";
 

@@ -1,7 +1,7 @@
 /** Implements the `Server` interface for Redis. */
 import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { until } from "../../support/time/until.ts";
-import { follow, handOver } from "../comparison/group.ts";
+import { follow, handOver } from "./group.ts";
 import type { Replica, Server } from "./server.ts";
 
 /** The server arguments that make locks survive a restart. */

@@ -1,5 +1,5 @@
 /** Checks the writes in a register for violations, such as too many concurrent holders. */
-import type { Entry, Write } from "../comparison/register.ts";
+import type { Entry, Write } from "../servers/register.ts";
 
 /** What a holder writes in a soak. */
 export interface SoakEntry extends Entry {

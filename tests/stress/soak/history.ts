@@ -3,7 +3,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 
-import type { Write } from "../comparison/register.ts";
+import type { Write } from "../servers/register.ts";
 import { type SoakEntry, violations } from "./checker.ts";
 import type { FaultRecord } from "./faults.ts";
 

@@ -1,6 +1,6 @@
 /** The kinds of locks that a soak acquires. */
 import type { LockOptions } from "../../../mod.ts";
-import type { Protocol } from "../comparison/libraries/clients.ts";
+import type { Protocol } from "../servers/clients.ts";
 
 /** Returns a random number in [0, 1). */
 export type Random = () => number;

@@ -3,7 +3,7 @@ import { startProxy } from "../../support/network/proxy.ts";
 import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { sleep } from "../../support/time/sleep.ts";
 import { until } from "../../support/time/until.ts";
-import { follow, handOver, isReady } from "../comparison/group.ts";
+import { follow, handOver, isReady } from "../servers/group.ts";
 import { DURABLE } from "../servers/redis.ts";
 import { LONGEST_MS } from "./faults.ts";
 import { pick } from "./kinds.ts";

@@ -1,6 +1,6 @@
 /** Runs one round of a soak, with its own servers and processes. */
 import { type RedisServer, startRedis } from "../../support/redis/server.ts";
-import { openRegister, type Register } from "../comparison/register.ts";
+import { openRegister, type Register } from "../servers/register.ts";
 import type { SoakEntry } from "./checker.ts";
 import { causeFaults, networkFaults, processFaults } from "./faults.ts";
 import { checkHistory, type History } from "./history.ts";

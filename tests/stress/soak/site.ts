@@ -1,5 +1,5 @@
 /** The interface of the servers that store the locks of a soak. */
-import type { Protocol } from "../comparison/libraries/clients.ts";
+import type { Protocol } from "../servers/clients.ts";
 import type { Random } from "./kinds.ts";
 
 /** Causes a fault. The history records it under the function's name. */

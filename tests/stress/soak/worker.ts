@@ -1,7 +1,6 @@
 /** Starts and controls a worker process of a soak. */
-import { spawnScript } from "../../support/processes/process.ts";
-import { type Proxy, startProxy } from "../../support/network/proxy.ts";
-import { START_MS } from "../comparison/client.ts";
+import type { Proxy } from "../../support/network/proxy.ts";
+import { startBehindProxies } from "../servers/process.ts";
 import type { Site } from "./site.ts";
 import type { Order } from "./worker_process.ts";
 
@@ -28,14 +27,11 @@ export interface Worker extends AsyncDisposable {
 
 /** Starts a worker, which reports its problems to `onProblem`. */
 export async function startWorker(
-  { seed, registerUrl, site: { protocol, ports } }: WorkerSettings,
+  { seed, registerUrl, site }: WorkerSettings,
   onProblem: (text: string) => void,
 ): Promise<Worker> {
-  const links = await Promise.all(ports.map((port) => startProxy(port)));
-  const urls = links.map(({ host, port }) => `${protocol}://${host}:${port}`);
-  const script = spawnScript(PROCESS, [seed, registerUrl, ...urls]);
-  await script.next("ready", START_MS);
-  let isStopped = false;
+  const started = await startBehindProxies(PROCESS, [seed, registerUrl], site);
+  const { script, links } = started;
   const listen = async () => {
     for (;;) {
       const { text } = await script.next("problem", 2 ** 31 - 1);
@@ -43,7 +39,7 @@ export async function startWorker(
     }
   };
   listen().catch((error) => {
-    if (!isStopped) onProblem(`a process ended: ${error}`);
+    if (!started.isKilled) onProblem(`a process ended: ${error}`);
   });
   const order = (message: Order) => script.send(message);
   return {
@@ -55,11 +51,6 @@ export async function startWorker(
       order({ do: "stop" });
       await script.next("stopped", limitMs);
     },
-    async [Symbol.asyncDispose]() {
-      isStopped = true;
-      script.kill();
-      await script.exited;
-      await Promise.all(links.map((link) => link.stop()));
-    },
+    [Symbol.asyncDispose]: started[Symbol.asyncDispose],
   };
 }

@@ -13,12 +13,8 @@ import { args, lines, say } from "../../support/processes/child.ts";
 import { sleep } from "../../support/time/sleep.ts";
 import { stall } from "../../support/time/stall.ts";
 import { postgres } from "../../../src/postgres.ts";
-import {
-  openIoredis,
-  openPool,
-  type Protocol,
-} from "../comparison/libraries/clients.ts";
-import { openRegister } from "../comparison/register.ts";
+import { openIoredis, openPool, type Protocol } from "../servers/clients.ts";
+import { openRegister } from "../servers/register.ts";
 import type { SoakEntry } from "./checker.ts";
 import { choose, type Random } from "./kinds.ts";
 import { transact } from "./transaction.ts";

@@ -1,5 +1,5 @@
 /** A plain `SET NX PX` lock, with optional flaws that the scenarios and the checker must detect. */
-import { openIoredis } from "./clients.ts";
+import { openIoredis } from "../../servers/clients.ts";
 import type { Library } from "./library.ts";
 
 /** The flaws to plant. */

@@ -6,7 +6,7 @@ import {
   withLock,
 } from "../../../../mod.ts";
 import { postgres } from "../../../../src/postgres.ts";
-import { openIoredis, openPool } from "./clients.ts";
+import { openIoredis, openPool } from "../../servers/clients.ts";
 import type { Library, WithLock } from "./library.ts";
 
 const CALL = "`withLock(…, { ttl, waitMs, signal, fencing: true })`, " +

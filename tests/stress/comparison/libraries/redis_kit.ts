@@ -1,6 +1,6 @@
 /** Adapts @redis-kit/lock, following its example "auto-extension for long operations". */
 import { GROUP } from "../../../support/redis/sentinel.ts";
-import { load } from "./clients.ts";
+import { load } from "../../servers/clients.ts";
 import type { Library } from "./library.ts";
 
 interface NodeRedis {

@@ -1,7 +1,7 @@
 /** Adapts redis-semaphore, following its "example with lost lock handling". */
 import type { Redis } from "ioredis";
 
-import { load, openIoredis } from "./clients.ts";
+import { load, openIoredis } from "../../servers/clients.ts";
 import type { Library } from "./library.ts";
 
 interface Mutex {

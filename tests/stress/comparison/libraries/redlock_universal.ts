@@ -1,7 +1,7 @@
 /** Adapts redlock-universal, through the `using()` method that it recommends. */
 import type { Redis } from "ioredis";
 
-import { load, openIoredis } from "./clients.ts";
+import { load, openIoredis } from "../../servers/clients.ts";
 import type { Library } from "./library.ts";
 
 interface Lock {

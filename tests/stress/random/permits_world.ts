@@ -18,10 +18,10 @@ import {
   encode,
   parseReply,
   type Reply,
-} from "../redis/resp.ts";
-import { sleep } from "../time/sleep.ts";
-import * as former from "../redis/wire_format_1.ts";
-import { seededRandom } from "../random.ts";
+} from "../../support/redis/resp.ts";
+import { sleep } from "../../support/time/sleep.ts";
+import * as former from "../../support/redis/wire_format_1.ts";
+import { seededRandom } from "../../support/random.ts";
 
 /** The scripts that a schedule runs. A test can replace them to plant a mistake. */
 export const SCRIPTS = {

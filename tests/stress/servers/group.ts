@@ -3,7 +3,7 @@ import { meet, slotRange, startNode } from "../../support/redis/cluster.ts";
 import { GROUP, startGroup } from "../../support/redis/sentinel.ts";
 import type { RedisServer } from "../../support/redis/server.ts";
 import { until } from "../../support/time/until.ts";
-import type { GroupKind } from "./libraries/clients.ts";
+import type { GroupKind } from "./clients.ts";
 
 /** A primary and its replica. */
 export interface Group extends AsyncDisposable {

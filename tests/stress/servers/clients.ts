@@ -2,7 +2,7 @@
 import { Cluster, Redis } from "ioredis";
 import { Pool } from "pg";
 
-import { GROUP } from "../../../support/redis/sentinel.ts";
+import { GROUP } from "../../support/redis/sentinel.ts";
 
 /** How a client discovers the primary: through a sentinel, or through a node of a Cluster. */
 export type GroupKind = "sentinel" | "cluster";
