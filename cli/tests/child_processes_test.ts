@@ -17,6 +17,7 @@ import {
   hasWatchdog,
   isAlive,
   launch,
+  lockCli,
   scratchFile,
   testFew,
 } from "./support/cli.ts";
@@ -128,6 +129,19 @@ if (process.platform !== "linux") {
         cli.kill("SIGCONT");
         process.kill(-cli.command, "SIGKILL");
         await cli.exited;
+      },
+    ],
+
+    [
+      "the watchdog stops a command if lock-cli is killed as it starts",
+      async () => {
+        const shell = "kill -9 $PPID; sleep 99; :";
+        const pipe = scratchFile("early");
+        execFileSync("mkfifo", [pipe]);
+        await using reader = launch("cat", [pipe]);
+        const args = ["run", "early", "-c", `exec 3>${pipe}; ${shell}`];
+        await using _cli = lockCli(args, { env });
+        await until("no process is left", () => !isAlive(reader.pid));
       },
     ],
 

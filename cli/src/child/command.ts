@@ -112,6 +112,11 @@ export async function start(
   const leadsGroup = !isAtTerminal && !windows;
   const mark = generateMark();
   const mayHaveNew = watchForNew();
+  // The watchdog comes first, because lock-cli could be killed as the command starts. Until it learns
+  // the pid, it finds the command by its mark. If `launch()` throws, it ends with lock-cli.
+  const watchdog = graceMs === undefined || windows
+    ? undefined
+    : startWatchdog(mark, graceMs);
   const child = launch(argv, { ...env, [MARK]: mark }, leadsGroup);
   const ended = new Promise<ExitStatus>((resolve) =>
     child.on("exit", (code, signal) =>
@@ -125,10 +130,8 @@ export async function start(
     child.on("error", (error) => reject(toStartFailure(program, error)));
   });
   const pid = child.pid ?? 0;
-  // The watchdog starts before the first `await`, because lock-cli could be killed during it.
-  const watchdog = pid === 0 || graceMs === undefined || windows
-    ? undefined
-    : startWatchdog(pid, leadsGroup, mark, graceMs);
+  // This comes before the first `await`, because lock-cli could be killed during it.
+  if (pid !== 0) watchdog?.watch(pid, leadsGroup);
   try {
     await spawned;
   } catch (error) {

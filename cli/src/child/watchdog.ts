@@ -7,8 +7,9 @@ import { MARK } from "./job.ts";
 import process from "../system/process.ts";
 
 /**
- * The script waits for the end of its input, which comes when lock-cli exits for any reason. A line
- * of input means that the command itself has exited, so its pid may now belong to another process.
+ * The script waits for the end of its input, which comes when lock-cli exits for any reason. Each
+ * line of input sets `$2` and `$3`, which are empty until the command has started. An empty line means
+ * that the command itself has exited, so its pid may now belong to another process.
  *
  * - `$1` is the time from SIGTERM to SIGKILL, in tenths of a second.
  * - `$2` is the command's pid.
@@ -55,7 +56,7 @@ send() {
   for one in $pids; do kill "-$1" "$one" && status=0; done
   return $status
 }
-while read -r _; do set -- "$1" "" "" "$4"; done
+while read -r pid group; do set -- "$1" "$pid" "$group" "$4"; done
 pids=$(all "$@")
 [ -n "$pids" ] || pids="$2 \${3:+-$3}"
 send TERM
@@ -66,18 +67,13 @@ pids="$pids $(all "$@") \${3:+-$3}"
 for _ in 1 2 3 4 5; do send KILL || break; pids=$(all "$@"); done
 `;
 
-/** Starts the watchdog for the command whose process is `pid`. */
-export function startWatchdog(
-  pid: number,
-  leadsGroup: boolean,
-  mark: string,
-  graceMs: number,
-) {
+/** Starts the watchdog for the command whose processes will have this `mark`. */
+export function startWatchdog(mark: string, graceMs: number) {
   const tenths = Math.ceil(graceMs / 100);
   const args = [
     // The title must not contain "lock-cli", or `pkill -9 -f lock-cli` would kill the watchdog too.
     ...["-c", WATCHDOG, `guard of ${process.pid}`, `${tenths}`],
-    ...[`${pid}`, leadsGroup ? `${pid}` : "", `${MARK}=${mark}`],
+    ...["", "", `${MARK}=${mark}`],
   ];
   const shell = spawn("/bin/sh", args, {
     stdio: ["pipe", "ignore", "ignore"],
@@ -89,6 +85,9 @@ export function startWatchdog(
   shell.stdin?.on("error", () => {});
   return {
     pid: shell.pid,
+    /** Call this when the command has started. */
+    watch: (pid: number, leadsGroup: boolean) =>
+      shell.stdin?.write(`${pid} ${leadsGroup ? pid : ""}\n`),
     /** Call this when the command has exited, but some of its processes remain. */
     forgetCommand: () => shell.stdin?.write("\n"),
     end: () => shell.kill("SIGKILL"),
