@@ -1,14 +1,15 @@
 /**
  * Runs the library under the oldest Deno and Bun that `docs/stability.md` promises, from the packed
  * package and from the sources. The test suite needs newer versions, so these only run the README's
- * program and a few short ones.
+ * program, a few short ones, and the manual's commands that write a migration.
  */
-import { writeFileSync } from "node:fs";
+import { readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 
 import { startPostgres } from "../../tests/support/postgres/server.ts";
 import { startRedis } from "../../tests/support/redis/server.ts";
 import { installOldestRuntimes } from "../install.mjs";
+import { ROOT } from "../programs.mjs";
 import {
   copyPrograms,
   createProject,
@@ -53,4 +54,18 @@ async function tryDeno(folder: string, imports: object): Promise<void> {
   );
   writeFileSync(join(folder, "all.ts"), lines.join("\n"));
   await run(folder, deno, ["check", "all.ts"]);
+  for (const page of ["postgres.md", "supabase.md"]) {
+    await writeMigration(folder, page);
+  }
+}
+
+/** Runs the command with which a `page` of the manual writes a migration, as it says to do with Deno. */
+async function writeMigration(folder: string, page: string): Promise<void> {
+  const text = readFileSync(join(ROOT, "docs", page), "utf8");
+  const [, code] = /^node -e "([^"]+)"/m.exec(text)!;
+  const file = join(folder, "locks.sql");
+  rmSync(file, { force: true });
+  await run(folder, deno, ["eval", code]);
+  if (readFileSync(file, "utf8").includes("CREATE SCHEMA dreamer_lock")) return;
+  throw new Error(`The command in docs/${page} wrote no migration`);
 }
