@@ -85,6 +85,14 @@ test("a certificate for another host isn't reported as untrusted", () => {
   );
 });
 
+test("an expired certificate isn't reported as only untrusted", () => {
+  const reasonFor = (code: string) =>
+    reasonOf(errorWith("TLS failed", { code }));
+  assertMatch(reasonFor("CERT_HAS_EXPIRED"), /^a certificate has expired/);
+  // This is how Deno reports it.
+  assertMatch(reasonFor("UNABLE_TO_VERIFY_LEAF_SIGNATURE"), /or has expired/);
+});
+
 test("a database that the user may not select is named as the cause", () => {
   assertEquals(
     reasonOf(new Error("NOPERM No permissions to access database")),

@@ -30,6 +30,9 @@ const BY_CODE: Record<string, string> = {
   EACCES: "permission denied",
   EHOSTUNREACH: "no route to host",
   ENETUNREACH: "no route to host",
+  // Deno reports an expired certificate with this code too.
+  UNABLE_TO_VERIFY_LEAF_SIGNATURE:
+    `the server's certificate is not trusted (see --cacert), or has expired; ${NO_VERIFY}`,
   ERR_TLS_CERT_ALTNAME_INVALID:
     `the certificate is for another host name; ${NO_VERIFY}`,
   NOAUTH: NO_PASSWORD,
@@ -56,6 +59,10 @@ const BY_TEXT: readonly (readonly [RegExp, string])[] = [
   [
     /certificate.?required/i,
     "the server requires a client certificate, and lock-cli sent none",
+  ],
+  [
+    /cert.*expired/i,
+    `a certificate has expired, so renew it; ${NO_VERIFY}`,
   ],
   [
     /certificate|CERT_|_CERT|self.signed|issuer/i,

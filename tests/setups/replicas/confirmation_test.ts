@@ -277,16 +277,22 @@ scenarios.push([
     );
     assert(others.length > 0);
     const quorum = redlock([memory(), memory(), memory()]);
-    const text =
-      'Cannot acquire "k": replicas needs ioredis, or node-redis 4 or later ' +
-      "without callbacks, got 1";
+    const needed = "needs ioredis, or node-redis 4 or later without callbacks";
+    const rules = [
+      [memory(), "must be 0 on the backend memory"],
+      [quorum, "must be 0 on the backend redlock"],
+      ...others.map(({ client }) => [client, needed] as const),
+    ] as const;
     try {
-      for (const on of [memory(), quorum, ...others.map((it) => it.client)]) {
+      for (const [on, rule] of rules) {
         const error = await assertRejects(
           () => acquireLock(on, "k", { replicas: 1 }),
           RangeError,
         );
-        assertEquals(error.message, text);
+        assertEquals(
+          error.message,
+          `Cannot acquire "k": replicas ${rule}, got 1`,
+        );
         await withLock(on, "k", () => {}, { replicas: 0 });
       }
     } finally {
