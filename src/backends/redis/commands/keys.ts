@@ -15,6 +15,8 @@ import { slotOf, tagFor, tagOf } from "../clients/slots.ts";
  * - `result`: the result of `once()`
  * - `since`: when each hold started
  * - `check`: a scratch key for the probes and for `keysAtRest()`
+ *
+ * The scripts derive one more key from that of the queue: see `asked` in `scripts/dead_waiters.ts`.
  */
 type Derived =
   | "line"

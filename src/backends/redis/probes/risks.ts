@@ -4,7 +4,7 @@
  * command of their own.
  */
 
-import { warn } from "../../../core/util/warn.ts";
+import { warnOnce } from "../../../core/util/warn.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 
 /**
@@ -27,19 +27,19 @@ if not isRead then risks = "" end
 export const risksLua = (redis: RedisAdapter): string =>
   redis.isQuiet ? 'local risks = ""\n' : RISKS_LUA;
 
-/** Each warning appears once per process, because some programs create a client for each call. */
-const warned = new Set<string>();
-
-/** Prints the warning for the value of `risks`, if it names a risk. */
+/**
+ * Prints the warning for the value of `risks`, if it names a risk. Each warning appears once per
+ * process, because some programs create a client for each call.
+ */
 export function warnOfRisks(risks: unknown): void {
   const risk = /^risk:(.+)/.exec(String(risks))?.[1];
-  if (risk === undefined || risk === "noeviction" || warned.has(risk)) return;
-  warned.add(risk);
+  if (risk === undefined || risk === "noeviction") return;
   const problem = risk === "replica"
     ? "this Redis server is a writable replica, so two callers can hold the same lock. Connect to the primary."
     : `Redis evicts locks when it is full (maxmemory-policy ${risk}), so two callers can hold the same lock. ` +
       "Set the policy to noeviction, or keep locks on another server.";
-  warn(
+  warnOnce(
+    `risk:${risk}`,
     `${problem} To accept the risk, call redis(client, { warnings: false }) before the first lock.`,
   );
 }
