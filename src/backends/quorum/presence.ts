@@ -75,8 +75,8 @@ export async function unlessUnresponsive<T>(
   const timeout = new Promise<never>((_, reject) => {
     const giveUp = () => reject(timeoutError(server, "wait for", key, limitMs));
     cancel = whenLate(clock, () => {
-      // Allow more time only once, because a server that falls behind keeps replying to earlier
-      // requests.
+      // Extend the limit only once. Otherwise a slow server's replies to earlier requests would
+      // extend it forever.
       const leftMs = leftToReplyMs(server, limitMs);
       if (leftMs > 0) cancel = whenLate(clock, giveUp, leftMs);
       else giveUp();

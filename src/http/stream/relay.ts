@@ -25,7 +25,7 @@ export class Relay {
     this.#onGone = onGone;
   }
 
-  /** How much of what was sent still waits for the client. */
+  /** How many of the sent bytes the client has not read yet. */
   get #unreadBytes(): number {
     return BUFFER_BYTES - (this.#client?.desiredSize ?? BUFFER_BYTES);
   }
