@@ -42,7 +42,13 @@ jobs:
       - run: npm run test:full
 
   explore:
+    strategy:
+      fail-fast: false
+      matrix:
+        client: [ioredis, pg, pg-single, supabase, supabase-resending]
+        part: [1, 2, 3, 4, 5, 6]
     runs-on: ubuntu-latest
+    # By a sample, each client of Supabase takes about 12 hours in all. GitHub allows a job six.
     timeout-minutes: 360
     steps:
       - uses: actions/checkout@v7
@@ -51,4 +57,4 @@ jobs:
       - uses: actions/setup-node@v7
         with:
           node-version: latest
-      - run: npm run explore
+      - run: npm run explore -- --client ${{ matrix.client }} --part ${{ matrix.part }}/6
