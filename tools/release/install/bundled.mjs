@@ -1,6 +1,5 @@
 /**
- * Checks that a user's bundler leaves out as much of the package's build as it does of the sources,
- * and that `withLock` stays within its budget.
+ * Checks that a user's bundler leaves out as much of the package's build as it does of the sources.
  * Run it in a folder where the package is installed.
  */
 import { buildSync } from "esbuild";
@@ -10,8 +9,6 @@ import { gzipSync } from "node:zlib";
 
 /** How many more bytes the build may cost than the sources. */
 const SLACK = 2_000;
-/** The budget for the build. `tests/project/size_test.ts` has that for the sources. */
-const WITH_LOCK_BYTES = 64_000;
 
 function sizeOf(name, specifier) {
   const { outputFiles: [bundle] } = buildSync({
@@ -29,7 +26,7 @@ function sizeOf(name, specifier) {
   return gzipSync(bundle.contents, { level: 9 }).length;
 }
 
-for (const name of ["LockError", "lockKey"]) {
+for (const name of ["LockError", "lockKey", "withLock"]) {
   const built = sizeOf(name, "@dreamer/utils/lock");
   const sources = sizeOf(name, "./node_modules/@dreamer/utils/mod.ts");
   assert(
@@ -37,9 +34,3 @@ for (const name of ["LockError", "lockKey"]) {
     `${name} adds ${built} bytes to a bundle, but its sources add ${sources}`,
   );
 }
-
-const bytes = sizeOf("withLock", "@dreamer/utils/lock");
-assert(
-  bytes <= WITH_LOCK_BYTES,
-  `withLock adds ${bytes} bytes to a bundle, which is over its budget of ${WITH_LOCK_BYTES}`,
-);
