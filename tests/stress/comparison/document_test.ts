@@ -33,6 +33,7 @@ test("the summary counts what each library took part in", () => {
     ) => [scenario, { ours: undefined, redlock: undefined }]),
   );
   assertEquals(scoresIn(results), ["0 of 0", "0 of 0"]);
+  assertStringIncludes(summary(results), "skips one because it can't cancel");
 });
 
 test("the summary doesn't score the faults that only fencing survives", () => {

@@ -78,12 +78,18 @@ export function faultTable(results: Results): string {
 export function summary(results: Results): string {
   const fenced = [...results.keys()].filter((it) => it.needsFencing).length;
   const ours = passedBy("ours", results);
-  const [best] = namesIn(results)
-    .filter((name) => !isOurs(name))
-    .map((name) => passedBy(name, results))
-    .sort((a, b) => parseInt(b) - parseInt(a));
+  const scoreOf = (name: string) => parseInt(passedBy(name, results));
+  const [best] = namesIn(results).filter((name) => !isOurs(name))
+    .sort((a, b) => scoreOf(b) - scoreOf(a));
+  const cannotCancel = [...results]
+    .some(([{ needsCancel }, byLibrary]) => needsCancel && !byLibrary[best]);
+  const skipped = cannotCancel
+    ? ", and skips one because it can't cancel a wait"
+    : "";
   return `On Redis and Node, this library passes ${ours} [tests with a fault](docs/faults.md), such as a pause, a
-restart or a failover. The best of the others passes ${best}. Another ${fenced} faults defeat any lock
+restart or a failover. The best of the others passes ${
+    passedBy(best, results)
+  }${skipped}. Another ${fenced} faults defeat any lock
 on one server that lacks [fencing tokens](docs/fencing.md).`;
 }
 
