@@ -30,6 +30,7 @@ import {
   launch,
   lockCli,
   PROGRAM,
+  runToExit,
   scratchFile,
   testFew,
 } from "./support/cli.ts";
@@ -215,6 +216,21 @@ testFew([
       (await invoke("ls", "-a", "--json", "c:*")).stdout,
     );
     assertEquals([cache.key, cache.isForeign], ["c:cache", true]);
+  }],
+
+  ["ls --waiting warns at its limit, as JSON if asked", async () => {
+    await using own = await startRedis();
+    const fill =
+      "for i = 1, 1000 do redis.call('ZADD', KEYS[1], 9e9, 'lock:' .. i) end";
+    await own.command("EVAL", fill, 1, "lock:inbox:queues");
+    // Each call needs its own process, because the warning appears only once.
+    const list = (...more: string[]) =>
+      runToExit(["ls", "--waiting", "--server", own.url, ...more], { env });
+    assertMatch(
+      (await list()).stderr,
+      /^lock-cli: a listing .* may be missing.*\n$/,
+    );
+    assertEquals(JSON.parse((await list("--json")).stderr).event, "warning");
   }],
 
   ["ls --waiting lists a lock that another program holds", async () => {

@@ -1,5 +1,6 @@
-/** Warns of values that look right but are not, because they could make somebody repeat work. */
+/** Warns of values and results that look right but are not. */
 
+import process from "../system/process.ts";
 import { report } from "./report.ts";
 
 /** Matches white space or an invisible character at either end. */
@@ -27,6 +28,15 @@ export function warnOfRounding(result: unknown, json: boolean): void {
   const message =
     "numbers of 16 or more digits in this result may be shown rounded";
   report(message, { event: "inexact-number", message }, json);
+}
+
+/** Prints the library's warnings like our own, because the runtime's format would break `--json`. */
+export function forwardWarnings(json: boolean): void {
+  process.removeAllListeners("warning");
+  process.on("warning", (warning) => {
+    const message = warning.message.replace(/^@\S+: /, "");
+    report(message, { event: "warning", message }, json);
+  });
 }
 
 function hasUnsafeNumber(value: unknown): boolean {

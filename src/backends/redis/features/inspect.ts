@@ -16,7 +16,6 @@ import {
   OWNER_LENGTH,
   permitsOf,
 } from "../../../core/common/owners.ts";
-import { warnOnce } from "../../../core/util/warn.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { failing, failure } from "../commands/failure.ts";
 import { derivedKey, isDerived, keysOf } from "../commands/keys.ts";
@@ -212,7 +211,7 @@ const NOTIFY_END = define({
 });
 
 /** The most keys to read from the index of queues, newest first. */
-const MOST_QUEUED = 1_000;
+export const MOST_QUEUED = 1_000;
 
 /** Returns the keys in the index of queues. Some of them may no longer have waiters. */
 const QUEUED = define({
@@ -233,7 +232,8 @@ export const inspection: Feature = (redis, backend) => ({
     const send = (some: readonly string[]) => inspectTogether(redis, some);
     return sendAcrossShards(redis, keys, { send });
   },
-  queued: () => listQueued(redis),
+  queued: () =>
+    run(redis, QUEUED, [INDEX], []).catch(failing("list", INDEX, redis)),
   scan: redis.scan && (async function* (pattern) {
     for await (const keys of scan(backend, redis, pattern, true)) yield* keys;
   }),
@@ -243,20 +243,6 @@ export const inspection: Feature = (redis, backend) => ({
   forceRelease: (key, isMeant) => forceRelease(redis, backend, key, isMeant),
   forceReleaseOwner: (hold) => forceReleaseOwner(redis, backend, hold),
 });
-
-/** Reads the index of queues, and warns if it may have more keys than we read. */
-async function listQueued(redis: RedisAdapter): Promise<string[]> {
-  const keys = await run(redis, QUEUED, [INDEX], [])
-    .catch(failing("list", INDEX, redis));
-  if (keys.length === MOST_QUEUED) {
-    warnOnce(
-      "many queues",
-      `a listing of locks with waiters covers only the ${MOST_QUEUED} most recent queues, ` +
-        "whatever its pattern, so some may be missing. To see all, leave out `waiting` or --waiting.",
-    );
-  }
-  return keys;
-}
 
 /** Returns the state of each key, or an error for a key that is not a lock. */
 async function inspectTogether(
