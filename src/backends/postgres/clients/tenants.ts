@@ -38,7 +38,7 @@ export function warnIfAlternating(pool: object, connection: Destination): void {
   history.used.clear();
   warnOnce(
     "several databases",
-    "the pool for locks alternates between databases, so two callers can hold the same lock. " +
-      "Pass a real pool to postgres(), instead of a proxy that picks a tenant's pool.",
+    "the pool for locks alternates between addresses. If they are different databases, two callers " +
+      "can hold the same lock, so pass a real pool instead of a proxy that picks a tenant's pool.",
   );
 }

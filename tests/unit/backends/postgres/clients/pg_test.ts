@@ -113,5 +113,5 @@ test("pg: a pool that returns to an earlier database gets a warning, and is then
   );
   assertEquals(await sendThroughProxy("a/app", "b/app", "a/app", "b/app"), 3);
   assertEquals(warnings.all.length, 1);
-  assertMatch(warnings.all[0], /alternates between databases.*a real pool/);
+  assertMatch(warnings.all[0], /alternates between addresses.*a real pool/);
 });
