@@ -7,13 +7,21 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 
-import { acquireLock, inspectLock } from "@dreamer/utils/lock";
+import {
+  acquireLock,
+  inspectLock,
+  LockNotAcquiredError,
+} from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { postgresUrl, runCases, useStores } from "../contracts/stores.ts";
 import { PATIENT } from "../contracts/wait_suite.ts";
 import { Closing } from "../support/closing.ts";
+import { assertPending } from "../support/pending.ts";
 import { pgKind } from "../support/postgres/clients.ts";
 import { test } from "../support/test.ts";
+import { FakeClock, settle } from "../support/time/fake_clock.ts";
+import { until } from "../support/time/until.ts";
 import { whileUncommitted } from "../support/postgres/uncommitted.ts";
 import * as cases from "../contracts/cases/exclusion.ts";
 
@@ -76,6 +84,28 @@ for (const { name, waitWorld, expire } of stores) {
     STAYS_SUBSCRIBED,
   );
 
+  test(
+    `${name}: a call for several keys that gives up releases its first key only once`,
+    async () => {
+      await using world = await waitWorld();
+      const { on, events } = world.observed;
+      const keys = [`first:${name}`, `second:${name}`];
+      await using _ = await acquireLock(world.there.on, keys[1], { ttl: 60 });
+      await assertRejects(
+        () => acquireLock(on, keys, { waitMs: 1_000 }),
+        LockNotAcquiredError,
+      );
+      const typesOfFirst = () =>
+        events.filter(({ key }) => key === keys[0]).map(({ type }) => type);
+      await until(
+        "the first key is released",
+        () => typesOfFirst().includes("released"),
+      );
+      assertEquals(typesOfFirst(), ["acquired", "released"]);
+    },
+    STAYS_SUBSCRIBED,
+  );
+
   // The minimal client acquires one key at a time, so it may get a key before the waiter does.
   if (name === "minimal") continue;
 
@@ -94,6 +124,30 @@ for (const { name, waitWorld, expire } of stores) {
     STAYS_SUBSCRIBED,
   );
 }
+
+test("a call for several keys that gives up doesn't release a key that it has passed to a local waiter", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const [a, b] = await Promise.all(
+    ["a", "b"].map((key) => acquireLock(on, key)),
+  );
+  const refused = assertRejects(
+    () => acquireLock(on, ["a", "b"], { waitMs: 100 }),
+    LockNotAcquiredError,
+  );
+  await settle();
+  const next = acquireLock(on, "a", { waitMs: 1_000 });
+  const last = acquireLock(on, "a", { waitMs: 1_000 });
+  // The call gets its first key so late that it can still pass it on without a command.
+  await clock.advance(98);
+  await a.release();
+  await clock.advance(50);
+  await refused;
+
+  await assertPending(last);
+  assertEquals(await (await next).release(), true);
+  for (const lock of [await last, b]) assertEquals(await lock.release(), true);
+});
 
 /** Returns the argument of the SQL function `acquire` for an attempt of another process. */
 const attemptOf = (key: string, owner: string, fencing = false) => ({
