@@ -200,7 +200,7 @@ test("ifTaken is not called if the method finds another lock taken", async () =>
   assertEquals(await service.work().catch((error) => error), refusal);
 });
 
-test("a missing part of a resource's name throws, so that callers don't share a lock by accident", async () => {
+test("a missing or rounded part of a resource's name throws, so that callers don't share a lock by accident", async () => {
   class Service {
     work(..._: unknown[]): Promise<string> {
       return Promise.resolve("done");
@@ -212,11 +212,25 @@ test("a missing part of a resource's name throws, so that callers don't share a 
     WithLock("redis", (...parts) => parts as string[]),
   );
   const service = await create(Service);
-  assertEquals(await service.work("user", 7), "done");
-  for (const part of [undefined, null, "", NaN, { id: 7 }]) {
+  assertEquals(await service.work("user", 7, 2n ** 64n), "done");
+  for (const part of [undefined, null, "", NaN, { id: 7 }, 2 ** 53]) {
     await assertRejects(() => service.work("user", part), TypeError, "part 2");
   }
   await assertRejects(() => service.work(), TypeError, "no parts");
+});
+
+test("WithLock() refuses a generator, whose body would run after the release", () => {
+  class Reports {
+    *rows() {}
+    async *pages() {}
+  }
+  for (const name of ["rows", "pages"] as const) {
+    assertThrows(
+      () => decorate(Reports, name, WithLock("redis", "a") as never),
+      TypeError,
+      `${name} must not be a generator`,
+    );
+  }
 });
 
 test("WithLock() refuses static methods, invalid options and objects that NestJS didn't create", async () => {
