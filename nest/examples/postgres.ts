@@ -33,7 +33,7 @@ pool.on(
 })
 export class LocksModule {
   async onApplicationShutdown() {
-    await releaseAll(postgres(pool), { abortAfterMs: 5_000 });
+    await releaseAll(postgres(pool));
     await pool.end();
   }
 }
