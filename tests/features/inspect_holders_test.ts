@@ -1,0 +1,52 @@
+/** `inspectLock()` on a lock with more holders than it lists. */
+import { assertEquals } from "@std/assert";
+
+import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { useBackends } from "../support/backends.ts";
+import { test } from "../support/test.ts";
+import { sleep } from "../support/time/sleep.ts";
+import { until } from "../support/time/until.ts";
+
+const { onEachBackend, stores } = useBackends();
+
+const READER = { shared: true, ttl: 600 } as const;
+
+onEachBackend("inspectLock() counts all holders", async (here, _, key) => {
+  for (let count = 1; count <= 101; count++) {
+    await acquireLock(here, key, READER);
+    if (count > 2 && count < 99) continue;
+    const { holders, holderCount } = await inspectLock(here, key);
+    assertEquals([holderCount, holders?.length], [count, Math.min(count, 100)]);
+  }
+  await releaseAll(here, { force: true });
+});
+
+for (const store of stores) {
+  test(`${store.name}: the server sends only 100 holders, and keeps an old one that was extended`, async () => {
+    await using connection = await store.connect();
+    const { on } = connection;
+    const key = `many:${store.name}`;
+    const old = await acquireLock(on, key, { ...READER, label: "old" });
+    await sleep(50);
+    for (let i = 0; i < 120; i++) await acquireLock(on, key, READER);
+    await old.extend(900);
+    // Redis stores the start of the hold shortly after extend() has resolved.
+    await until("the old holder is listed first", async () => {
+      const { holders = [] } = await inspectLock(on, key);
+      return holders[0].label === "old";
+    });
+    assertEquals((await on.inspect!(key)).holders?.length, 100);
+    await releaseAll(on, { force: true });
+  });
+}
+
+test("inspectLock() gives no count if a backend may have left holders out", async () => {
+  const on = memory();
+  for (let i = 0; i < 101; i++) await acquireLock(on, "k", READER);
+  const entry = await on.inspect!("k");
+  const holders = entry.holders!.slice(0, 100);
+  on.inspect = () => Promise.resolve({ owner: entry.owner, holders });
+  assertEquals("holderCount" in await inspectLock(on, "k"), false);
+  await releaseAll(on, { force: true });
+});
