@@ -6,7 +6,7 @@ import { isPlain } from "./json.ts";
  * Returns a function that makes copies of `value` as it is now.
  *
  * It examines `value` only once, so that a copy costs little more than allocating its objects.
- * `JSON.parse()` and `structuredClone()` take two to four times as long, and duplicate every string.
+ * `JSON.parse()` and `structuredClone()` take at least twice as long, and duplicate every string.
  *
  * The copies share whatever JSON can't store, such as the `count` of a query in postgres.js.
  */
