@@ -64,7 +64,7 @@ for (const name of ["Redis", "PostgreSQL"]) {
     [`${name}: show and free keep the result, and suggest forget`, async () => {
       await compute("a b", 1);
       const hint =
-        "lock-cli: to remove the stored result, use `lock-cli forget 'a b'`\n";
+        "lock-cli: to remove the stored result, run: lock-cli forget 'a b'\n";
       for (const args of [["show"], ["free", "--yes"]]) {
         const { code, stderr } = await cli(...args, "a b");
         assertEquals([code, stderr], [1, hint]);
