@@ -233,6 +233,17 @@ test("WithLock() refuses a generator, whose body would run after the release", (
   }
 });
 
+test("the injected withLock() refuses an async generator that takes its signal", async () => {
+  const module = await Test.createTestingModule({ imports: [locks] }).compile();
+  const lock = module.get<DistributedLock>(getLockToken("redis"));
+  async function* pages(_signal: AbortSignal) {}
+  await assertRejects(
+    () => lock.withLock("pages", pages as never),
+    TypeError,
+    "generator",
+  );
+});
+
 test("WithLock() refuses static methods, invalid options and objects that NestJS didn't create", async () => {
   class Service {
     static work = () => Promise.resolve();
