@@ -1,7 +1,7 @@
 /** Describes the client of a simulated machine, and what the checker may expect of it. */
 import type { Duplex } from "node:stream";
 
-import type { DistributedLock, LockTarget } from "../../../mod.ts";
+import type { DistributedLock, LockEvent, LockTarget } from "../../../mod.ts";
 import type { Modules } from "./program.ts";
 import type { Random } from "./random.ts";
 
@@ -28,5 +28,7 @@ export interface Client {
 export interface Dependencies {
   readonly modules: Modules;
   readonly random: Random;
+  /** Observes the locks of a client that comes with its backend, as those of PostgreSQL do. */
+  readonly onEvent?: ((event: LockEvent) => void) | undefined;
   connect(port: number): Duplex;
 }

@@ -55,3 +55,14 @@ export class Random {
     return least * (most / least) ** this.next();
   }
 }
+
+/** Makes every choice in the same way, for a search that must be able to repeat each run. */
+export class FixedRandom extends Random {
+  override readonly next: () => number;
+
+  /** @param value What `next()` always returns. */
+  constructor(value: number) {
+    super(0);
+    this.next = () => value;
+  }
+}
