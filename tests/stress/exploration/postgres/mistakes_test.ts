@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import { test } from "../../../support/test.ts";
-import { plant } from "../../simulation/mistakes.ts";
+import { DOUBLE_ROLLBACK, plant } from "../../simulation/mistakes.ts";
 import type { PostgresClient } from "../../simulation/postgres/clients.ts";
 import { POSTGRES_MISTAKES } from "../../simulation/postgres/mistakes.ts";
 import { programOf, readSources } from "../../simulation/program.ts";
@@ -73,3 +73,16 @@ for (const name of Object.keys(POSTGRES_MISTAKES) as Name[]) {
     assertEquals(found, problem);
   }, { timeoutMs: 200_000 });
 }
+
+test(
+  "the exploration finds that a call for several keys rolls back twice",
+  async () => {
+    await using rig = await startPostgresRig("pg");
+    const program = programOf(plant(sources, ...DOUBLE_ROLLBACK));
+    const run: Run = (faults) =>
+      runSchedule(program, rig, rig.scenarios["two-keys-giving-up"], faults);
+    const [found] = await findFirstProblems(explore(run, { maxFaults: 1 }));
+    assertEquals(found, TOO_LONG);
+  },
+  { timeoutMs: 200_000 },
+);
