@@ -112,10 +112,10 @@ test("a SIGTERM with 200 jobs waiting fails none, and each is paid once", async 
   });
 });
 
-test("a payment that outlasts abortAfterMs is stored, and not repeated", async () => {
+test("a payment that is running at shutdown is stored, and not repeated", async () => {
   await using site = await startSite();
   await site.add("a");
-  const worker = site.startWorker(2_000, { ABORT_AFTER_MS: "50" });
+  const worker = site.startWorker(2_000);
   await shutDown(await whoPrints([worker], "paying a"));
   await site.add("a");
   site.startWorker(0);
