@@ -1,6 +1,7 @@
 /** Derives a public id for a hold, because its owner is a secret. */
 
-import { hash } from "../util/hash.ts";
+import { canHash } from "../util/hash.ts";
+import { sha256 } from "../util/sha256.ts";
 
 /** This many digits distinguish 10 million holds, but don't help anyone guess an owner. */
 const DIGITS = 12;
@@ -10,5 +11,5 @@ const DIGITS = 12;
  * `undefined` if the runtime has no hash function, for example in Jest's jsdom.
  */
 export async function publicIdOf(owner: string): Promise<string | undefined> {
-  return (await hash("SHA-256", owner))?.slice(0, DIGITS);
+  return canHash() ? (await sha256(owner)).slice(0, DIGITS) : undefined;
 }

@@ -3,9 +3,9 @@ import { assertEquals } from "@std/assert";
 import { createHash } from "node:crypto";
 import process from "node:process";
 
-import { sha256 } from "../../../src/idempotency/shared/sha256.ts";
-import { neverCalled } from "../../support/errors.ts";
-import { test } from "../../support/test.ts";
+import { sha256 } from "../../../../src/core/util/sha256.ts";
+import { neverCalled } from "../../../support/errors.ts";
+import { test } from "../../../support/test.ts";
 
 async function assertHashes(length: number): Promise<void> {
   const bytes = new Uint8Array(length).map((_, at) => at * at);
