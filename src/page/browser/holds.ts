@@ -1,8 +1,8 @@
 /** Tracks the current and earlier holders of each lock across the server's replies. */
 
 import { renewalPeriodMs } from "../../core/hold/renewal_plan.ts";
-import type { LockHolder } from "../../inspect.ts";
-import { listHolders, type Row } from "../view.ts";
+import type { LockHolder, LockInfo } from "../../inspect.ts";
+import { isExtended, listHolders, type Row, type View } from "../view.ts";
 
 /** Shown as the name of a holder or waiter that has no label. */
 export const UNLABELLED = "(no label)";
@@ -10,6 +10,13 @@ export const UNLABELLED = "(no label)";
 /** A lock as the browser received it. */
 export interface SeenRow extends Row {
   /** When the server reported this state, on the browser's clock. */
+  readonly at: number;
+}
+
+/** A view as the browser received it. */
+export interface SeenView extends View {
+  readonly rows: readonly SeenRow[];
+  /** When the response arrived. */
   readonly at: number;
 }
 
@@ -65,11 +72,12 @@ export function learn(before: Known | undefined, row: SeenRow): Known {
 }
 
 function holdOf(
-  { isForeign = false, at }: SeenRow,
+  row: SeenRow,
   holder: Partial<LockHolder>,
   before: readonly Hold[] | undefined,
 ): Hold {
-  const { id = "", label, heldMs, autoExtend } = holder;
+  const { at, keptId } = row;
+  const { id = "", heldMs, autoExtend } = holder;
   // JSON has no Infinity.
   const remainingMs = holder.remainingMs ?? Infinity;
   const known = before?.find((hold) => hold.id === id);
@@ -79,15 +87,14 @@ function holdOf(
     known?.leaseMs ?? 0,
     remainingMs,
   );
-  // A manually extended lease can outlive its process, as with `lock-cli once`.
-  const isKept = remainingMs > (holder.leaseMs ?? Infinity);
+  const isKept = id === keptId || isExtended(holder);
   // If `autoExtend` is unknown, a later expiry than before reveals a renewal.
   const isRenewed = !isKept && (autoExtend ??
     (known !== undefined &&
       (known.isRenewed || endsAt - known.endsAt > leaseMs / 5)));
   return {
     id,
-    name: label ?? (isForeign ? "another program" : UNLABELLED),
+    name: nameOf(row, holder),
     since: heldMs === undefined ? known?.since ?? at : at - heldMs,
     // If the previous reply lacked this hold, the hold has only just started.
     isExact: heldMs !== undefined || (known?.isExact ?? before !== undefined),
@@ -98,6 +105,14 @@ function holdOf(
       leaseMs - remainingMs > OVERDUE_PERIODS * renewalPeriodMs(leaseMs),
     guard: holder.isGuarded ? { pid: holder.guardPid } : undefined,
   };
+}
+
+/** Returns the holder's label, or a description if it has none. */
+export function nameOf(
+  { isForeign }: LockInfo,
+  { label }: Partial<LockHolder>,
+): string {
+  return label ?? (isForeign ? "another program" : UNLABELLED);
 }
 
 /** Whether only a transaction keeps the lock, so that releasing it would change nothing. */

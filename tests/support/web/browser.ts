@@ -7,6 +7,8 @@ import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 import process from "node:process";
 
+import { until } from "../time/until.ts";
+
 const MANIFEST = new URL(
   "../../../tools/browser/package.json",
   import.meta.url,
@@ -47,6 +49,8 @@ export interface Tab {
   readAloud(): Promise<string[]>;
   /** Clicks the middle of the first matching element with the mouse. */
   click(selector: string): Promise<void>;
+  /** Touches the middle of the first matching element with a finger. */
+  tap(selector: string): Promise<void>;
   /** Presses and releases a key. */
   press(key: "Tab" | "Enter" | "Escape"): Promise<void>;
   /** Types text into the focused element. */
@@ -93,6 +97,14 @@ export async function startBrowser(): Promise<Browser> {
   };
 }
 
+/** Waits until `text` is visible in the tab. */
+export function shows(tab: Tab, text: string): Promise<void> {
+  return until(`the page shows "${text}"`, async () => {
+    const shown = await tab.read<string>("document.body?.innerText ?? ''");
+    return shown.replace(/\s+/g, " ").includes(text);
+  });
+}
+
 async function openTab(
   page: PuppeteerPage,
   url: string,
@@ -109,6 +121,7 @@ async function openTab(
     height,
     deviceScaleFactor: scale,
     isMobile: width < 600,
+    hasTouch: width < 600,
   });
   await page.emulateMediaFeatures([
     { name: "prefers-color-scheme", value: isDark ? "dark" : "light" },
@@ -120,6 +133,7 @@ async function openTab(
     readAloud: async () =>
       linesOf(await page.accessibility.snapshot({ interestingOnly: false })),
     click: (selector) => page.click(selector),
+    tap: (selector) => page.tap(selector),
     press: (key) => page.keyboard.press(key),
     type: (text) => page.keyboard.sendCharacter(text),
     hide: () => page.browser().newPage(),

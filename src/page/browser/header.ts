@@ -1,0 +1,70 @@
+/// <reference lib="dom" />
+/** Fills the header with the lock that needs attention, or with a summary. */
+
+import { byId, fill, make } from "./dom.ts";
+import {
+  hasHealthyLeader,
+  isOnlyGuarded,
+  type Known,
+  type SeenRow,
+  type SeenView,
+} from "./holds.ts";
+import {
+  calmSummary,
+  counted,
+  culpritOf,
+  held,
+  isStuck,
+  waitedMs,
+  waiterNoun,
+  why,
+} from "./words.ts";
+
+/** What the header depends on, apart from the view. */
+export interface HeaderOptions {
+  readonly knownOf: (row: SeenRow) => Known;
+  readonly now: number;
+  /** The text that the user has searched for. */
+  readonly search: string;
+  /** The key of the lock whose details are open. */
+  readonly open: string;
+}
+
+/** Updates the headline, its explanation and its button. */
+export function showHeader(
+  view: SeenView,
+  { knownOf, now, search, open }: HeaderOptions,
+): void {
+  const rows = view.rows.filter((row) => !hasHealthyLeader(row, knownOf(row)));
+  const row = culpritOf(rows, (row) => knownOf(row).holds, now);
+  const button = byId<HTMLButtonElement>("free");
+  if (row === undefined) {
+    const longest = Math.max(...rows.map((row) => waitedMs(row, now)));
+    const [heading, details] = calmSummary(view, search, longest);
+    fill(byId("head"), heading);
+    fill(byId("why"), details);
+    button.hidden = true;
+    return;
+  }
+  const { holds } = knownOf(row);
+  const isBlocking = isStuck(row, holds, now);
+  if (row.isLongHold && !isBlocking) {
+    const duration = make("b", {}, held(holds[0], now));
+    fill(byId("head"), `${row.key} has been held for `, duration);
+  } else {
+    const waiters = counted(row.waiting ?? 0, waiterNoun(row));
+    fill(byId("head"), make("b", {}, waiters), ` for ${row.key}`);
+  }
+  const [before, name, after] = why(row, holds, now);
+  fill(byId("why"), before, make("b", {}, name), after);
+  // A long hold alone may be a healthy job, so it gets no release button.
+  const canDirectly = view.canRelease && isBlocking && holds.length === 1 &&
+    !isOnlyGuarded(holds[0], now);
+  fill(button, canDirectly ? "Release the lock …" : "Show details");
+  button.className = canDirectly ? "free" : "";
+  button.dataset.key = row.key;
+  button.dataset.id = canDirectly ? holds[0].id : "";
+  button.hidden = !canDirectly && row.key === open;
+  // A moving queue needs no action. A disabled button is invisible but keeps its space.
+  button.disabled = !isBlocking && !row.isLongHold;
+}

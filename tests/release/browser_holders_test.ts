@@ -1,0 +1,89 @@
+/** Tests the status page in a real browser, with several holders on real servers. */
+import { assertEquals } from "@std/assert";
+
+import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
+import { lockPage } from "@dreamer/utils/lock/page";
+import { type Store, useStores } from "../contracts/stores.ts";
+import { after, before, test } from "../support/test.ts";
+import { sleep } from "../support/time/sleep.ts";
+import { until } from "../support/time/until.ts";
+import { type Browser, shows, startBrowser } from "../support/web/browser.ts";
+import { servePage } from "../support/web/page_server.ts";
+
+const stores = useStores();
+
+let browser: Browser;
+before(async () => {
+  browser = await startBrowser();
+});
+after(() => browser[Symbol.asyncDispose]());
+
+const SUBSCRIBED = { allowTimers: "a waiter stays subscribed for a second" };
+const MARKUP = "<img src=x>";
+
+/** Opens the details of `key` on a page that shows only that key. */
+async function openDetails(store: Store, key: string) {
+  const { on, close } = await store.connect();
+  const page = lockPage(on, { pattern: key, canRelease: () => true });
+  const server = await servePage(page);
+  const hash = new URLSearchParams({ lock: key });
+  return {
+    tab: await browser.open(`${server.url}#${hash}`),
+    async [Symbol.asyncDispose]() {
+      await this.tab.close();
+      server.close();
+      await close();
+    },
+  };
+}
+
+for (const store of stores) {
+  test(
+    `${store.name}: the page names the oldest reader, and releases only the one that the user chose`,
+    async () => {
+      await using app = await store.connect();
+      const key = `lock:catalog:${store.name}`;
+      // The oldest reader's lease ends last.
+      const ttls = { hung: 900, [MARKUP]: 600, "web-3": 300 };
+      for (const [label, ttl] of Object.entries(ttls)) {
+        await acquireLock(app.on, key, { shared: true, label, ttl });
+        await sleep(50);
+      }
+      const writer = acquireLock(app.on, key, { waitMs: 60_000 });
+      await until("the writer waits", async () => {
+        return (await inspectLock(app.on, key)).waiting;
+      });
+      await using page = await openDetails(store, key);
+      const { tab } = page;
+      await shows(tab, "shared by 3 readers, oldest hung for");
+      await shows(tab, `1 waiter for ${key}`);
+      await shows(tab, "hung, the oldest holder, has held the lock");
+      await tab.click("#rows li li:nth-child(2) .free");
+      await shows(tab, `Release ${key} for ${MARKUP}?`);
+      await shows(tab, "after the other holders release it");
+      await tab.click("#yes");
+      await shows(
+        tab,
+        `Previous holder: ${MARKUP}. The lock is shared by 2 readers. Oldest holder: hung.`,
+      );
+      const { holders = [] } = await inspectLock(app.on, key);
+      assertEquals(holders.map(({ label }) => label), ["hung", "web-3"]);
+      assertEquals(await tab.read("document.images.length"), 0);
+      assertEquals(tab.complaints, []);
+      await Promise.allSettled([releaseAll(app.on, { force: true }), writer]);
+    },
+    SUBSCRIBED,
+  );
+
+  test(`${store.name}: the page counts the holders that it doesn't list`, async () => {
+    await using app = await store.connect();
+    const key = `lock:render:${store.name}`;
+    for (let i = 0; i < 150; i++) {
+      await acquireLock(app.on, key, { permits: 150, ttl: 600 });
+    }
+    await using page = await openDetails(store, key);
+    await shows(page.tab, "150 of 150 permits");
+    await shows(page.tab, "Held by (the oldest 100 are listed)");
+    await releaseAll(app.on, { force: true });
+  });
+}
