@@ -8,7 +8,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 
-import { connect, everything } from "../../src/connect.ts";
+import { connect, everything } from "../../src/api/connect.ts";
 import { clients } from "../support/redis/clients.ts";
 import type { FakeClock } from "../support/time/fake_clock.ts";
 import type { RedisServer } from "../support/redis/server.ts";

@@ -24,7 +24,7 @@ import {
 } from "@dreamer/utils/lock/idempotency";
 import { memory } from "@dreamer/utils/lock/memory";
 import { rememberedResults } from "../../src/backends/redis/features/results.ts";
-import { connect } from "../../src/connect.ts";
+import { connect } from "../../src/api/connect.ts";
 import { useBackends } from "../support/backends.ts";
 import { wrong } from "../support/errors.ts";
 import {

@@ -8,7 +8,7 @@ import {
   releaseAll,
 } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
-import type { View } from "../../src/page/view.ts";
+import type { View } from "../../src/addons/page/view.ts";
 import { useBackends } from "../support/backends.ts";
 import { Closing } from "../support/closing.ts";
 import { startRedis } from "../support/redis/server.ts";

@@ -23,7 +23,10 @@ test("another scope renames all three packages, and the name that the version to
 
 test("another scope leaves the SQL and the diagnostics channels as they are", () => {
   assertEquals(moved(SETUP), SETUP);
-  assertMatch(moved(read("src/diagnostics.ts")), /"dreamer:lock:acquired"/);
+  assertMatch(
+    moved(read("src/addons/diagnostics/mod.ts")),
+    /"dreamer:lock:acquired"/,
+  );
 });
 
 test("another scope leaves the name of the original module as it is", () => {

@@ -13,7 +13,7 @@ import {
   type LockTarget,
   withLock,
 } from "@dreamer/utils/lock";
-import { connect } from "../../src/connect.ts";
+import { connect } from "../../src/api/connect.ts";
 import { clients } from "../support/redis/clients.ts";
 import {
   assertBackendError,

@@ -18,11 +18,15 @@ import { loadEntryPoint } from "./postgres_subjects.ts";
 
 const { acquireLock, listLocks, LockBackendError, withLock } =
   await loadEntryPoint<typeof import("../../mod.ts")>("mod");
-const { idempotent } = await loadEntryPoint<typeof import("../../src/http.ts")>(
-  "src/http",
+const { idempotent } = await loadEntryPoint<
+  typeof import("../../src/addons/http/mod.ts")
+>(
+  "src/addons/http/mod",
 );
-const { lockPage } = await loadEntryPoint<typeof import("../../src/page.ts")>(
-  "src/page",
+const { lockPage } = await loadEntryPoint<
+  typeof import("../../src/addons/page/mod.ts")
+>(
+  "src/addons/page/mod",
 );
 
 const BODY = "x".repeat(500);

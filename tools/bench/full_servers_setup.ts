@@ -2,7 +2,7 @@
 import { createHash } from "node:crypto";
 
 import type { LockTarget } from "../../mod.ts";
-import type { PostgresClient } from "../../src/postgres.ts";
+import type { PostgresClient } from "../../src/addons/postgres/mod.ts";
 import { startRedis } from "../../tests/support/redis/server.ts";
 import { type IoredisPackage, load } from "./packages.ts";
 import {
@@ -67,8 +67,8 @@ type Run = (sql: string) => Promise<unknown>;
 
 export async function openPostgres(): Promise<FilledServer> {
   const { postgres } = await loadEntryPoint<
-    typeof import("../../src/postgres.ts")
-  >("src/postgres");
+    typeof import("../../src/addons/postgres/mod.ts")
+  >("src/addons/postgres/mod");
   const server = await startDurableServer();
   const pool = await openPool(server.url, 3);
   const admin = await openPool(server.url.replace("lock@", "postgres@"), 2);

@@ -1,6 +1,6 @@
 /** The ways to lock a key in PostgreSQL: this library, a bare lease, and the server's advisory locks. */
 import type { LockTarget } from "../../mod.ts";
-import type { PostgresClient } from "../../src/postgres.ts";
+import type { PostgresClient } from "../../src/addons/postgres/mod.ts";
 import { startPostgres } from "../../tests/support/postgres/server.ts";
 import { runtime } from "../../tests/support/processes/process.ts";
 import { TTL_MS } from "./harness.ts";
@@ -68,8 +68,8 @@ export async function oursOnPostgres(
   more: { localTurns?: number } = {},
 ): Promise<Subject> {
   const { postgres } = await loadEntryPoint<
-    typeof import("../../src/postgres.ts")
-  >("src/postgres");
+    typeof import("../../src/addons/postgres/mod.ts")
+  >("src/addons/postgres/mod");
   return {
     name: "ours on PostgreSQL",
     hold: await ours(postgres(pool as unknown as PostgresClient), more),

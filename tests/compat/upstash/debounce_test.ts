@@ -11,7 +11,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
-import { connect, everything } from "../../../src/connect.ts";
+import { connect, everything } from "../../../src/api/connect.ts";
 import { clients } from "../../support/redis/clients.ts";
 import { FakeClock } from "../../support/time/fake_clock.ts";
 import { type Script, spawnScript } from "../../support/processes/process.ts";

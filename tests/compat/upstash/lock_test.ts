@@ -12,7 +12,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
-import { connect, everything } from "../../../src/connect.ts";
+import { connect, everything } from "../../../src/api/connect.ts";
 import { clients } from "../../support/redis/clients.ts";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
 import { startRedis } from "../../support/redis/server.ts";

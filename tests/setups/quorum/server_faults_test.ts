@@ -18,7 +18,7 @@ import {
   type RedlockOptions,
   withLock,
 } from "@dreamer/utils/lock";
-import { connect, everything } from "../../../src/connect.ts";
+import { connect, everything } from "../../../src/api/connect.ts";
 import {
   allClients,
   clients,

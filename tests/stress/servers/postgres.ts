@@ -1,7 +1,7 @@
 /** Implements the `Server` interface for PostgreSQL. */
 import { Client } from "pg";
 
-import { SETUP } from "../../../src/postgres.ts";
+import { SETUP } from "../../../src/addons/postgres/mod.ts";
 import {
   type PostgresServer,
   startPostgres,

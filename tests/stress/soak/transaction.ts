@@ -2,7 +2,7 @@
 import type { Pool, PoolClient } from "pg";
 
 import { type DistributedLock, LockLostError } from "../../../mod.ts";
-import { guard } from "../../../src/postgres.ts";
+import { guard } from "../../../src/addons/postgres/mod.ts";
 import { sleep } from "../../support/time/sleep.ts";
 
 /** Matches the errors of a connection that the server or the network has closed. */

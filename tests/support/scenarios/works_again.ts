@@ -4,7 +4,7 @@ import {
   type DistributedLock,
   type LockTarget,
 } from "@dreamer/utils/lock";
-import { connect } from "../../../src/connect.ts";
+import { connect } from "../../../src/api/connect.ts";
 import { settle } from "../time/fake_clock.ts";
 import { until } from "../time/until.ts";
 

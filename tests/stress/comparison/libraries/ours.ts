@@ -5,7 +5,7 @@ import {
   redlock,
   withLock,
 } from "../../../../mod.ts";
-import { postgres } from "../../../../src/postgres.ts";
+import { postgres } from "../../../../src/addons/postgres/mod.ts";
 import { openIoredis, openPool } from "../../servers/clients.ts";
 import type { Library, WithLock } from "./library.ts";
 

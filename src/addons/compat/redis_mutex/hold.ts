@@ -1,0 +1,112 @@
+/** Presents a held lock, and the error for a taken one, as `@trellisorg/distributed-lock` does. */
+
+import {
+  LockError,
+  LockLostError,
+  LockNotAcquiredError,
+} from "../../../core/common/errors.ts";
+import type { DistributedLock } from "../../../api/distributed_lock.ts";
+import { releaseQuietly } from "../verbs.ts";
+import type { LockReturnValue } from "./distributed_lock.ts";
+
+/**
+ * The error for a taken lock. Its name is `LOCKED`, or `PARTIAL_LOCK` if `checkLock()` found only
+ * some of the resources taken.
+ *
+ * @example
+ * ```ts
+ * import { LockError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
+ * import { memory } from "@dreamer/utils/lock/memory";
+ * import { assertEquals, assertInstanceOf } from "@std/assert";
+ *
+ * const mutex = new RedisMutex({ client: memory() });
+ * await mutex.lock("a");
+ * const error = await mutex.checkLock(["a", "b"]).catch((error) => error);
+ * assertInstanceOf(error, LockError);
+ * assertEquals(error.name, "PARTIAL_LOCK");
+ * ```
+ */
+export class LockedError extends LockNotAcquiredError {
+  /** `LOCKED` if the lock is taken, or `PARTIAL_LOCK` if only some of its resources are. */
+  override readonly name: "LOCKED" | "PARTIAL_LOCK";
+
+  /**
+   * Creates the error. `key` is the taken key, or the first of several. The remaining parameters
+   * are those of `LockNotAcquiredError`.
+   */
+  constructor(
+    name: "LOCKED" | "PARTIAL_LOCK",
+    resources: readonly string[],
+    key: string,
+    retryAfterMs?: number,
+    place?: number,
+    isHeldHere?: boolean,
+    cause?: unknown,
+  ) {
+    // Use the original's message even for a single resource, because programs may compare it.
+    const message =
+      `One of ${resources} is currently acquired by another process.`;
+    super(key, message, retryAfterMs, place, isHeldHere, cause);
+    this.name = name;
+  }
+}
+
+/** Creates the result of `lock()`. The results of its `extend()` share the same held lock. */
+export function toValue(
+  lock: DistributedLock,
+  resources: readonly string[],
+): LockReturnValue {
+  let isUnlocked = false;
+  let extending: Promise<void> | undefined;
+
+  async function extendOrAcquire(): Promise<void> {
+    if (isUnlocked) {
+      const message = `The lock "${lock.key}" is not held: it was unlocked`;
+      throw new LockError("LOCK_NOT_HELD", lock.key, message);
+    }
+    try {
+      await lock.extend();
+    } catch (error) {
+      // `LOCK_NOT_HELD` follows an earlier attempt that got only some resources, and released them.
+      const isGone = error instanceof LockLostError ||
+        (error instanceof LockError && error.code === "LOCK_NOT_HELD");
+      if (!isGone) throw error;
+      if (await lock.acquire()) return;
+      throw new LockedError("LOCKED", resources, lock.key);
+    }
+  }
+
+  const value = (): LockReturnValue => ({
+    async unlock() {
+      isUnlocked = true;
+      // Wait for an extension in progress, because it may acquire the lock again.
+      await extending?.catch(() => {});
+      await releaseQuietly(lock);
+    },
+    async extend() {
+      extending ??= extendOrAcquire().finally(() => extending = undefined);
+      await extending;
+      return value();
+    },
+    expiration: Math.floor(Date.now() + lock.remainingMs),
+  });
+  return value();
+}
+
+/** Converts the error for a taken lock to a {@linkcode LockedError}. Other errors are unchanged. */
+export function toLockedError(
+  error: unknown,
+  resources: readonly string[],
+): unknown {
+  if (!(error instanceof LockNotAcquiredError)) return error;
+  const { key, retryAfterMs, place, isHeldHere, cause } = error;
+  return new LockedError(
+    "LOCKED",
+    resources,
+    key,
+    retryAfterMs,
+    place,
+    isHeldHere,
+    cause,
+  );
+}

@@ -1,0 +1,86 @@
+/** Describes the state of an operation to the person who looks it up. */
+
+import type { LockInfo } from "../../api/inspect.ts";
+import type { KeptResult } from "../../api/once/find.ts";
+import { fromBase64, toText } from "./shared/bytes.ts";
+import type { StoredEntry } from "./shared/run.ts";
+
+/** The state of an operation, as {@linkcode inspectIdempotent} returns it. */
+export type IdempotencyInfo =
+  | {
+    /**
+     * The work never ran, it threw or crashed, or its result has expired or was forgotten. So this
+     * doesn't prove that nothing was paid.
+     */
+    readonly state: "none";
+  }
+  | {
+    /** The work is running, or its process has died within the last `ttl`. */
+    readonly state: "running";
+    /** The lock of the run, with the label of its process. */
+    readonly lock: LockInfo;
+  }
+  | {
+    /** The work has finished, and retries get its result. */
+    readonly state: "done";
+    /**
+     * What the work returned. For a response, this is the body, whose content type decides between
+     * parsed JSON, UTF-8 text and a `Uint8Array`.
+     */
+    readonly result: unknown;
+    /** The status of the response. It is always 200 for `runIdempotent()`. */
+    readonly httpStatus: number;
+    /** The id of this result, for {@linkcode forgetIdempotent}. It is not a secret. */
+    readonly resultId: string;
+    /** How much longer the result is remembered, in milliseconds. */
+    readonly resultMs: number;
+  }
+  | {
+    /** The work has finished, but its result couldn't be stored in full, so retries get 410. */
+    readonly state: "unreplayable";
+    /** The status of the response. It is always 200 for `runIdempotent()`. */
+    readonly httpStatus: number;
+    /** The id of this result, for {@linkcode forgetIdempotent}. It is not a secret. */
+    readonly resultId: string;
+    /** How much longer retries are refused, in milliseconds. */
+    readonly resultMs: number;
+  };
+
+const JSON_TYPE = /^[^;]*[/+]json\s*(;|$)/i;
+const TEXT_TYPE = /^text\/|^[^;]*[/+](json|xml)\s*(;|$)/i;
+
+/** Returns the state of an operation that has finished. */
+export function describeResult(
+  { id, keptMs }: KeptResult,
+  { status, headers, base64 }: StoredEntry,
+): IdempotencyInfo {
+  const facts = {
+    httpStatus: status,
+    resultId: id,
+    resultMs: Math.ceil(keptMs),
+  };
+  if (base64 === undefined) return { state: "unreplayable", ...facts };
+  return {
+    state: "done",
+    result: decodeBody(new Map(headers), base64),
+    ...facts,
+  };
+}
+
+/** Unlike the result of a job, a response can have any type, and a compressed or malformed body. */
+function decodeBody(headers: Map<string, string>, base64: string): unknown {
+  const type = headers.get("content-type");
+  if (type === undefined && base64 === "") return undefined;
+  const bytes = fromBase64(base64);
+  const encoding = headers.get("content-encoding") ?? "identity";
+  if (encoding !== "identity") return bytes;
+  // Under Bun, text has no type. A retry gets it as text too.
+  if (type === undefined) return toText(bytes) ?? bytes;
+  if (!TEXT_TYPE.test(type)) return bytes;
+  const text = new TextDecoder().decode(bytes);
+  try {
+    return JSON_TYPE.test(type) ? JSON.parse(text) : text;
+  } catch {
+    return text;
+  }
+}
