@@ -6,8 +6,16 @@ import {
   type Standing,
 } from "@dreamer/utils/lock";
 
+/** The library's backends for a single server have this method, which isn't part of `Backend`. */
+interface MayShorten extends Backend {
+  shorten?: ((claim: Claim) => Promise<Standing>) | undefined;
+}
+
 /** Makes the lock of `claim` last for its `ttlMs` from now. */
-export async function setLease(on: Backend, claim: Claim): Promise<Standing> {
+export async function setLease(
+  on: MayShorten,
+  claim: Claim,
+): Promise<Standing> {
   // Unlike a plain extension, a delayed duplicate of this request can't shorten a later lease.
   if (on.shorten !== undefined) return await on.shorten(claim);
   const [reply] = await on.extend([claim]);

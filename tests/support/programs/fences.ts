@@ -64,6 +64,7 @@ class Server {
 
   readonly on: Backend = {
     name: "server",
+    isBuiltIn: true,
     clock: {
       now: () => time,
       wall: () => time,
