@@ -3,12 +3,12 @@ import { assert, assertEquals } from "@std/assert";
 
 import {
   DistributedLock,
-  type IoredisClient,
   type LockTarget,
   redis,
   redlock,
   withLock,
 } from "@dreamer/utils/lock";
+import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import { Redis } from "ioredis";
 import { createClient } from "redis";
 import { Closing } from "../support/closing.ts";

@@ -19,7 +19,6 @@ import {
   acquireLock,
   forceRelease,
   inspectLock,
-  type IoredisClient,
   listLocks,
   LockBackendError,
   type LockEvent,
@@ -28,6 +27,7 @@ import {
   redis,
   redlock,
 } from "@dreamer/utils/lock";
+import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Redlock } from "@dreamer/utils/lock/redlock";

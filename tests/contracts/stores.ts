@@ -1,10 +1,6 @@
 /** Gives a test file a real Redis and a real PostgreSQL server behind one interface. */
-import {
-  acquireLock,
-  type Backend,
-  type IoredisClient,
-  redis,
-} from "@dreamer/utils/lock";
+import { acquireLock, type Backend, redis } from "@dreamer/utils/lock";
+import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { sleep } from "../support/time/sleep.ts";
 import { type LockSuite, lockSuite, type World } from "./lock_suite.ts";

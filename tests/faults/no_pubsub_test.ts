@@ -8,10 +8,10 @@ import type { Redis as Ioredis } from "ioredis";
 import {
   acquireLock,
   type CommandFunction,
-  type IoredisClient,
   type LockEvent,
   redis,
 } from "@dreamer/utils/lock";
+import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import { assertPending } from "../support/pending.ts";

@@ -4,12 +4,8 @@
  */
 import { assert, assertEquals, assertRejects } from "@std/assert";
 
-import {
-  acquireLock,
-  type IoredisClient,
-  LockError,
-  redis,
-} from "@dreamer/utils/lock";
+import { acquireLock, LockError, redis } from "@dreamer/utils/lock";
+import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import { FakeClock } from "../support/time/fake_clock.ts";

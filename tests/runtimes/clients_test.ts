@@ -8,7 +8,6 @@ import { createSentinel } from "redis";
 import {
   acquireLock,
   inspectLock,
-  type IoredisClient,
   listLocks,
   LockBackendError,
   type LockEvent,
@@ -16,6 +15,7 @@ import {
   type LockTarget,
   redis,
 } from "@dreamer/utils/lock";
+import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import { allClients, type OpenClient } from "../support/redis/clients.ts";
 import { allClusterClients } from "../support/redis/cluster_clients.ts";
 import { runtime } from "../support/processes/process.ts";

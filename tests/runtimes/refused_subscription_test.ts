@@ -4,7 +4,8 @@
 import { assertFalse, assertMatch } from "@std/assert";
 import { inspect } from "node:util";
 
-import { acquireLock, type IoredisClient, redis } from "@dreamer/utils/lock";
+import { acquireLock, redis } from "@dreamer/utils/lock";
+import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import { allClients, type OpenClient } from "../support/redis/clients.ts";
 import { startCluster } from "../support/redis/cluster.ts";
 import { type RedisServer, startRedis } from "../support/redis/server.ts";

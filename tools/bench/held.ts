@@ -5,7 +5,7 @@
 import process from "node:process";
 import { setTimeout as pause } from "node:timers/promises";
 
-import type { IoredisClient } from "../../mod.ts";
+import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import { runtime } from "../../tests/support/processes/process.ts";
 import type { Cell, Report, Settings } from "./harness.ts";
 import { acquireLock } from "./ours.ts";

@@ -2,11 +2,11 @@
  * Types for the packages that we measure, limited to the members that we call. The packages are
  * imported dynamically, so the benchmark type-checks without them being installed.
  */
+import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import type {
-  IoredisClient,
   NodeRedisClient,
   NodeRedisEval,
-} from "../../mod.ts";
+} from "../../src/backends/redis/clients/node_redis.ts";
 import type { Commands, Subscriber } from "./bare_queue.ts";
 
 /** Imports a package. The type checker doesn't follow a name that is in a variable. */

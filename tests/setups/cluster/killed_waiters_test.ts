@@ -3,7 +3,8 @@ import { assert, assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 import process from "node:process";
 
-import { acquireLock, type IoredisClient, redis } from "@dreamer/utils/lock";
+import { acquireLock, redis } from "@dreamer/utils/lock";
+import type { IoredisClient } from "../../../src/backends/redis/clients/ioredis.ts";
 import { generateOwner } from "../../../src/core/common/owners.ts";
 import { clusterClients } from "../../support/redis/cluster_clients.ts";
 import { areInLine } from "../../support/redis/line.ts";

@@ -5,11 +5,11 @@ import { readSync } from "node:fs";
 import {
   acquireLock,
   type DistributedLock,
-  type IoredisClient,
   LockLostError,
   redis,
   withLock,
 } from "@dreamer/utils/lock";
+import type { IoredisClient } from "../../../src/backends/redis/clients/ioredis.ts";
 import { args, say } from "../processes/child.ts";
 import { allClients } from "../redis/clients.ts";
 import { sleep } from "../time/sleep.ts";

@@ -7,15 +7,12 @@ import type { Redis } from "ioredis";
 import { setMaxListeners } from "node:events";
 import process from "node:process";
 
-import type {
-  BunClient,
-  CallbackClient,
-  CommandFunction,
-  IoredisClient,
-  LockTarget,
-  MinimalClient,
-  NodeRedisClient,
-} from "@dreamer/utils/lock";
+import type { CommandFunction, LockTarget } from "@dreamer/utils/lock";
+import type { BunClient } from "../../../src/backends/redis/clients/bun.ts";
+import type { CallbackClient } from "../../../src/backends/redis/clients/callbacks.ts";
+import type { IoredisClient } from "../../../src/backends/redis/clients/ioredis.ts";
+import type { MinimalClient } from "../../../src/backends/redis/clients/minimal.ts";
+import type { NodeRedisClient } from "../../../src/backends/redis/clients/node_redis.ts";
 import { Probe } from "../../../src/backends/redis/probes/probe.ts";
 import { commandFunction } from "../../../src/backends/redis/clients/command.ts";
 import { minimal } from "../../../src/backends/redis/clients/minimal.ts";

@@ -2,7 +2,8 @@
 import { EventEmitter } from "node:events";
 import { assertEquals } from "@std/assert";
 
-import { acquireLock, type NodeRedisClient } from "@dreamer/utils/lock";
+import { acquireLock } from "@dreamer/utils/lock";
+import type { NodeRedisClient } from "../../../../../src/backends/redis/clients/node_redis.ts";
 import { nodeRedis } from "../../../../../src/backends/redis/clients/node_redis.ts";
 import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
