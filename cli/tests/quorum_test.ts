@@ -14,6 +14,7 @@ import { stateOf } from "../src/commands/inspect.ts";
 import { acquireOnce } from "../src/lock/once.ts";
 
 const JOB = { key: "k", keepMs: 60_000 };
+const NAMES = ["first", "second", "third"];
 
 /** Returns a quorum with one server down. Another host has one vote, until it is inspected. */
 async function split() {
@@ -62,7 +63,7 @@ test("once doesn't mistake a reservation for a waiter for another host's run", a
 });
 
 test("show inspects a quorum's lock again while its state is unknown", async () => {
-  const servers = { on: await split(), names: [], connectionError() {} };
+  const servers = { on: await split(), names: NAMES, connectionError() {} };
   assertEquals((await stateOf(servers, "k")).held, false);
 });
 
@@ -75,7 +76,7 @@ test(
     Object.assign(third, { inspect: away, release: away, tryAcquire: away });
     await acquireLock(second, "k[1]*", { label: "web-3" });
     const on = redlock(members);
-    const servers = { on, names: [], connectionError() {} };
+    const servers = { on, names: NAMES, connectionError() {} };
     const { held, label, id } = await stateOf(servers, "k[1]*");
     assertEquals([held, label], [true, "web-3"]);
     assertEquals(await forceRelease(on, "k[1]*", { id: "another" }), false);
