@@ -29,13 +29,15 @@ for (const store of stores) {
     const key = `many:${store.name}`;
     const old = await acquireLock(on, key, { ...READER, label: "old" });
     await sleep(50);
-    for (let i = 0; i < 120; i++) await acquireLock(on, key, READER);
     await old.extend(900);
-    // Redis stores the start of the hold shortly after extend() has resolved.
-    await until("the old holder is listed first", async () => {
-      const { holders = [] } = await inspectLock(on, key);
-      return holders[0].label === "old";
+    // Redis stores the start of the hold after extend() has resolved, and a delay makes it later.
+    await until("the start of the old hold is known", async () => {
+      const { heldMs = 0 } = await inspectLock(on, key);
+      return heldMs > 0;
     });
+    await sleep(50);
+    for (let i = 0; i < 120; i++) await acquireLock(on, key, READER);
+    assertEquals((await inspectLock(on, key)).holders?.[0].label, "old");
     assertEquals((await on.inspect!(key)).holders?.length, 100);
     await releaseAll(on, { force: true });
   });
