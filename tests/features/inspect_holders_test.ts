@@ -22,7 +22,8 @@ onEachBackend("inspectLock() counts all holders", async (here, _, key) => {
   await releaseAll(here, { force: true });
 });
 
-for (const store of stores) {
+// A client with only four methods may be a test double, so it stores no start for an extended hold.
+for (const store of stores.filter(({ name }) => name !== "minimal")) {
   test(`${store.name}: the server sends only 100 holders, and keeps an old one that was extended`, async () => {
     await using connection = await store.connect();
     const { on } = connection;

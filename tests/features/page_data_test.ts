@@ -11,13 +11,17 @@ import { lockPage } from "@dreamer/utils/lock/page";
 import type { View } from "../../src/addons/page/view.ts";
 import { useBackends } from "../support/backends.ts";
 import { Closing } from "../support/closing.ts";
+import { runtimeClients } from "../support/redis/clients.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
 import { sleep } from "../support/time/sleep.ts";
 import { until } from "../support/time/until.ts";
 import { fullView } from "../support/web/page_server.ts";
 
-const { onEachBackend, stores } = useBackends();
+// The page refuses a client with only four methods, which can't list locks.
+const { onEachBackend, stores } = useBackends(
+  runtimeClients.filter(({ name }) => name !== "minimal"),
+);
 
 /** Releases a hold as the browser does, and returns the lock that the next poll reports. */
 async function release(

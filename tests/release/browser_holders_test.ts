@@ -10,7 +10,8 @@ import { until } from "../support/time/until.ts";
 import { type Browser, shows, startBrowser } from "../support/web/browser.ts";
 import { servePage } from "../support/web/page_server.ts";
 
-const stores = useStores();
+// The page refuses a client with only four methods, which can't list locks.
+const stores = useStores().filter(({ name }) => name !== "minimal");
 
 let browser: Browser;
 before(async () => {

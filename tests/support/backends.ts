@@ -3,6 +3,7 @@ import type { LockTarget } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { systemClock } from "../../src/core/util/clock.ts";
 import { type Store, useStores } from "../contracts/stores.ts";
+import type { ClientKind } from "./redis/clients.ts";
 import { test } from "./test.ts";
 import { withClock } from "./time/with_clock.ts";
 
@@ -25,8 +26,8 @@ export interface Backends {
  * Starts both servers before the tests of the calling file, and stops them afterwards. Each file
  * has to call this, because files that share a process evaluate this module only once.
  */
-export function useBackends(): Backends {
-  const stores = useStores();
+export function useBackends(redisKinds?: readonly ClientKind[]): Backends {
+  const stores = useStores(redisKinds);
   let serial = 0;
   const newKey = () => `each:${++serial}`;
 
