@@ -6,13 +6,18 @@ import { runInNewContext } from "node:vm";
 export async function countAlive(
   references: readonly WeakRef<object>[],
 ): Promise<number> {
-  // A WeakRef keeps its object alive until the current turn of the event loop has finished.
-  await new Promise((resolve) => setTimeout(resolve));
-  const { Bun } = globalThis as { Bun?: { gc(isSync: boolean): void } };
-  if (Bun !== undefined) Bun.gc(true);
-  else {
-    setFlagsFromString("--expose-gc");
-    runInNewContext("gc")();
+  // A WeakRef keeps its object until the current turn of the event loop has finished, and V8's
+  // background compiler keeps some until it has finished a function. A leak survives every round.
+  for (let round = 0; round < 3; round++) {
+    await new Promise((resolve) => setTimeout(resolve, 10));
+    collectGarbage();
   }
   return references.filter((reference) => reference.deref()).length;
+}
+
+function collectGarbage(): void {
+  const { Bun } = globalThis as { Bun?: { gc(isSync: boolean): void } };
+  if (Bun !== undefined) return Bun.gc(true);
+  setFlagsFromString("--expose-gc");
+  runInNewContext("gc")();
 }
