@@ -28,6 +28,8 @@ test("a test double may return true and false for 1 and 0", async () => {
   assertEquals(await other.acquire(), false);
   assertEquals(await lock.release(), true);
   assertEquals(await other.acquire(), true);
+  const twin = new DistributedLock(double, "k", "another", 10);
+  assertEquals(await twin.acquire(), false);
   locks.clear();
   await assertRejects(() => other.extend(), LockLostError);
   assertEquals(await other.release(), false);
