@@ -3,11 +3,15 @@ import "ioredis";
 
 delete globalThis.TextEncoder;
 delete globalThis.TextDecoder;
+delete globalThis.MessageChannel;
 Object.defineProperty(crypto, "subtle", { value: undefined });
 await import("./job.mjs");
 
-const { inspectLock, withLock } = await import("@dreamer/utils/lock");
+const { inspectLock, once, withLock } = await import("@dreamer/utils/lock");
 const { memory } = await import("@dreamer/utils/lock/memory");
 const on = memory();
 const info = await withLock(on, "k", () => inspectLock(on, "k"));
 if (!info.held) throw new Error("inspectLock() did not see the lock");
+
+const load = () => Array(100_000).fill(0);
+await Promise.all([1, 2, 3].map(() => once(on, "k", load)));
