@@ -29,3 +29,35 @@ export function backendFor(
   known.set(client, backends.set(keyPrefix, backend));
   return backend;
 }
+
+/**
+ * On platforms such as Cloudflare, `client` may be a proxy that picks the pool of the current
+ * request. Requests must not share a backend there, so this gives each such pool its own. It tells
+ * them apart by their `options`, because a real pool always returns the same object.
+ *
+ * @param first The backend that the user gets. Each call asks its `copy()` for the right one.
+ */
+export function followPools(
+  first: Backend,
+  client: object,
+  create: () => Backend,
+): void {
+  // `backendFor()` may have returned this backend before.
+  if (first.copy !== undefined) return;
+  const currentPool = (): object => {
+    const read = () => (client as { options?: object }).options;
+    const options = read();
+    // A wrapper may return a new copy each time, which identifies no pool.
+    return Object(options) === read() ? options! : client;
+  };
+  const backends = new WeakMap<object, Backend>();
+  const follow = (backend: Backend): Backend => {
+    backends.set(currentPool(), backend);
+    backend.copy = () => {
+      const current = backends.get(currentPool()) ?? follow(create());
+      return current === backend ? undefined : current;
+    };
+    return backend;
+  };
+  follow(first);
+}
