@@ -94,12 +94,17 @@ export function sharingOwner(
   return `${digits}@${permitsMark(permits)}`;
 }
 
-/** Generates a new owner with the same lease, label, inbox and other marks as `owner`. */
-export function successorOf(owner: string): string {
-  const generated = generateOwner();
+/**
+ * Generates a new owner with the same lease, label, inbox and other marks as `owner`.
+ *
+ * @param label Replaces the label.
+ */
+export function successorOf(owner: string, label?: string): string {
+  const generated = generateOwner(label);
   if (!isOurs(owner)) return generated;
   const kept = OWNER_LENGTH - (leaseIn(owner) ? LEASE_LENGTH + MARK.length : 0);
-  return generated.slice(0, kept) + owner.slice(kept);
+  const next = generated.slice(0, kept) + owner.slice(kept);
+  return label === undefined ? next : `${next.split(":", 1)[0]}:${label}`;
 }
 
 /** Returns the label in an owner from {@linkcode generateOwner}, or `undefined` if it has none. */
