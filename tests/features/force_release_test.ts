@@ -39,6 +39,22 @@ test("forceRelease() rejects if it can't release a lock because its value is not
   assertEquals(await client.del("raw"), 1);
 });
 
+test("forceRelease() deletes a string without an expiry only if it gets its id", async () => {
+  await client.set("balance", "100");
+  await assertRejects(
+    () => forceRelease(client, "balance"),
+    LockBackendError,
+    "may hold data",
+  );
+  assertEquals(await client.get("balance"), "100");
+  const { id } = await inspectLock(client, "balance");
+  assertEquals(await forceRelease(client, "balance", { id }), true);
+
+  await acquireLock(client, "ours");
+  await client.persist("ours");
+  assertEquals(await forceRelease(client, "ours"), true);
+});
+
 test("forceRelease() does not mistake a released owner with U+FFFD for binary data", async () => {
   await client.set("replaced", "host \ufffd", "PX", 60_000);
   const on = redis(async ([name, ...args]: string[]) => {
