@@ -55,7 +55,8 @@ export function severalKeysContract(
       if (server === undefined) return;
       const left = await server().command("KEYS", `*${prefix}*`) as string[];
       assertEquals(
-        left.filter((key) => !key.endsWith(":fence")),
+        // On an old server, a write of one millisecond precedes the scripts.
+        left.filter((key) => !/:(fence|check)$/.test(key)),
         [],
         "keys left behind",
       );

@@ -3,15 +3,19 @@
 /**
  * Counts in a script, because hundreds of tests leave so many fencing counters that one command for
  * each would dominate the suite. The keys of fencing tokens and the index of queues may stay, as
- * long as they expire within a day.
+ * long as they expire within a day. So may the write of a millisecond that precedes a script on an
+ * old server.
  */
 const COUNT = `
 local left = 0
 for _, key in ipairs(redis.call("KEYS", "*")) do
   local ms = redis.call("PTTL", key)
   local mayStay = key:match(":fence$") or key:match(":seen$")
-    or key == "lock:inbox:queues"
-  if not mayStay or ms < 0 or ms > 86400000 then left = left + 1 end
+    or key == "lock:inbox:queues" or (key:match(":check$") and ms <= 1)
+  local isGone = ms == -2
+  if not isGone and (not mayStay or ms < 0 or ms > 86400000) then
+    left = left + 1
+  end
 end
 return left`;
 
