@@ -315,6 +315,19 @@ testFew([
     },
   ],
 
+  [
+    "without a terminal, free never deletes a string without an expiry",
+    async () => {
+      await server.command("SET", "balance", "100");
+      for (const flags of [["--yes"], []]) {
+        const { code, stderr } = await invoke("free", "balance", ...flags);
+        assertEquals(code, 69);
+        assertMatch(stderr, /may hold data.*in a terminal without --yes/);
+      }
+      assertEquals(await server.command("GETDEL", "balance"), "100");
+    },
+  ],
+
   ["show reports a key that holds other data than a lock", async () => {
     await server.command("LPUSH", "list", "x");
     const { code, stderr } = await invoke("show", "list");
@@ -524,6 +537,21 @@ else {
           assertEquals(isHeld, input !== "y");
         }
         assertEquals(await holder.exited, 76);
+      },
+    ],
+
+    [
+      "at a terminal, free deletes a string without an expiry only after its question",
+      async () => {
+        await server.command("SET", "credit", "100");
+        const command = `exec ${program} free credit`;
+        await using refused = openTerminal(`${command} --yes`, { env });
+        assertEquals(await refused.exited, 69);
+        await using terminal = openTerminal(command, { env });
+        await terminal.shows(/may hold data rather than a lock\. Free it\?/);
+        terminal.type("y\n");
+        assertEquals(await terminal.exited, 0);
+        assertEquals(await server.command("EXISTS", "credit"), 0);
       },
     ],
 
