@@ -56,7 +56,7 @@ export class Excuses {
     // redis.md: "Callers that don't wait can split the vote so that none wins."
     // api.md: "They also share its wait, which can outlast the run by a round trip, or by a poll."
     if (holdsMeanwhile) return true;
-    // guarantees.md: "A call with a very short `waitMs` can also get the reply to an earlier call in its process."
+    // guarantees.md: "a call with a very short `waitMs` can also be refused because the lock was taken just before it started."
     return waitMs > 0 && waitMs <= 100;
   }
 
