@@ -8,6 +8,7 @@ import {
   acquireLock,
   type Backend,
   DistributedLock,
+  forceRelease,
   inspectLock,
   lead,
   LockBackendError,
@@ -17,6 +18,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
+import { assertPending } from "../../support/pending.ts";
 import { test } from "../../support/test.ts";
 
 test("releaseAll() waits for a release that is in flight", async () => {
@@ -164,6 +166,26 @@ test("a second releaseAll() waits for the first, for example after a second SIGT
   assertEquals((await Promise.all(both)).map((it) => it.released), [1, 1]);
   assertEquals((await releaseAll(on)).released, 0);
 });
+
+for (const isLost of [false, true]) {
+  test(`a ${isLost ? "lost" : "held"} handle gets abortAfterMs from the first releaseAll(), but not from a later one`, async () => {
+    const clock = new FakeClock();
+    const here = memory({ clock });
+    const lock = await acquireLock(here, "k", { ttl: 3_600 });
+    if (isLost) {
+      await forceRelease(here, "k");
+      await assertRejects(() => lock.extend());
+    }
+    const first = releaseAll(here, { abortAfterMs: 60_000 });
+    await clock.advance(59_000);
+    await assertPending(first);
+    await clock.advance(4_000);
+    await first;
+    const second = releaseAll(here, { abortAfterMs: 60_000 });
+    await clock.advance(3_000);
+    assertEquals((await Promise.race([second, settle()]))?.unanswered, 1);
+  });
+}
 
 test("releaseAll() counts a release that the client has sent twice", async () => {
   const here = memory();
