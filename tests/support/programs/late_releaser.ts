@@ -70,6 +70,13 @@ const ways: Record<string, (key: string) => Promise<unknown>> = {
     await forceRelease(on, key);
     return lock.release();
   },
+  async taken(key) {
+    const lock = await acquire(key);
+    await forceRelease(on, key);
+    await acquire(key);
+    await lock.extend().catch(() => {});
+    return lock.release();
+  },
   async signal(key) {
     const lock = await acquire(key);
     lock.signal.throwIfAborted();

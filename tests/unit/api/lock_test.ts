@@ -255,3 +255,12 @@ test("a frozen error of the callback reaches the caller even if the lock was los
   };
   await assertRejects(() => withLock(on, "k", fail), RangeError);
 });
+
+test("a method that was separated from its lock says how to call it", async () => {
+  await using lock = await acquireLock(memory(), "k");
+  const { isAcquired, assertHeld, acquire, extend, release } = lock;
+  for (const method of [isAcquired, assertHeld, acquire, extend, release]) {
+    const advice = `as in lock.${method.name}()`;
+    await assertRejects(async () => await method(), TypeError, advice);
+  }
+});

@@ -377,3 +377,15 @@ test("if one of several keys holds other data, the error names that key", async 
   );
   assertEquals(key, "b");
 });
+
+test("a server that stops replying after a refusal is an error, not a taken lock", async () => {
+  const clock = new FakeClock();
+  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  await acquireLock(on, "a", { ttl: 600 });
+  on.tryAcquire = never;
+  on.queue!.enqueue = never;
+  const failure = acquireLock(on, ["a", "b"], { waitMs: 3_000 })
+    .catch((error) => error);
+  await clock.advance(20_000);
+  assertInstanceOf(await failure, LockBackendError);
+});
