@@ -27,6 +27,7 @@ const redis = new Redis(process.env.REDIS_URL ?? "redis://localhost:6379", {
 });
 try {
   // Cron uses local time, so the key needs the local date, and all hosts need the same time zone.
+  // If your scheduler has a time zone of its own, pass that as `timeZone`.
   // In UTC, two runs can have the same date when summer time begins. Sweden writes YYYY-MM-DD.
   const date = new Date().toLocaleDateString("sv-SE");
   const { pages } = await once(
