@@ -1,0 +1,172 @@
+/** Tests how the status page offers, confirms and reports a release, in a real browser. */
+import { assertEquals } from "@std/assert";
+
+import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
+import { memory } from "@dreamer/utils/lock/memory";
+import { lockPage } from "@dreamer/utils/lock/page";
+import { test } from "../support/test.ts";
+import { FakeClock } from "../support/time/fake_clock.ts";
+import { until } from "../support/time/until.ts";
+import { shows } from "../support/web/browser.ts";
+import { servePage } from "../support/web/page_server.ts";
+import {
+  KEY,
+  LABEL,
+  openTab,
+  useBrowser,
+  World,
+} from "../support/web/page_world.ts";
+
+useBrowser();
+
+test("the page highlights a lock with a long wait, and lets the user release it", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  const { tab, lock, on } = world;
+  assertEquals(await tab.read("document.title"), "1 waiter – Locks");
+  await tab.click("#free");
+  await world.shows("The next waiter, next, will acquire the lock");
+  await tab.click("#yes");
+  await world.shows(`Released ${KEY}`);
+  await world.shows("Current holder: next.");
+  await (await world.next).extend();
+  assertEquals((await inspectLock(on, KEY)).label, "next");
+  assertEquals(await lock.release(), false);
+  assertEquals(tab.complaints, []);
+});
+
+test("a user can find and release a lock with the keyboard alone", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  const { tab, on } = world;
+  const focused = () => tab.read("document.activeElement.innerText");
+  await tab.press("Tab");
+  assertEquals(await focused(), "Release the lock …");
+  await tab.press("Enter");
+  await world.shows("Stop that process first if you can");
+  // Holding the key down must not confirm the release.
+  await tab.press("Enter");
+  await tab.press("Escape");
+  assertEquals(await focused(), "Release the lock …");
+  await tab.press("Tab");
+  await tab.type("no such lock");
+  await world.shows("No locks match your search");
+  await tab.read(`document.querySelector("#text").value = ""`);
+  await tab.type("booking");
+  await world.shows("1 waiter for lock:booking:17");
+  await tab.press("Tab");
+  assertEquals(await focused(), KEY);
+  await tab.press("Enter");
+  await world.shows("Held by");
+  // Refreshing the data must not move the focus.
+  const count = world.requests.length;
+  await until(
+    "the page has polled twice more",
+    () => world.requests.length > count + 1,
+  );
+  assertEquals(await focused(), KEY);
+  await tab.press("Tab");
+  assertEquals(await focused(), "Release …");
+  await tab.press("Enter");
+  await tab.press("Tab");
+  assertEquals(await focused(), "Release");
+  assertEquals((await inspectLock(on, KEY)).label, LABEL);
+  await tab.press("Enter");
+  await world.shows(`Released ${KEY}`);
+  assertEquals((await inspectLock(on, KEY)).label, "next");
+});
+
+test("a screen reader announces the problem first, and explains a release before it is confirmed", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  const { tab } = world;
+  const heading = `1 waiter for ${KEY}`;
+  const announced = (await tab.readAloud()).filter((it) =>
+    !/^StaticText/.test(it)
+  );
+  assertEquals(announced, [
+    ...["RootWebArea 1 waiter – Locks", `heading ${heading}`],
+    `button Release the lock … ${heading}`,
+    "searchbox Search keys, holders and waiters",
+    `button ${KEY}`,
+  ]);
+  await tab.click("#free");
+  const withDialog = await tab.readAloud();
+  assertEquals(
+    withDialog.find((it) => it.startsWith("alertdialog")),
+    `alertdialog Release ${KEY}? The next waiter, next, will acquire the lock ` +
+      `immediately. Releasing the lock does not stop ${LABEL}, which may take ` +
+      "a while to notice and can keep writing at the same time as the next " +
+      "holder. Stop that process first if you can.",
+  );
+});
+
+test("after a logout, a release is not reported as done", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  await world.tab.click("#free");
+  world.intercept = () =>
+    new Response(null, { status: 302, headers: { location: "/login" } });
+  await world.tab.click("#yes");
+  await world.shows(`Releasing ${KEY} failed. You are logged out`);
+});
+
+test("a release without a reply has an unknown outcome, until newer data replaces the message", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  const { tab } = world;
+  await tab.click("#free");
+  world.intercept = () => new Response("Gateway Timeout", { status: 504 });
+  await tab.click("#yes");
+  await world.shows(`${KEY} may or may not have been released`);
+  await tab.read("{ const { now } = Date; Date.now = () => now() + 60_000; }");
+  world.intercept = undefined;
+  const message = `document.querySelector("#status").innerText`;
+  await until(
+    "the message is gone",
+    async () => await tab.read(message) === "",
+  );
+});
+
+test("a release of a hold that has ended is not reported as a failure", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  await world.tab.click("#free");
+  await world.lock.release();
+  await world.tab.click("#yes");
+  await world.shows(`is no longer held by ${LABEL}. Current holder: next.`);
+});
+
+test("a refused release is not mistaken for a logout", async () => {
+  const canRelease = ({ method }: Request) => method === "GET";
+  await using world = await World.open({ canRelease });
+  await world.tab.click("#free");
+  await world.tab.click("#yes");
+  await world.shows("failed. You do not have permission to release locks.");
+});
+
+test("the headline and the release button stay with the longest wait if its holder's label waits elsewhere", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  const hold = (key: string, label: string) =>
+    acquireLock(on, key, { label, autoExtend: true });
+  const wait = (key: string, label: string) =>
+    acquireLock(on, key, { label, waitMs: Infinity }).catch(() => {});
+  await hold("lock:export", "web-1");
+  await clock.advance(60_000);
+  const waits = [wait("lock:export", "web-3")];
+  await clock.advance(240_000);
+  await hold("lock:account", "web-2");
+  waits.push(wait("lock:account", "web-1"));
+  await clock.advance(2_000);
+  const server = await servePage(lockPage(on, { canRelease: () => true }));
+  const tab = await openTab(server.url);
+  try {
+    await shows(tab, "2 locks");
+    assertEquals(
+      await tab.read("window.head.innerText"),
+      "1 waiter for lock:export",
+    );
+    await shows(tab, "The holder may be waiting for lock:account");
+    await tab.click("#free");
+    await shows(tab, "Release lock:export?");
+  } finally {
+    await tab.close();
+    server.close();
+    await Promise.all([releaseAll(on, { force: true }), ...waits]);
+  }
+});
