@@ -7,32 +7,12 @@ import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
 import { which } from "../../tools/system/find.mjs";
 import { completionFor } from "../src/arguments/completion.ts";
-import { plain, quoteToPaste, toLine } from "../src/terminal/text.ts";
-import { callShared, launch, scratchFile } from "./support/cli.ts";
+import { plain } from "../src/terminal/text.ts";
+import { callShared, scratchFile } from "./support/cli.ts";
 import { openTerminal, terminalMissing, word } from "./support/terminal.ts";
+import { MARKER, TEXTS } from "./support/texts.ts";
 
 const server = useRedis();
-
-/** The file that some of the keys would create if a shell expanded them. */
-const MARKER = scratchFile("expanded");
-
-const TEXTS = [
-  `$(touch ${MARKER})`,
-  `\`touch ${MARKER}\``,
-  `\\';touch ${MARKER};'`,
-  "Q1 report.pdf",
-  "o'neil",
-  'a "b"',
-  "*",
-  "[a]?",
-  "{a,b};$HOME",
-  "~",
-  "=ls",
-  "!!",
-  "a:b=c@d",
-  "dir\\",
-  "Müller",
-];
 
 const SHELLS = {
   bash: { start: "bash --norc -i", setUp: "" },
@@ -144,27 +124,7 @@ for (const shell of ["bash", "zsh"] as const) {
     const calls = await typeInto(shell, [], [`--cacert ${folder}/m\t`]);
     assertEquals(calls, [`--cacert|${file}`]);
   });
-
-  testIn(
-    shell,
-    "reads a suggested word as the text that it stands for",
-    async () => {
-      const texts = [...TEXTS, "", "a\nb", "\x1b[2J\x85\u202e"];
-      const line = `${toLine(texts)} ${texts.map(quoteToPaste).join(" ")}`;
-      assertEquals(plain(line), line);
-      const pasted = launch(shell, ["-c", `printf '%s|' ${line}`], {
-        env: { LC_ALL: "C.UTF-8" },
-      });
-      assertEquals(await pasted.exited, 0, pasted.stderr);
-      assertEquals(pasted.stdout, `${[...texts, ...texts].join("|")}|`);
-      assertEquals(existsSync(MARKER), false);
-    },
-  );
 }
-
-test("a suggested word has no backslash inside quotes, where fish would end them", () => {
-  assertEquals(toLine(["a\\';b"]), "'a'\\\\\\'';b'");
-});
 
 test("a hint quotes its key for a shell", async () => {
   const env = { LOCK_SERVER: server.url };

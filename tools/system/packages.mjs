@@ -108,7 +108,12 @@ export async function installChromium() {
 
 /** Installs the programs that some tests of lock-cli use. The other tests can run without them. */
 export async function installCliUtilities() {
-  const packages = { openssl: "openssl", ps: "procps", zsh: "zsh" };
+  const packages = {
+    openssl: "openssl",
+    ps: "procps",
+    zsh: "zsh",
+    fish: "fish",
+  };
   const programs = Object.entries(packages)
     .map(([name, apt]) => ({ name, apt, find: () => which(name) }));
   await installAll(programs).catch((error) => console.error(error.message));

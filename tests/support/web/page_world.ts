@@ -37,8 +37,14 @@ export function openTab(url: string, options?: TabOptions): Promise<Tab> {
 }
 
 /** Opens the page of `on`. Disposing of the result also releases all locks. */
-export async function openPage(on: Backend, hash = "", options?: TabOptions) {
-  const server = await servePage(lockPage(on, { canRelease: () => true }));
+export async function openPage(
+  on: Backend,
+  hash = "",
+  { canRelease = true, ...options }: TabOptions & { canRelease?: boolean } = {},
+) {
+  const server = await servePage(
+    lockPage(on, { canRelease: () => canRelease }),
+  );
   const tab = await openTab(server.url + hash, options);
   return {
     tab,

@@ -1,6 +1,7 @@
 /** Renders the list of locks: a summary of each lock, and the details of the open one. */
 
 import type { LockWaiter } from "../../../api/inspect.ts";
+import { freeCommand } from "./command.ts";
 import { type Child, make } from "./dom.ts";
 import {
   hasHealthyLeader,
@@ -122,12 +123,7 @@ function detailsOf(
         : "Held by",
       holds.map((hold) => holderItem(key, hold, options)),
       !canRelease && holds.some((hold) => !isOnlyGuarded(hold, now)) &&
-        make(
-          "p",
-          { class: "dim" },
-          "To release this lock from a terminal, run ",
-          make("code", {}, `lock-cli free ${quote(key)}`),
-        ),
+        commandNote(key),
     ),
     section(
       counted(waiting, waiterNoun(row)) +
@@ -190,6 +186,16 @@ function named(name: string, more?: string, note?: Child): HTMLElement {
   return make("div", {}, name, more !== undefined && make("p", {}, more), note);
 }
 
+function commandNote(key: string): Child {
+  const command = freeCommand(key);
+  return command && make(
+    "p",
+    { class: "dim" },
+    "To release this lock from a terminal, run ",
+    make("code", {}, command),
+  );
+}
+
 function guardNote(hold: Hold): HTMLElement {
   const [text, sql] = guardAdvice(hold);
   return make("p", {}, text, make("code", {}, sql));
@@ -207,9 +213,4 @@ function section(title: string, items: Child[], more?: Child): HTMLElement {
     make("ol", {}, ...items.length > 0 ? items : [item("none")]),
     more,
   );
-}
-
-/** Quotes a key for use in a shell command. */
-function quote(key: string): string {
-  return /^[\w:.@/-]+$/.test(key) ? key : `'${key.replaceAll("'", "'\\''")}'`;
 }
