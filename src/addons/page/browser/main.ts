@@ -176,6 +176,12 @@ async function release(key: string, hold: Hold): Promise<void> {
   await poll();
 }
 
+/** Whether the user has selected text in `row`. Selecting it ends with a click too. */
+function hasSelection(row: Element): boolean {
+  const selection = getSelection()!;
+  return String(selection) !== "" && row.contains(selection.focusNode);
+}
+
 /** Stores the search and the open lock in the URL so that it can be shared, and polls. */
 function go(): void {
   const hash = new URLSearchParams({ q: text, lock: open });
@@ -218,8 +224,8 @@ byId("rows").onclick = ({ target }) => {
   const key = element.closest("#rows > li")!.id.slice("lock ".length);
   const id = element.dataset.id;
   if (id !== undefined) return confirmRelease(key, id);
-  const isText = String(getSelection()) !== "";
-  if (!element.closest(".row") || element.closest("a") || isText) return;
+  const row = element.closest(".row");
+  if (!row || element.closest("a") || hasSelection(row)) return;
   open = open === key ? "" : key;
   go();
 };
