@@ -16,7 +16,14 @@ import { drawAxis, scaleOf } from "./lane.ts";
 import { sendRelease, whoHolds } from "./release.ts";
 import { request } from "./request.ts";
 import { rowOf } from "./rows.ts";
-import { clock, counted, effects, whyCutOff, whyMissing } from "./words.ts";
+import {
+  clock,
+  counted,
+  countOf,
+  effects,
+  whyCutOff,
+  whyMissing,
+} from "./words.ts";
 
 /** The polling interval, and the shorter one that applies while a scan is running. */
 const EVERY_MS = 2_000;
@@ -36,6 +43,8 @@ let text = "";
 let typing: ReturnType<typeof setTimeout> | undefined;
 /** When the user last searched. */
 let searchedAt = 0;
+/** When the user opened the page or returned to it. */
+let openedAt = Date.now();
 /** The key of the lock whose details are open. */
 let open = "";
 let count = PAGE_SIZE;
@@ -62,7 +71,8 @@ async function poll(): Promise<void> {
   requestedAt = Math.min(requestedAt, Date.now());
   try {
     const released = outcome?.key ?? "";
-    const query = { q: text, lock: open, count: String(count), released };
+    const idle = String(Date.now() - Math.max(openedAt, searchedAt));
+    const query = { q: text, lock: open, count: String(count), released, idle };
     const next = await request<View>("data", query);
     if (number !== lastRequest) return;
     const now = Date.now();
@@ -105,7 +115,7 @@ function show(): void {
   fill(byId("alarm"), problem && `${problem} ${age}`);
   // In old data, leases must not seem to run out, nor waits to grow.
   const now = failure || isOld ? view.at : Date.now();
-  const { rows, total, waiting, canRelease, isSearching } = view;
+  const { rows, total, waiting, canRelease } = view;
   const checkFocus = watchFocus();
   const x = scaleOf(rows, known, now);
   drawAxis(x, now);
@@ -121,10 +131,7 @@ function show(): void {
   fill(byId("status"), outcome && outcome.text + holders);
   fill(byId("missing"), whyMissing(view));
   byId("count").ariaLive = now - searchedAt < LIVE_MS ? "polite" : "off";
-  fill(
-    byId("count"),
-    counted(total, "lock") + (isSearching ? ", searching …" : ""),
-  );
+  fill(byId("count"), countOf(view));
   const cutOff = whyCutOff(view, count);
   fill(byId("cut"), cutOff);
   byId("more").hidden = total <= count || cutOff !== "";
@@ -234,6 +241,7 @@ document.onpointerover = ({ pointerType }) => {
 };
 globalThis.onhashchange = readAddress;
 document.onvisibilitychange = () => {
+  openedAt = Date.now();
   show();
   void poll();
 };
