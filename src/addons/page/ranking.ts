@@ -11,6 +11,8 @@ export interface Seen {
   readonly isLeader: boolean;
   /** See `Row.keptId`. */
   readonly keptId?: string | undefined;
+  /** When the oldest hold started, if that is known. */
+  readonly since?: number | undefined;
 }
 
 /** Shorter holds are normal, so the page doesn't highlight them. This is two default leases. */
@@ -78,6 +80,22 @@ export function keptIdOf(
   return isExtended(holder) || isStillKept ? holder.id : undefined;
 }
 
+/**
+ * Returns when the oldest hold started. Each reply gives a slightly different start, so this keeps
+ * the first one. Otherwise, every read would reorder locks that were acquired together, and bring
+ * others to the top that have to be read too.
+ */
+export function sinceOf(
+  lock: LockInfo,
+  at: number,
+  before: Seen | undefined,
+): number | undefined {
+  const { heldMs } = oldestOf(lock);
+  if (heldMs === undefined) return undefined;
+  const known = before?.since ?? Infinity;
+  return Math.abs(at - heldMs - known) < 1_000 ? known : at - heldMs;
+}
+
 /** Sorts by the longest wait, then by the longest hold. Standbys come after other waiters. */
 function byUrgency(a: Seen, b: Seen): number {
   return compare(waitingSince(a), waitingSince(b)) ||
@@ -86,11 +104,8 @@ function byUrgency(a: Seen, b: Seen): number {
 
 /** Sorts the holds that never end by themselves first, then by the longest hold. */
 function bySuspicion(a: Seen, b: Seen): number {
-  // Each reply gives a slightly different start, which must not move the headline between locks
-  // that were acquired together.
-  const seconds = Math.trunc((heldSince(a) - heldSince(b)) / 1_000);
-  return compare(willExpire(a), willExpire(b)) || seconds ||
-    compare(a.lock.key, b.lock.key);
+  return compare(willExpire(a), willExpire(b)) ||
+    compare(heldSince(a), heldSince(b)) || compare(a.lock.key, b.lock.key);
 }
 
 function willExpire({ lock }: Seen): boolean {
@@ -103,8 +118,8 @@ function waitingSince({ lock, at, isLeader }: Seen): number {
   return isLeader ? Number.MAX_SAFE_INTEGER : at - lock.line[0].waitedMs;
 }
 
-function heldSince(seen: Seen): number {
-  return seen.at - heldMsOf(seen);
+function heldSince({ since = Infinity }: Seen): number {
+  return since;
 }
 
 function heldMsOf({ lock }: Seen): number {
