@@ -83,7 +83,7 @@ export function drawLane(
   x: Scale,
   now: number,
 ): SVGElement {
-  const { holds, past } = known;
+  const { holds } = known;
   const bars: SVGElement[] = [];
   let y = 3;
   const bar = (type: string, from: number, to: number, height = 8, top = y) => {
@@ -92,7 +92,6 @@ export function drawLane(
   };
   const line = (type: string, at: number) => bar(type, at, at, 999, -99);
   for (const [seconds] of STEPS) line("tick", x(now - seconds * 1_000));
-  for (const { since, until } of past) bar("past", x(since), x(until) - 2);
   for (const hold of holds.slice(0, MOST_HOLDERS)) {
     const [from, end] = [x(hold.since), x(hold.endsAt)];
     // A faded end means that the hold started earlier, or is being renewed.
@@ -103,8 +102,7 @@ export function drawLane(
     y += 10;
   }
   if (holds.length === 0) y += 10;
-  // Standbys are drawn in the calm color of earlier holds.
-  const waitType = hasHealthyLeader(row, known) ? "past" : "wait";
+  const waitType = hasHealthyLeader(row, known) ? "standby" : "wait";
   for (const { waitedMs } of row.line?.slice(0, MOST_WAITERS) ?? []) {
     bar(waitType, x(row.at - waitedMs), x(now), 2);
     y += 4;

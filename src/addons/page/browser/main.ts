@@ -61,7 +61,7 @@ let timer: ReturnType<typeof setTimeout> | undefined;
 let lastRequest = 0;
 const known = new Map<string, Known>();
 
-const NOTHING: Known = { holds: [], past: [] };
+const NOTHING: Known = { holds: [], at: 0 };
 const knownOf = ({ key }: SeenRow) => known.get(key) ?? NOTHING;
 
 async function poll(): Promise<void> {

@@ -107,7 +107,7 @@ function keepUnits(text: string): string {
 
 function detailsOf(
   row: SeenRow,
-  { holds, past }: Known,
+  { holds }: Known,
   options: RowOptions,
 ): HTMLElement {
   const { key, holders, holderCount, waiting = 0, line = [] } = row;
@@ -129,17 +129,6 @@ function detailsOf(
       counted(waiting, waiterNoun(row)) +
         (lacksWaiters ? ` (the first ${line.length} are listed)` : ""),
       line.map((waiter, i) => waiterItem(row, waiter, i + 1, now)),
-    ),
-    section(
-      "Earlier holders since you opened this page",
-      past.map((hold) =>
-        item(
-          named(
-            hold.name,
-            `until ${clock(hold.until)}, for ${held(hold, hold.until)}`,
-          ),
-        )
-      ),
     ),
   );
 }
