@@ -102,10 +102,17 @@ function byUrgency(a: Seen, b: Seen): number {
     compare(heldSince(a), heldSince(b)) || compare(a.lock.key, b.lock.key);
 }
 
-/** Sorts the holds that never end by themselves first, then by the longest hold. */
+/** Sorts the locks that refuse all callers first, then those that never expire, then the oldest. */
 function bySuspicion(a: Seen, b: Seen): number {
-  return compare(willExpire(a), willExpire(b)) ||
+  return compare(hasRoom(a), hasRoom(b)) ||
+    compare(willExpire(a), willExpire(b)) ||
     compare(heldSince(a), heldSince(b)) || compare(a.lock.key, b.lock.key);
+}
+
+/** Whether another reader, or another caller who wants a permit, could acquire the lock now. */
+function hasRoom({ lock }: Seen): boolean {
+  const { kind, waiting, permits = 0, holderCount = Infinity } = lock;
+  return !waiting && (kind === "shared" || holderCount < permits);
 }
 
 function willExpire({ lock }: Seen): boolean {
