@@ -12,6 +12,7 @@ import { servePage } from "../support/web/page_server.ts";
 import {
   KEY,
   LABEL,
+  openPage,
   openTab,
   useBrowser,
   World,
@@ -24,7 +25,7 @@ test("the page highlights a lock with a long wait, and lets the user release it"
   const { tab, lock, on } = world;
   assertEquals(await tab.read("document.title"), "1 waiter – Locks");
   await tab.click("#free");
-  await world.shows("The next waiter, next, will acquire the lock");
+  await world.shows("The next waiter, next, can then acquire the lock");
   await tab.click("#yes");
   await world.shows(`Released ${KEY}`);
   await world.shows("Current holder: next.");
@@ -91,10 +92,12 @@ test("a screen reader announces the problem first, and explains a release before
   const withDialog = await tab.readAloud();
   assertEquals(
     withDialog.find((it) => it.startsWith("alertdialog")),
-    `alertdialog Release ${KEY}? The next waiter, next, will acquire the lock ` +
-      `immediately. Releasing the lock does not stop ${LABEL}, which may take ` +
+    `alertdialog Release ${KEY}? The next waiter, next, can then acquire the ` +
+      `lock. Releasing the lock does not stop ${LABEL}, which may take ` +
       "a while to notice and can keep writing at the same time as the next " +
-      "holder. Stop that process first if you can.",
+      "holder. Stop that process first if you can. If the next holder is in " +
+      "the same process, its callback first waits for the old one, for up to " +
+      "half of the ttl.",
   );
 });
 
@@ -169,4 +172,17 @@ test("the headline and the release button stay with the longest wait if its hold
     server.close();
     await Promise.all([releaseAll(on, { force: true }), ...waits]);
   }
+});
+
+test("the headline offers no release while a callback may be waiting for the previous one", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  await acquireLock(on, KEY, { ttl: 180, autoExtend: true });
+  acquireLock(on, KEY, { label: "next", waitMs: Infinity }).catch(() => {});
+  await clock.advance(70_000);
+  await using page = await openPage(on);
+  await shows(page.tab, `1 waiter for ${KEY}`);
+  assertEquals(await page.tab.read("window.free.innerText"), "Show details");
+  await clock.advance(30_000);
+  await shows(page.tab, "Release the lock");
 });

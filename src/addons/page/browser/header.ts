@@ -6,6 +6,7 @@ import {
   hasHealthyLeader,
   isOnlyGuarded,
   type Known,
+  mayBeDelayed,
   type SeenRow,
   type SeenView,
 } from "./holds.ts";
@@ -57,9 +58,10 @@ export function showHeader(
   }
   const [before, name, after] = why(row, holds, now);
   fill(byId("why"), before, make("b", {}, name), after);
-  // A long hold alone may be a healthy job, so it gets no release button.
+  // A long hold alone may be a healthy job, and a delayed holder has done nothing yet, so neither
+  // gets a release button.
   const canDirectly = view.canRelease && isBlocking && holds.length === 1 &&
-    !isOnlyGuarded(holds[0], now);
+    !isOnlyGuarded(holds[0], now) && !mayBeDelayed(holds[0], now);
   fill(button, canDirectly ? "Release the lock …" : "Show details");
   button.className = canDirectly ? "free" : "";
   button.dataset.key = row.key;
