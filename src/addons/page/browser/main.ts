@@ -226,13 +226,15 @@ byId("free").onclick = () => {
   byId(`lock ${key}`).querySelector("button")!.focus();
 };
 byId("no").onclick = () => byId<HTMLDialogElement>("ask").close();
-byId("rows").onclick = ({ target }) => {
+byId("rows").onclick = ({ target, detail: clicks }) => {
   const element = target as HTMLElement;
   const key = element.closest("#rows > li")!.id.slice("lock ".length);
   const id = element.dataset.id;
   if (id !== undefined) return confirmRelease(key, id);
   const row = element.closest(".row");
-  if (!row || element.closest("a") || hasSelection(row)) return;
+  if (!row || element.closest("a")) return;
+  // The keyboard activates a button without any clicks, so it can't have selected the text.
+  if (clicks > 0 && hasSelection(row)) return;
   open = open === key ? "" : key;
   go();
 };
