@@ -20,6 +20,9 @@ import {
 
 useBrowser();
 
+const SKIP_A_MINUTE =
+  "{ const { now } = Date; Date.now = () => now() + 60_000; }";
+
 test("the page highlights a lock with a long wait, and lets the user release it", async () => {
   await using world = await World.open({ canRelease: () => true });
   const { tab, lock, on } = world;
@@ -110,15 +113,18 @@ test("after a logout, a release is not reported as done", async () => {
   await world.shows(`Releasing ${KEY} failed. You are logged out`);
 });
 
-test("a release without a reply has an unknown outcome, until newer data replaces the message", async () => {
+test("a release without a reply has an unknown outcome, until the hold is seen to have ended", async () => {
   await using world = await World.open({ canRelease: () => true });
   const { tab } = world;
   await tab.click("#free");
   world.intercept = () => new Response("Gateway Timeout", { status: 504 });
   await tab.click("#yes");
   await world.shows(`${KEY} may or may not have been released`);
-  await tab.read("{ const { now } = Date; Date.now = () => now() + 60_000; }");
   world.intercept = undefined;
+  await world.shows(`HTTP 504. Current holder: ${LABEL}`);
+  await world.lock.release();
+  await world.shows(`is no longer held by ${LABEL}. Current holder: next.`);
+  await tab.read(SKIP_A_MINUTE);
   const message = `document.querySelector("#status").innerText`;
   await until(
     "the message is gone",
@@ -185,4 +191,32 @@ test("the headline offers no release while a callback may be waiting for the pre
   assertEquals(await page.tab.read("window.free.innerText"), "Show details");
   await clock.advance(30_000);
   await shows(page.tab, "Release the lock");
+});
+
+test("the dialog says that a release is in progress", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  await world.tab.click("#free");
+  await world.tab.read("void (window.fetch = () => new Promise(() => {}))");
+  await world.tab.click("#yes");
+  await world.shows(`Releasing ${KEY} …`);
+  assertEquals(await world.tab.read("window.yes.checkVisibility()"), false);
+});
+
+test("the message of a failed release stays until the user dismisses it", async () => {
+  const canRelease = ({ method }: Request) => method === "GET";
+  await using world = await World.open({ canRelease });
+  const { tab, requests } = world;
+  await tab.click("#free");
+  await tab.click("#yes");
+  await world.shows(`Releasing ${KEY} failed.`);
+  await tab.read(SKIP_A_MINUTE);
+  const count = requests.length;
+  await until(
+    "the page has polled twice more",
+    () => requests.length > count + 1,
+  );
+  await world.shows(`Releasing ${KEY} failed.`);
+  await tab.click("#dismiss");
+  assertEquals(await tab.read("window.outcome.innerText"), "");
+  assertEquals(await tab.read("document.activeElement.id"), "head");
 });

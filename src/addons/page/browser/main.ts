@@ -13,7 +13,12 @@ import {
   type SeenView,
 } from "./holds.ts";
 import { drawAxis, scaleOf } from "./lane.ts";
-import { sendRelease, whoHolds } from "./release.ts";
+import {
+  describeOutcome,
+  hasEnded,
+  type Outcome,
+  sendRelease,
+} from "./release.ts";
 import { request } from "./request.ts";
 import { rowOf } from "./rows.ts";
 import {
@@ -36,7 +41,7 @@ const GRACE_MS = 1_500;
 const PAUSE_MS = 250;
 /** For how long after a search a screen reader announces the number of results. */
 const LIVE_MS = 3_000;
-/** The outcome of a release is shown until the data is this much newer. */
+/** The outcome of a release disappears after this time, but only once the hold has ended. */
 const OUTCOME_MS = 12_000;
 
 let text = "";
@@ -50,8 +55,8 @@ let open = "";
 let count = PAGE_SIZE;
 let view: SeenView | undefined;
 let failure = "";
-/** The last release: its key, what became of it, and when the page found out. */
-let outcome: { key: string; text: string; at: number } | undefined;
+/** What became of the last release. */
+let outcome: Outcome | undefined;
 /** Since when the page has been waiting for a response, or `Infinity` if it isn't waiting. */
 let requestedAt = Infinity;
 /** Whether the user last pointed with a finger. */
@@ -85,7 +90,9 @@ async function poll(): Promise<void> {
     for (const row of rows) known.set(row.key, learn(known.get(row.key), row));
     view = { ...next, rows, at: now };
     failure = "";
-    if (outcome && now - outcome.at > OUTCOME_MS) outcome = undefined;
+    const isOver = outcome && now - outcome.at > OUTCOME_MS &&
+      next.released && hasEnded(outcome, next.released);
+    if (isOver) outcome = undefined;
   } catch (error) {
     if (number !== lastRequest) return;
     failure = (error as Error).message;
@@ -127,8 +134,8 @@ function show(): void {
     }),
   );
   showHeader(view, { knownOf, now, search: text, open });
-  const holders = view.released ? ` ${whoHolds(view.released)}` : "";
-  fill(byId("status"), outcome && outcome.text + holders);
+  fill(byId("status"), outcome && describeOutcome(outcome, view.released));
+  byId("dismiss").hidden = outcome === undefined;
   fill(byId("missing"), whyMissing(view));
   byId("count").ariaLive = now - searchedAt < LIVE_MS ? "polite" : "off";
   fill(byId("count"), countOf(view));
@@ -169,12 +176,16 @@ function confirmRelease(key: string, id: string): void {
   fill(byId("ask-next"), next);
   fill(byId("ask-holder"), holder);
   byId("yes").onclick = () => release(key, hold);
+  byId("choice").hidden = false;
   byId<HTMLDialogElement>("ask").showModal();
 }
 
 async function release(key: string, hold: Hold): Promise<void> {
+  fill(byId("ask-head"), `Releasing ${key} …`);
+  byId("choice").hidden = true;
+  byId("ask-head").focus();
+  outcome = await sendRelease(key, hold);
   byId<HTMLDialogElement>("ask").close();
-  outcome = { key, text: await sendRelease(key, hold), at: Date.now() };
   // What we know about the holders is from before this release.
   view &&= { ...view, released: undefined };
   show();
@@ -224,6 +235,10 @@ byId("free").onclick = () => {
   open = key;
   go();
   byId(`lock ${key}`).querySelector("button")!.focus();
+};
+byId("dismiss").onclick = () => {
+  outcome = undefined;
+  show();
 };
 byId("no").onclick = () => byId<HTMLDialogElement>("ask").close();
 byId("rows").onclick = ({ target, detail: clicks }) => {
