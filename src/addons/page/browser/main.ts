@@ -52,6 +52,8 @@ let searchedAt = 0;
 let openedAt = Date.now();
 /** The key of the lock whose details are open. */
 let open = "";
+/** Whether a link has opened that lock, and the page has yet to scroll to it. */
+let isScrollDue = false;
 let count = PAGE_SIZE;
 let view: SeenView | undefined;
 let failure = "";
@@ -99,6 +101,12 @@ async function poll(): Promise<void> {
   }
   requestedAt = Infinity;
   show();
+  if (isScrollDue && failure === "") {
+    document.getElementById(`lock ${open}`)?.scrollIntoView({
+      block: "nearest",
+    });
+    isScrollDue = false;
+  }
   timer = setTimeout(poll, view?.isSearching ? SOON_MS : EVERY_MS);
 }
 
@@ -211,6 +219,7 @@ function readAddress(): void {
   const link = new URLSearchParams(location.hash.slice(1));
   text = byId<HTMLInputElement>("text").value = link.get("q") ?? "";
   open = link.get("lock") ?? "";
+  isScrollDue = true;
   void poll();
 }
 
