@@ -110,10 +110,9 @@ function detailsOf(
   { holds }: Known,
   options: RowOptions,
 ): HTMLElement {
-  const { key, holders, holderCount, waiting = 0, line = [] } = row;
+  const { key, holders, holderCount, waiting, line = [] } = row;
   const { canRelease, now } = options;
   const lacksHolders = holders !== undefined && holderCount !== holds.length;
-  const lacksWaiters = waiting > line.length;
   return make(
     "div",
     { class: "all" },
@@ -125,9 +124,10 @@ function detailsOf(
       !canRelease && holds.some((hold) => !isOnlyGuarded(hold, now)) &&
         commandNote(key),
     ),
-    section(
+    // A quorum does not report its waiters.
+    waiting !== undefined && section(
       counted(waiting, waiterNoun(row)) +
-        (lacksWaiters ? ` (the first ${line.length} are listed)` : ""),
+        (waiting > line.length ? ` (the first ${line.length} are listed)` : ""),
       line.map((waiter, i) => waiterItem(row, waiter, i + 1, now)),
     ),
   );
