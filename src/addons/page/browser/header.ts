@@ -25,8 +25,6 @@ import {
 export interface HeaderOptions {
   readonly knownOf: (row: SeenRow) => Known;
   readonly now: number;
-  /** The text that the user has searched for. */
-  readonly search: string;
   /** The key of the lock whose details are open. */
   readonly open: string;
 }
@@ -34,14 +32,14 @@ export interface HeaderOptions {
 /** Updates the headline, its explanation and its button. */
 export function showHeader(
   view: SeenView,
-  { knownOf, now, search, open }: HeaderOptions,
+  { knownOf, now, open }: HeaderOptions,
 ): void {
   const rows = view.rows.filter((row) => !hasHealthyLeader(row, knownOf(row)));
   const row = culpritOf(rows, (row) => knownOf(row).holds, now);
   const button = byId<HTMLButtonElement>("free");
   if (row === undefined) {
     const longest = Math.max(...rows.map((row) => waitedMs(row, now)));
-    const [heading, details] = calmSummary(view, search, longest);
+    const [heading, details] = calmSummary(view, view.search, longest);
     fill(byId("head"), heading);
     fill(byId("why"), details);
     button.hidden = true;

@@ -90,7 +90,7 @@ async function poll(): Promise<void> {
       rows.sort((a, b) => indexOf(a) - indexOf(b));
     }
     for (const row of rows) known.set(row.key, learn(known.get(row.key), row));
-    view = { ...next, rows, at: now };
+    view = { ...next, rows, search: query.q, at: now };
     failure = "";
     const isOver = outcome && now - outcome.at > OUTCOME_MS &&
       next.released && hasEnded(outcome, next.released);
@@ -127,7 +127,8 @@ function show(): void {
     return;
   }
   const age = `The data below is out of date. It is from ${clock(view.at)}.`;
-  fill(byId("alarm"), problem && `${problem} ${age}`);
+  const search = view.search === text ? "" : " It ignores your latest search.";
+  fill(byId("alarm"), problem && `${problem} ${age}${search}`);
   // In old data, leases must not seem to run out, nor waits to grow.
   const now = failure || isOld ? view.at : Date.now();
   const { rows, total, waiting, canRelease } = view;
@@ -141,7 +142,7 @@ function show(): void {
       return rowOf(row, knownOf(row), { x, now, isOpen, canRelease });
     }),
   );
-  showHeader(view, { knownOf, now, search: text, open });
+  showHeader(view, { knownOf, now, open });
   fill(byId("status"), outcome && describeOutcome(outcome, view.released));
   byId("dismiss").hidden = outcome === undefined;
   fill(byId("missing"), whyMissing(view));
