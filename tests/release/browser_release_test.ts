@@ -1,5 +1,5 @@
 /** Tests how the status page offers, confirms and reports a release, in a real browser. */
-import { assertEquals } from "@std/assert";
+import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
@@ -219,4 +219,17 @@ test("the message of a failed release stays until the user dismisses it", async 
   await tab.click("#dismiss");
   assertEquals(await tab.read("window.outcome.innerText"), "");
   assertEquals(await tab.read("document.activeElement.id"), "head");
+});
+
+test("on a phone, the dialog keeps a margin on both sides", async () => {
+  await using world = await World.open({ canRelease: () => true }, {
+    width: 320,
+  });
+  await world.tab.tap("#free");
+  await world.shows(`Release ${KEY}?`);
+  const margins = await world.tab.read<number[]>(`{
+    const { left, right } = window.ask.getBoundingClientRect();
+    [left, innerWidth - right];
+  }`);
+  assert(margins.every((margin) => margin >= 8), String(margins));
 });
