@@ -1,9 +1,10 @@
-/** Tests the status page in a real browser, with several holders on real servers. */
+/** Tests the status page in a real browser, with several or foreign holders on real servers. */
 import { assertEquals } from "@std/assert";
 
 import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { type Store, useStores } from "../contracts/stores.ts";
+import { useRedis } from "../support/servers.ts";
 import { after, before, test } from "../support/test.ts";
 import { sleep } from "../support/time/sleep.ts";
 import { until } from "../support/time/until.ts";
@@ -12,6 +13,8 @@ import { servePage } from "../support/web/page_server.ts";
 
 // The page refuses a client with only four methods, which can't list locks.
 const stores = useStores().filter(({ name }) => name !== "minimal");
+
+const redis = useRedis();
 
 let browser: Browser;
 before(async () => {
@@ -23,8 +26,8 @@ const SUBSCRIBED = { allowTimers: "a waiter stays subscribed for a second" };
 const MARKUP = "<img src=x>";
 
 /** Opens the details of `key` on a page that shows only that key. */
-async function openDetails(store: Store, key: string) {
-  const { on, close } = await store.connect();
+async function openDetails(store: Store, key: string, url?: string) {
+  const { on, close } = await store.connect(url);
   const page = lockPage(on, { pattern: key, canRelease: () => true });
   const server = await servePage(page);
   const hash = new URLSearchParams({ lock: key });
@@ -88,3 +91,26 @@ for (const store of stores) {
     await releaseAll(app.on, { force: true });
   });
 }
+
+test("the dialog warns that a foreign key without an expiry may hold data, which a release deletes", async () => {
+  const store = stores.find(({ isPostgres }) => !isPostgres)!;
+  const key = "balance:ann";
+  await redis.command("SET", key, "120", "EX", 600);
+  await using page = await openDetails(store, key, redis.url);
+  const { tab } = page;
+  await shows(tab, "Held by another program");
+  await tab.click("#rows .free");
+  await shows(tab, `Release ${key}? The next caller can acquire the lock.`);
+  await tab.click("#no");
+
+  await redis.command("PERSIST", key);
+  await shows(tab, "never expires");
+  await tab.click("#rows .free");
+  await shows(tab, `Delete ${key}? It may hold data`);
+  await shows(tab, "Releasing it deletes the key and its value");
+  assertEquals(await tab.read("window.yes.innerText"), "Delete the key");
+  assertEquals(await redis.command("GET", key), "120");
+  await tab.click("#yes");
+  await shows(tab, `Released ${key}.`);
+  assertEquals(await redis.command("EXISTS", key), 0);
+});

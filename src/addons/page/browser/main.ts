@@ -13,6 +13,7 @@ import {
   type SeenView,
 } from "./holds.ts";
 import { drawAxis, scaleOf } from "./lane.ts";
+import { questionOf } from "./question.ts";
 import {
   describeOutcome,
   hasEnded,
@@ -21,14 +22,7 @@ import {
 } from "./release.ts";
 import { request } from "./request.ts";
 import { rowOf } from "./rows.ts";
-import {
-  clock,
-  counted,
-  countOf,
-  effects,
-  whyCutOff,
-  whyMissing,
-} from "./words.ts";
+import { clock, counted, countOf, whyCutOff, whyMissing } from "./words.ts";
 
 /** The polling interval, and the shorter one that applies while a scan is running. */
 const EVERY_MS = 2_000;
@@ -179,11 +173,15 @@ function confirmRelease(key: string, id: string): void {
   const row = view?.rows.find((row) => row.key === key);
   const hold = row && knownOf(row).holds.find((hold) => hold.id === id);
   if (row === undefined || hold === undefined) return;
-  const [next, holder] = effects(row, knownOf(row).holds, hold);
-  const whose = row.holders === undefined ? "" : ` for ${hold.name}`;
-  fill(byId("ask-head"), `Release ${key}${whose}?`);
-  fill(byId("ask-next"), next);
-  fill(byId("ask-holder"), holder);
+  const { heading, paragraphs, action } = questionOf(
+    row,
+    knownOf(row).holds,
+    hold,
+  );
+  fill(byId("ask-head"), heading);
+  fill(byId("ask-next"), paragraphs[0]);
+  fill(byId("ask-holder"), paragraphs[1]);
+  fill(byId("yes"), action);
   byId("yes").onclick = () => release(key, hold);
   byId("choice").hidden = false;
   byId<HTMLDialogElement>("ask").showModal();
