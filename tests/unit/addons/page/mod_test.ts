@@ -2,7 +2,13 @@
  * The status page shows locks, reports failures, and releases a lock only for an authorised
  * request.
  */
-import { assert, assertEquals, assertThrows } from "@std/assert";
+import {
+  assert,
+  assertEquals,
+  assertRejects,
+  assertStringIncludes,
+  assertThrows,
+} from "@std/assert";
 
 import {
   acquireLock,
@@ -221,6 +227,16 @@ test("listLocks() and the page report an unresponsive PostgreSQL", async () => {
   void lockPage(on)(request).then(({ status }) => ends.push(`${status}`));
   await clock.tickAsync(7_000);
   assertEquals(ends.sort(), ["503", "LOCK_BACKEND"]);
+});
+
+test("an error names the caller's pattern if PostgreSQL can't list the queues", async () => {
+  const fail = () => Promise.reject(new Error("Connection terminated"));
+  const on = new PostgresBackend({ call: fail, run: fail });
+  const page = lockPage(on, { pattern: "job:*" });
+  const { error } = await (await page(new Request(`${URL}?part=data`))).json();
+  assertStringIncludes(error, '"job:*"');
+  const listing = listLocks(on, "job:*", { waiting: true });
+  await assertRejects(() => listing.next(), Error, '"job:*"');
 });
 
 test("a key is a leader's if one of its parts is leader, or if isLeader says so", async () => {
