@@ -16,7 +16,7 @@ import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
 import { sleep } from "../support/time/sleep.ts";
 import { until } from "../support/time/until.ts";
-import { fullView } from "../support/web/page_server.ts";
+import { fullView, releaseOnPage } from "../support/web/page_server.ts";
 
 // The page refuses a client with only four methods, which can't list locks.
 const { onEachBackend, stores } = useBackends(
@@ -29,12 +29,8 @@ async function release(
   key: string,
   id = "",
 ): Promise<View["released"]> {
-  const send = (query: Record<string, string>, method = "GET") => {
-    const url = `http://127.0.0.1/?${new URLSearchParams(query)}`;
-    return page(new Request(url, { method, headers: { "x-lock-page": "1" } }));
-  };
-  assertEquals((await send({ part: "release", key, id }, "POST")).status, 200);
-  return (await (await send({ part: "data", released: key })).json()).released;
+  assertEquals(await releaseOnPage(page, key, id), 200);
+  return (await fullView(page, { released: key })).released;
 }
 
 onEachBackend(
