@@ -3,6 +3,8 @@ import { assertEquals } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
+import { slotOf } from "../../../src/backends/redis/clients/slots.ts";
+import { INDEX } from "../../../src/backends/redis/scripts/queue_index.ts";
 import {
   checkListing,
   checkRelease,
@@ -14,6 +16,7 @@ import {
 } from "../../support/redis/cluster.ts";
 import { allClusterClients } from "../../support/redis/cluster_clients.ts";
 import { after, before, test } from "../../support/test.ts";
+import { until } from "../../support/time/until.ts";
 import { fullView, releaseOnPage } from "../../support/web/page_server.ts";
 
 let cluster: RedisCluster;
@@ -72,3 +75,25 @@ for (const { name, open } of allClusterClients) {
     assertEquals(await lock.release(), false);
   });
 }
+
+test("while a master hangs, the page says why its list is incomplete, until a scan succeeds", async () => {
+  await using own = await startCluster();
+  await using it = await allClusterClients[0].open(own.urls);
+  await own.commandFor("lock:a", "SET", "lock:a", "theirs", "EX", 600);
+  // Every request reads the index of queues, so only the scan can wait for this master.
+  const hanging = own.masters[slotOf(INDEX) < 8_192 ? 2 : 0];
+  const page = lockPage(it.client);
+  hanging.freeze();
+  try {
+    await until("the page reports the failed scan", async () => {
+      const response = await page(new Request("http://localhost/?part=data"));
+      return /did not reply/.test((await response.json()).scanError);
+    });
+  } finally {
+    hanging.thaw();
+  }
+  await until("the list is complete", async () => {
+    const view = await fullView(page).catch(() => undefined);
+    return view?.total === 1 && view.scanError === undefined;
+  });
+});
