@@ -5,11 +5,13 @@ import {
   assertMatch,
   assertStringIncludes,
 } from "@std/assert";
+import { pid } from "node:process";
 
 import {
   acquireLock,
   type DistributedLock,
   inspectLock,
+  type LockInfo,
   once,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
@@ -20,7 +22,7 @@ import { startRedis } from "../../tests/support/redis/server.ts";
 import { useRedis } from "../../tests/support/servers.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
-import { locksOf, tableOf } from "../src/commands/inspect.ts";
+import { locksOf, page, tableOf } from "../src/commands/inspect.ts";
 import { showHolder } from "../src/terminal/report.ts";
 import {
   binary,
@@ -583,3 +585,44 @@ else {
     ],
   ]);
 }
+
+test("show names the holder's process once, with or without a label", () => {
+  const process = "web-3 pid 7";
+  for (const label of [undefined, "billing", `root@${process}: sync.sh`]) {
+    const holder = { process, remainingMs: 1, ...label && { label } };
+    const lock = { key: "k", held: true };
+    const holders = [holder, { remainingMs: 1 }];
+    for (const info of [{ ...lock, ...holder }, { ...lock, holders }]) {
+      const text = page(info).join("\n");
+      assertEquals(text.split(process).length, 2, text);
+    }
+  }
+});
+
+test("ls, show and a refused run name the process of an unlabeled holder", async () => {
+  const key = "lock:unlabeled";
+  await using lock = await acquireLock(other.client, key, { ttl: 600 });
+  await lock.extend(900);
+  const name = ` pid ${pid}`;
+  await until("it is named", async () => {
+    const info = await inspectLock(other.client, key, { process: true });
+    return info.process?.endsWith(name);
+  });
+  for (const args of [["ls", key], ["show", key]]) {
+    assertStringIncludes((await invoke(...args)).stdout, name);
+  }
+  const refused = await runToExit(["run", "-n", key, "--", "true"], { env });
+  assertStringIncludes(refused.stderr, name);
+});
+
+test("show says how a holder gets a name, if it has none", () => {
+  const explains = (info: Partial<LockInfo>) =>
+    page({ key: "k", held: true, ...info }).join().includes("option label");
+  const named = { label: "web-3", remainingMs: 1 };
+  assert(explains({}));
+  assert(explains({ holders: [named, { remainingMs: 1 }] }));
+  const others = [named, { holders: [named] }, { process: "pid 7" }];
+  for (const info of [...others, { isForeign: true }, { held: false }]) {
+    assertEquals(explains(info), false, JSON.stringify(info));
+  }
+});

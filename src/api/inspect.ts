@@ -15,7 +15,7 @@ import { LockBackendError } from "../core/common/errors.ts";
 import { publicIdOf } from "../core/common/public_id.ts";
 import { leaseIn } from "../core/common/owner_lease.ts";
 import { isOurs, labelOf, permitsOf } from "../core/common/owners.ts";
-import { checkKey } from "../core/common/checks.ts";
+import { checkBoolean, checkKey, checkOptions } from "../core/common/checks.ts";
 import { withReplyLimit } from "../core/backend/timeout.ts";
 
 /** Describes the targets that can be inspected, for error messages. */
@@ -41,6 +41,8 @@ export interface LockWaiter {
 export interface LockHolder extends GuardInfo {
   /** The holder's label, if it has one. The owner is a secret, so it is never shown. */
   label?: string;
+  /** The holder's process, as in {@linkcode LockInfo.process}. */
+  process?: string;
   /** The id of this hold, for {@linkcode forceRelease}. It is not a secret. */
   id?: string;
   /** How long the holder has had the lock, in milliseconds, if that is known. */
@@ -64,6 +66,15 @@ export interface LockInfo extends GuardInfo {
    * holders, see {@linkcode LockInfo.holders}.
    */
   label?: string;
+  /**
+   * The host and ID of the holder's process, such as `web-3 pid 4711`, if you asked for it with
+   * {@linkcode InspectLockOptions.process}.
+   *
+   * The holder stores it when it renews the lock, so a short hold has none. It is also missing with
+   * a custom owner, with `memory()`, and on a platform without processes, such as Cloudflare Workers.
+   * Under Deno, it has the host only if the holder may read the host name or the variable `HOSTNAME`.
+   */
+  process?: string;
   /**
    * The id of an exclusive lock's hold, for {@linkcode forceRelease}. It is not a secret. The next
    * hold has a different id, unless another library writes the same value each time. Waiters of one
@@ -126,6 +137,15 @@ export interface LockInfo extends GuardInfo {
   resultMs?: number;
 }
 
+/** Options of {@linkcode inspectLock}. */
+export interface InspectLockOptions {
+  /**
+   * Whether to include the {@linkcode LockInfo.process} of each holder. It contains a host name,
+   * which is meant for operators rather than for your users. Default: `false`.
+   */
+  process?: boolean | undefined;
+}
+
 /**
  * Shows the holder and the waiters of a lock, without changing it. Right after a failover, the
  * client may still be reading from the demoted primary, so the result can be out of date.
@@ -133,6 +153,7 @@ export interface LockInfo extends GuardInfo {
  * @param on Where the lock is stored; see {@linkcode acquireLock}.
  * @param key The key of the lock. Any key with a string value counts as a lock, including the locks
  * of other libraries.
+ * @param options Whether to include the holder's process.
  * @returns The state of the lock at the time of the server's reply.
  * @throws {LockBackendError} The server failed, or the key holds data other than a string.
  * @throws {TypeError | RangeError} An argument is invalid. Nothing was sent.
@@ -154,13 +175,17 @@ export interface LockInfo extends GuardInfo {
 export async function inspectLock(
   on: LockTarget,
   key: string,
+  options: InspectLockOptions = {},
 ): Promise<LockInfo> {
   const action = "inspect a lock";
   checkKey(action, key);
+  checkOptions(action, options, new Set(["process"]));
+  const { process = false } = options;
+  checkBoolean(action, "process", process);
   const backend = inspectable(connect(on, inspection), action);
   const inspecting = backend.inspect(key);
   const entry = await withReplyLimit(backend, "inspect", key, inspecting);
-  return await toInfo(key, entry);
+  return await toInfo(key, entry, process);
 }
 
 /** Returns `backend` if it can be inspected, and throws a `TypeError` otherwise. */
@@ -175,13 +200,16 @@ export function inspectable(
 export async function inspectAll(
   backend: BackendWith<"inspect">,
   keys: readonly string[],
+  withProcess: boolean,
 ): Promise<LockInfo[]> {
   if (keys.length === 0) return [];
   const inspecting = backend.inspectAll?.(keys) ??
     Promise.all(keys.map((key) => backend.inspect(key).catch(noLock)));
   const entries = await withReplyLimit(backend, "inspect", keys[0], inspecting);
   const found = entries.map((it) => it instanceof Error ? noLock(it) : it);
-  return await Promise.all(found.map((entry, i) => toInfo(keys[i], entry)));
+  return await Promise.all(
+    found.map((entry, i) => toInfo(keys[i], entry, withProcess)),
+  );
 }
 
 /** Turns the error for a key with other data into an empty entry. Rethrows any other error. */
@@ -192,7 +220,11 @@ function noLock(error: unknown): Entry {
   return {};
 }
 
-async function toInfo(key: string, entry: Entry): Promise<LockInfo> {
+async function toInfo(
+  key: string,
+  entry: Entry,
+  withProcess: boolean,
+): Promise<LockInfo> {
   const { owner, leftMs, heldMs, holders } = entry;
   const { fencingToken, waiting, line, resultMs } = entry;
   const info: LockInfo = { key, held: owner !== undefined };
@@ -204,6 +236,8 @@ async function toInfo(key: string, entry: Entry): Promise<LockInfo> {
     if (holders === undefined || holders.length === 1) {
       const label = labelOf(owner);
       if (label !== undefined) info.label = label;
+      const { process } = holders?.[0] ?? entry;
+      if (withProcess && process) info.process = process;
       const ms = heldMs ?? holders?.[0].heldMs;
       if (ms !== undefined) info.heldMs = passed(ms);
       Object.assign(info, leaseIn(owner));
@@ -212,7 +246,9 @@ async function toInfo(key: string, entry: Entry): Promise<LockInfo> {
     Object.assign(info, guardOf(holders?.find((it) => it.isGuarded) ?? entry));
     if (holders !== undefined) {
       const oldest = [...holders].sort(oldestFirst).slice(0, MOST_SHOWN);
-      info.holders = await Promise.all(oldest.map(toHolder));
+      info.holders = await Promise.all(
+        oldest.map((holder) => toHolder(holder, withProcess)),
+      );
       // A list of exactly this length may have been cut off.
       const isComplete = holders.length !== MOST_SHOWN;
       if (entry.holderCount !== undefined || isComplete) {
@@ -242,11 +278,15 @@ function kindOfHold(owner: string): LockKind {
   return permits === Infinity ? "shared" : "permits";
 }
 
-async function toHolder(holder: Holder): Promise<LockHolder> {
-  const { owner, leftMs, heldMs } = holder;
+async function toHolder(
+  holder: Holder,
+  withProcess: boolean,
+): Promise<LockHolder> {
+  const { owner, leftMs, heldMs, process } = holder;
   const label = labelOf(owner);
   return {
     ...label !== undefined && { label },
+    ...withProcess && process && { process },
     ...await idOf(owner),
     ...heldMs !== undefined && { heldMs: passed(heldMs) },
     ...leaseIn(owner),

@@ -101,7 +101,10 @@ test("the start time of a dead holder is removed by the next holder", async () =
   const notes = () => server.command("HKEYS", "{lock:d}:since");
   for (let i = 0; i < 3; i++) {
     const { owner } = await extended("lock:d");
-    await until("it is noted", async () => String(await notes()) === owner);
+    await until(
+      "it is noted",
+      async () => String(await notes()) === `${owner},process ${owner}`,
+    );
     await server.command("DEL", "lock:d");
   }
 });

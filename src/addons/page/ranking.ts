@@ -18,7 +18,7 @@ export interface Seen {
 /** Shorter holds are normal, so the page doesn't highlight them. This is two default leases. */
 const LONG_HOLD_MS = 60_000;
 
-/** Returns a test of whether a lock's key or a label contains `text`, in which `*` is a wildcard. */
+/** Returns a test of whether a lock's key, labels or processes contain `text`. `*` is a wildcard. */
 export function matcherOf(text: string): (lock: LockInfo) => boolean {
   if (text === "") return () => true;
   const parts = text.trim().toLowerCase().split("*");
@@ -31,7 +31,7 @@ export function matcherOf(text: string): (lock: LockInfo) => boolean {
     });
   };
   return (lock) =>
-    has(lock.key) ||
+    has(lock.key) || listHolders(lock).some(({ process }) => has(process)) ||
     [...listHolders(lock), ...lock.line ?? []].some(({ label }) => has(label));
 }
 

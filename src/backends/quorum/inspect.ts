@@ -99,9 +99,9 @@ function toHeld(
   // Use the median, because the clock of a server may be wrong.
   const held = votes.flatMap((it) => it.heldMs ?? []).sort((a, b) => a - b);
   const heldMs = held[held.length >> 1];
-  return leftMs < Infinity
-    ? { owner, leftMs, heldMs, fencingToken }
-    : { owner, heldMs, fencingToken };
+  const process = votes.find((it) => it.process)?.process;
+  const entry = { owner, heldMs, fencingToken, ...process && { process } };
+  return leftMs < Infinity ? { ...entry, leftMs } : entry;
 }
 
 /**

@@ -121,6 +121,7 @@ function detailsOf(
         ? `Held by (the oldest ${holds.length} are listed)`
         : "Held by",
       holds.map((hold) => holderItem(key, hold, options)),
+      holds.some(({ name }) => name === UNLABELLED) && namingNote(),
       !canRelease && holds.some((hold) => !isOnlyGuarded(hold, now)) &&
         commandNote(key),
     ),
@@ -138,13 +139,14 @@ function holderItem(
   hold: Hold,
   { canRelease, now }: RowOptions,
 ): HTMLElement {
-  const { id, name, isExact, since, guard } = hold;
+  const { id, name, process, isExact, since, guard } = hold;
   const start = `${isExact ? "since" : "since before"} ${clock(since)}`;
+  const details = [process, start, lease(hold, now)].filter(Boolean).join(", ");
   return make(
     "li",
     // With an id, a focused button stays with its holder when the list changes.
     { id: `hold ${id} ${key}` },
-    named(name, `${start}, ${lease(hold, now)}`, guard && guardNote(hold)),
+    named(name, details, guard && guardNote(hold)),
     canRelease && !isOnlyGuarded(hold, now) && make(
       "button",
       {
@@ -175,6 +177,12 @@ function named(name: string, more?: string, note?: Child): HTMLElement {
   return make("div", {}, name, more !== undefined && make("p", {}, more), note);
 }
 
+function namingNote(): HTMLElement {
+  const text =
+    "A holder is named by its option label, or else by its process once it has renewed the lock.";
+  return make("p", { class: "dim" }, text);
+}
+
 function commandNote(key: string): Child {
   const command = freeCommand(key);
   return command && make(
@@ -194,12 +202,16 @@ function item(...children: Child[]): HTMLElement {
   return make("li", {}, ...children);
 }
 
-function section(title: string, items: Child[], more?: Child): HTMLElement {
+function section(
+  title: string,
+  items: Child[],
+  ...notes: Child[]
+): HTMLElement {
   return make(
     "section",
     {},
     make("h2", {}, title),
     make("ol", {}, ...items.length > 0 ? items : [item("none")]),
-    more,
+    ...notes,
   );
 }

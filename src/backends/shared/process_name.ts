@@ -1,0 +1,65 @@
+/** Names this process, so that inspection can tell an operator which process holds a stuck lock. */
+
+import type { Claim } from "../../core/backend/backend.ts";
+import { isOurs } from "../../core/common/owners.ts";
+import { isRequestScoped } from "../../core/util/platform.ts";
+
+/** The globals that we read. We import no `node:` module, because some bundlers would fail on it. */
+interface Runtime {
+  Deno?: {
+    pid?: number;
+    hostname(): string;
+    env: { get(name: string): string | undefined };
+    permissions: { querySync(permission: object): { state: string } };
+  };
+  process?: {
+    pid?: number;
+    env: Record<string, string | undefined>;
+    getBuiltinModule?(name: "node:os"): { hostname(): string };
+  };
+}
+
+/**
+ * Returns a name such as `web-3 pid 4711`, or `undefined` on a platform without processes. Don't
+ * cache it at the start, because a process can be restored from a snapshot on another host.
+ */
+export function nameProcess(
+  runtime: Runtime = globalThis as Runtime,
+): string | undefined {
+  if (isRequestScoped(runtime)) return undefined;
+  const pid = (runtime.Deno ?? runtime.process)?.pid;
+  if (!pid) return undefined;
+  // ASCII fits the encoding of any database.
+  const host = findHostName(runtime)?.replace(/[^\w.-]/g, "_");
+  return host ? `${host} pid ${pid}` : `pid ${pid}`;
+}
+
+/**
+ * Whether to store the name with an extension. Only the holder knows `heldMs`, so a process that
+ * merely has the owner, such as `lock-cli extend`, is not named. And any process can use a custom
+ * owner, so a name beside that owner could belong to an earlier holder.
+ */
+export function mayBeNamed(
+  { owner, heldMs, isChosen }: Pick<Claim, "owner" | "heldMs" | "isChosen">,
+): boolean {
+  return heldMs !== undefined && !isChosen && isOurs(owner);
+}
+
+/** Reads the host name if that is allowed. It never makes Deno ask for a permission. */
+function findHostName({ Deno, process }: Runtime): string | undefined {
+  try {
+    if (Deno === undefined) {
+      // Node has had getBuiltinModule() only since 20.16.
+      return process!.getBuiltinModule?.("node:os").hostname() ??
+        process!.env.HOSTNAME;
+    }
+    const has = (permission: object) =>
+      Deno.permissions.querySync(permission).state === "granted";
+    if (has({ name: "sys", kind: "hostname" })) return Deno.hostname();
+    const variable = "HOSTNAME";
+    return has({ name: "env", variable }) ? Deno.env.get(variable) : undefined;
+  } catch {
+    // A sandbox can lack these functions, or refuse them.
+    return undefined;
+  }
+}
