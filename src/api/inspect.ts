@@ -73,6 +73,7 @@ export interface LockInfo extends GuardInfo {
    * The holder stores it when it renews the lock, so a short hold has none. It is also missing with
    * a custom owner, with `memory()`, and on a platform without processes, such as Cloudflare Workers.
    * Under Deno, it has the host only if the holder may read the host name or the variable `HOSTNAME`.
+   * PostgreSQL stores it only if its schema is newer than that of 3.0.0.
    */
   process?: string;
   /**

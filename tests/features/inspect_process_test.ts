@@ -38,8 +38,6 @@ async function acquireNamed(on: LockTarget, key: string, shared = false) {
 
 // A client with only four methods may be a test double, so it stores no notes.
 for (const store of stores.filter(({ name }) => name !== "minimal")) {
-  if (store.isPostgres) continue;
-
   const onStore = (
     title: string,
     fn: (here: LockTarget, there: LockTarget, key: string) => Promise<void>,
@@ -137,6 +135,15 @@ for (const store of stores.filter(({ name }) => name !== "minimal")) {
     await on.extend([{ key: lock.key, owner: lock.owner, ttlMs: 900_000 }]);
     assertEquals(await processOf(on, lock.key), undefined);
   });
+
+  onStore(
+    "an extension by someone else keeps the holder's name",
+    async (here, there, key) => {
+      await using lock = await acquireNamed(here, key);
+      await new DistributedLock(there, key, lock.owner, 1_200).extend();
+      assertEquals(await processOf(there, key), NAME);
+    },
+  );
 
   onStore("each of many holders has its own process", async (here, _, key) => {
     await acquireNamed(here, key, true);

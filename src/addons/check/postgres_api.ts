@@ -4,11 +4,10 @@ import type {
   DataApi,
   SchemaStatus,
 } from "../../backends/postgres/data_api.ts";
-import { REVISION } from "../../backends/postgres/schema.ts";
 import type { LockBackendError } from "../../core/common/errors.ts";
 import { CONNECTED, inTime, notConnected } from "./connection.ts";
 import { type CheckOutcomes, ok, unknown, warning } from "./finding.ts";
-import { WHY_UPGRADE } from "./postgres_schema.ts";
+import { SOUND_REVISION, WHY_UPGRADE } from "./postgres_schema.ts";
 import { OVERDUE_MS } from "./postgres_sweep.ts";
 
 const MIGRATE =
@@ -25,7 +24,7 @@ export async function checkApi(api: DataApi): Promise<CheckOutcomes> {
   }
   return {
     connection: CONNECTED,
-    "postgres-schema": status.revision >= REVISION
+    "postgres-schema": status.revision >= SOUND_REVISION
       ? ok("The role can use the schema.")
       : warning(
         "The schema dreamer_lock is from an older release.",

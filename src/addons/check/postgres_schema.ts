@@ -1,6 +1,5 @@
 /** Checks who can use the schema `dreamer_lock`, and whether logical replication affects it. */
 
-import { REVISION } from "../../backends/postgres/schema.ts";
 import {
   type CheckOutcome,
   type CheckOutcomes,
@@ -21,6 +20,12 @@ const NEEDED = "{version,acquire,extend,release,inquire,enqueue,withdraw}";
 /** The tables that those functions use. Dropping a table doesn't drop the functions. */
 const USED = "{locks,queue,withdrawn}";
 const SETUP = "the SQL that @dreamer/utils/lock/postgres exports as SETUP";
+
+/**
+ * The oldest revision that needs no warning. Later ones only add what inspection shows, and a
+ * warning could fail a deployment whose role can't upgrade the schema.
+ */
+export const SOUND_REVISION = 8;
 
 /** Why an older schema shouldn't stay, although locks work with it. */
 export const WHY_UPGRADE =
@@ -52,7 +57,7 @@ const SCHEMA_STATE = `SELECT CASE
     WHEN NOT '${NEEDED}' <@ ARRAY(SELECT proname FROM ${FUNCTIONS}
       AND has_function_privilege(p.oid, 'EXECUTE')) THEN 'denied'
     WHEN NOT '${USED}' <@ ARRAY(SELECT relname FROM pg_class WHERE oid IN ${TABLES}) THEN 'incomplete'
-    WHEN coalesce(substring(v.prosrc FROM 'revision ([0-9]+)')::int, 1) >= ${REVISION} THEN 'usable'
+    WHEN coalesce(substring(v.prosrc FROM 'revision ([0-9]+)')::int, 1) >= ${SOUND_REVISION} THEN 'usable'
     WHEN can_create AND has_function_privilege(v.oid, 'EXECUTE WITH GRANT OPTION') THEN 'upgradable'
     ELSE 'outdated' END
     FROM coalesce(has_schema_privilege(${SCHEMA}, 'CREATE'),

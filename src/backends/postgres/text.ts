@@ -1,4 +1,4 @@
-/** Encodes the keys, labels and values of users for PostgreSQL, and decodes them again. */
+/** Encodes keys, labels, values and names for PostgreSQL, and decodes them again. */
 
 /** Escapes backslashes and the NUL character, which PostgreSQL can't store in a text. */
 export function encode(text: string): string {
@@ -20,6 +20,25 @@ export function inAscii(json: string): string {
     /[\u0080-\uffff]/g,
     (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`,
   );
+}
+
+/**
+ * Encodes the name of a process as a number below 1, with three digits for each ASCII character. It
+ * returns a string, because a float would drop digits.
+ *
+ * `rename()` removes the `seq` from a holder's entry, so the name moves into its place, and every
+ * revision of the schema reads that place as a number. Text would make the next extension fail. This
+ * number is less than any real `seq`, and therefore has the same effect as none.
+ */
+export function toDigits(name: string): string {
+  const codes = Array.from(name, (character) => character.charCodeAt(0));
+  return `0.${codes.map((code) => String(code).padStart(3, "0")).join("")}`;
+}
+
+/** Reverses `toDigits()`. */
+export function fromDigits(digits: string): string {
+  const toCharacter = (code: string) => String.fromCharCode(Number(code));
+  return digits.slice("0.".length).replace(/\d{3}/g, toCharacter);
 }
 
 const DIGITS = "0123456789abcdef";

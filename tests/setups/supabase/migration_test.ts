@@ -3,6 +3,7 @@ import { assertEquals, assertMatch, assertThrows } from "@std/assert";
 
 import { acquireLock, once } from "@dreamer/utils/lock";
 import { checkSetup } from "@dreamer/utils/lock/check";
+import { SETUP } from "@dreamer/utils/lock/postgres";
 import { migration, supabaseLocks } from "@dreamer/utils/lock/supabase";
 import { setupOf } from "../../support/postgres/revisions.ts";
 import { useProject } from "../../support/supabase/project.ts";
@@ -31,7 +32,8 @@ test("it refuses the name of a schema that would need quoting", () => {
   assertThrows(() => migration('x"; --'), RangeError);
 });
 
-test("it gives each function a search_path, as the Security Advisor demands", async () => {
+test("it gives each function a search_path, as the Security Advisor demands, and an upgrade keeps it", async () => {
+  await project.owner.query(SETUP);
   const reported = await project.root.query(`SELECT proname FROM pg_proc
     WHERE (pronamespace = 'dreamer_lock'::regnamespace OR proname = 'dreamer_lock_call')
       AND coalesce(proconfig::text, '') NOT LIKE '%search_path=%'`);
@@ -66,6 +68,8 @@ test("it enables pg_cron if it is missing, and schedules a job that ends the war
 
 test("checkSetup() reports an older revision, which the migration upgrades", async () => {
   const version = /CREATE OR REPLACE FUNCTION dreamer_lock\.version\(\)[^;]*;/;
+  await project.owner.query(version.exec(setupOf(8))![0]);
+  assertEquals(await problems(), ["failover: unknown"]);
   await project.owner.query(version.exec(setupOf(7))![0]);
   assertEquals((await problems())[0], "postgres-schema: warning");
   const { findings: [{ remedy }] } = await checkSetup(locks());

@@ -193,7 +193,8 @@ DECLARE request pg_catalog.jsonb := a::jsonb; at_least boolean := (request->>'at
 BEGIN
   PERFORM dreamer_lock.check_transaction();
   FOR claim IN SELECT id, nth, element->>'owner' AS owner, (element->>'ttlMs')::float8 AS ttl,
-      (element->>'seq')::float8 AS seq, id IS DISTINCT FROM lead(id) OVER (ORDER BY id) AS is_last
+      (element->>'seq')::float8 AS seq, to_jsonb((element->>'process')::numeric) AS process,
+      id IS DISTINCT FROM lead(id) OVER (ORDER BY id) AS is_last
     FROM jsonb_array_elements(request->'claims') WITH ORDINALITY claims (element, nth),
       LATERAL (SELECT dreamer_lock.id(element->>'key') COLLATE "C" AS id) ids ORDER BY id LOOP
     IF changes IS NULL THEN
@@ -208,8 +209,8 @@ BEGIN
     IF until_ms > now_ms THEN
       until_ms := CASE WHEN at_least OR claim.seq < (lease->>3)::float8
         THEN greatest(until_ms, now_ms + claim.ttl) ELSE now_ms + claim.ttl END;
-      changes := changes || jsonb_build_object(claim.owner,
-        jsonb_build_array(lease->0, until_ms, lease->2, greatest((lease->>3)::float8, claim.seq)));
+      changes := changes || jsonb_build_object(claim.owner, jsonb_build_array(lease->0, until_ms,
+        lease->2, greatest((lease->>3)::float8, claim.seq), coalesce(claim.process, lease->4)));
       replies[claim.nth] := '"done"';
     ELSE
       replies[claim.nth] :=
@@ -265,6 +266,7 @@ BEGIN
     PERFORM dreamer_lock.remember_withdrawal(lock_row.id, holder, 'Infinity')
       WHERE (request->>'isDrawn')::boolean;
     -- Drop the seq of the last extension, because it comes from the clock of another process.
+    -- The number that names that process moves into its place, where it means the same as no seq.
     lock_row.holders := dreamer_lock.without(lock_row.id, lock_row.holders, holder)
       || jsonb_build_object(request->>'to', (live_holders->holder) - 3);
     PERFORM dreamer_lock.save(lock_row);

@@ -28,7 +28,7 @@ CREATE TABLE IF NOT EXISTS dreamer_lock.locks (
   gen          bigint NOT NULL,              -- grows after every 32 versions of the row
   n            int    NOT NULL DEFAULT 0,    -- the number of the version in this gen
   key          text   NOT NULL,
-  holders      jsonb  NOT NULL DEFAULT '{}', -- owner: [since, until, fencing token, seq]
+  holders      jsonb  NOT NULL DEFAULT '{}', -- owner: [since, until, fencing token, seq, process]
   waiting      int    NOT NULL DEFAULT 0,    -- the number of requests in the queue
   head         bigint NOT NULL DEFAULT 0,    -- no request has a smaller ticket
   ticket       bigint NOT NULL DEFAULT 0,    -- the last ticket that was issued
