@@ -31,6 +31,11 @@ const FINDINGS: Record<
     "batch",
     TOO_LONG,
   ],
+  "a batch of results doesn't wait for the disk": [
+    "pg",
+    "busy-results",
+    "idempotent work runs again",
+  ],
   "a release that a crash has undone is not repeated": [
     "pg",
     "two-keys",

@@ -1,5 +1,5 @@
 /** Adds the scenarios that need transactions, batches, or requests that overtake each other. */
-import { KEYS } from "../actor.ts";
+import { KEYS, MESSAGE_IDS, type Payment } from "../actor.ts";
 import { type Scenario, SCENARIOS } from "../scenarios.ts";
 
 /** The scenarios for PostgreSQL, by name. */
@@ -52,5 +52,25 @@ export const POSTGRES_SCENARIOS: Record<string, Scenario> = {
       a.at(100.25, () => a.withLock(a.work(300))),
       b.at(200, () => b.withLock(b.work(100))),
     ],
+  },
+  // A handles more messages than it has connections, so its reads and its results share statements.
+  // It has used its pool before, and B gets all messages again afterwards.
+  "busy-results": {
+    targets: ["A"],
+    run(a, b) {
+      const work = a.workUntil(500);
+      return [
+        a.at(0, () => a.withLock(a.work(10))),
+        // A busy service keeps running, so it isn't frozen while writes wait for a connection.
+        a.at(600, a.work(100)),
+        ...MESSAGE_IDS.flatMap((id) => {
+          const payments: Payment[] = [];
+          return [
+            a.at(200, () => a.runIdempotent(work, payments, id)),
+            b.at(1_000, () => b.runIdempotent(b.work(100), payments, id)),
+          ];
+        }),
+      ];
+    },
   },
 };

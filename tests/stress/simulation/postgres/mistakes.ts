@@ -11,6 +11,10 @@ export const POSTGRES_MISTAKES = {
     /WHEN bool_and\(result/,
     "WHEN bool_or(result",
   ],
+  "a batch of results doesn't wait for the disk": [
+    /WHEN bool_and\(result::jsonb @> /,
+    `WHEN bool_and(result = '"done"' OR result::jsonb @> `,
+  ],
   "a release that a crash has undone is not repeated": [
     /if \(result.isHurried\)/,
     "if (false)",
