@@ -13,5 +13,5 @@ const on = memory();
 const info = await withLock(on, "k", () => inspectLock(on, "k"));
 if (!info.held) throw new Error("inspectLock() did not see the lock");
 
-const load = () => Array(100_000).fill(0);
-await Promise.all([1, 2, 3].map(() => once(on, "k", load)));
+const load = () => Array.from({ length: 20_000 }, (_, id) => ({ id }));
+await Promise.all(Array.from({ length: 100 }, () => once(on, "k", load)));
