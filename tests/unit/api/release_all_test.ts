@@ -187,6 +187,20 @@ for (const isLost of [false, true]) {
   });
 }
 
+test("a later releaseAll() with a longer abortAfterMs waits for a handle", async () => {
+  const clock = new FakeClock();
+  const here = memory({ clock });
+  const lock = await acquireLock(here, "k", { ttl: 3_600 });
+  const first = releaseAll(here, { abortAfterMs: 0 });
+  await clock.advance(3_000);
+  await first;
+  const second = releaseAll(here, { abortAfterMs: 25_000 });
+  await clock.advance(20_000);
+  await assertPending(second);
+  await lock.release();
+  assertEquals((await second).released, 1);
+});
+
 test("releaseAll() counts a release that the client has sent twice", async () => {
   const here = memory();
   await acquireLock(here, "k");
