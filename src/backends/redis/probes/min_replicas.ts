@@ -18,7 +18,7 @@ import { systemClock } from "../../../core/util/clock.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { inText } from "../clients/text.ts";
 import { derivedKey } from "../commands/keys.ts";
-import { slotIn } from "../commands/masters.ts";
+import { slotIn } from "../commands/failovers.ts";
 import { prepare, type Source } from "../commands/script.ts";
 
 /** How long to rely on an accepted write. The server counts its replicas once a second. */
