@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import { acquireLock } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { slotOf } from "../../../src/backends/redis/clients/slots.ts";
-import { INDEX } from "../../../src/backends/redis/scripts/queue_index.ts";
+import { INDEX } from "../../../src/backends/redis/lua/queue_index.ts";
 import {
   checkListing,
   checkRelease,

@@ -5,8 +5,8 @@ import { derivedKey } from "../commands/keys.ts";
 import { afterMove } from "../commands/retries.ts";
 import { define, isDone, run, toVerdict } from "../commands/script.ts";
 import type { Feature } from "../backend.ts";
-import { PRIMARY_ONLY } from "../scripts/primary.ts";
-import { FENCE_MS } from "../scripts/queue.ts";
+import { PRIMARY_ONLY } from "../lua/primary.ts";
+import { FENCE_MS } from "../lua/queue.ts";
 
 /**
  * Writes the value unless a greater token was seen. The value and the token have the same expiry.
