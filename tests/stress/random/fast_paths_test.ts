@@ -11,7 +11,7 @@ import {
   RELEASE_SOON,
   RELEASE_TO_NEXT,
   SEVERAL,
-} from "../../../src/backends/redis/lua/queue.ts";
+} from "../../../src/backends/redis/lua/queue_scripts.ts";
 import { useRedis } from "../../support/servers.ts";
 import { test } from "../../support/test.ts";
 import { seededRandom } from "../../support/random.ts";

@@ -6,7 +6,7 @@ import { afterMove } from "../commands/retries.ts";
 import { define, isDone, run, toVerdict } from "../commands/script.ts";
 import type { Feature } from "../backend.ts";
 import { PRIMARY_ONLY } from "../lua/primary.ts";
-import { FENCE_MS } from "../lua/queue.ts";
+import { FENCE_MS } from "../lua/queue_scripts.ts";
 
 /**
  * Writes the value unless a greater token was seen. The value and the token have the same expiry.

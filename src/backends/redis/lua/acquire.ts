@@ -21,7 +21,7 @@ import {
   UnexpectedReply,
 } from "../commands/script.ts";
 import { PRIMARY_ONLY } from "./primary.ts";
-import { ADMIT, ENQUEUE, FENCE_MS, memberOf } from "./queue.ts";
+import { ADMIT, ENQUEUE, FENCE_MS, memberOf } from "./queue_scripts.ts";
 
 /**
  * Runs `SET … NX` inside a script. It is used for a client's first lock, soon after a refusal, and

@@ -16,7 +16,7 @@ import type { RedisAdapter } from "../clients/adapter.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { define, run } from "../commands/script.ts";
 import { isSharded } from "../commands/split.ts";
-import { SEVERAL } from "./queue.ts";
+import { SEVERAL } from "./queue_scripts.ts";
 
 /** How long a note lasts if nobody removes it. It is renewed after half of this time. */
 const NOTE_MS = 3_600_000;

@@ -16,7 +16,7 @@ import { derivedKey, keysOf } from "../commands/keys.ts";
 import { define, isDone, run, toLeftMs, toNumber } from "../commands/script.ts";
 import { refusal } from "./acquire.ts";
 import { PRIMARY_ONLY } from "./primary.ts";
-import { FENCE_MS, QUEUE_MS } from "./queue.ts";
+import { FENCE_MS, QUEUE_MS } from "./queue_scripts.ts";
 import { inOrderFor, toFreed } from "./release.ts";
 
 /** How long the lock stays reserved, which is enough for the next attempt of the waiter. */

@@ -9,7 +9,7 @@
 import type { Hold } from "../../../core/backend/backend.ts";
 import { mapKeyOf } from "../../../core/backend/map_key.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
-import { APART_MS } from "../lua/leases.ts";
+import { APART_MS } from "../lua/lease_scripts.ts";
 
 /** How many holds to remember, and how many ends for each hold. */
 const MOST_HOLDS = 10_000;

@@ -1,8 +1,8 @@
 /** Explores one Redis server through ioredis. */
 import type { Redis } from "ioredis";
 
-import * as leases from "../../../../src/backends/redis/lua/leases.ts";
-import * as queue from "../../../../src/backends/redis/lua/queue.ts";
+import * as leases from "../../../../src/backends/redis/lua/lease_scripts.ts";
+import * as queue from "../../../../src/backends/redis/lua/queue_scripts.ts";
 import { startRedis } from "../../../support/redis/server.ts";
 import { hashOf } from "../../simulation/redis/server.ts";
 import { RedisSite } from "../../simulation/redis/site.ts";

@@ -16,7 +16,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import {
   ENQUEUE,
   RELEASE_TO_NEXT,
-} from "../../../../src/backends/redis/lua/queue.ts";
+} from "../../../../src/backends/redis/lua/queue_scripts.ts";
 import { generateOwner } from "../../../../src/core/common/owners.ts";
 import { allClients, runtimeClients } from "../../../support/redis/clients.ts";
 import { claimOf, direct } from "../../../support/redis/direct.ts";

@@ -3,7 +3,7 @@
 import type { Standing } from "../../../core/backend/backend.ts";
 import { define, toLeftMs, toNumber, toVerdict } from "../commands/script.ts";
 import { PRIMARY_ONLY } from "./primary.ts";
-import { EXPIRE_WITH_LAST, SEVERAL, SHARING } from "./queue.ts";
+import { EXPIRE_WITH_LAST, SEVERAL, SHARING } from "./queue_scripts.ts";
 
 /**
  * Two ends of a lease count as equal if they differ by at most this much, because time passes while
