@@ -1,22 +1,11 @@
-/** Releases locks that have no waiters, or that can't be passed to the next waiter. */
+/** The scripts that release a lock without passing it to a waiter. */
 
 import type { Claim, Hold, Verdict } from "../../../core/backend/backend.ts";
-import type { LockBackendError } from "../../../core/common/errors.ts";
-import { permitsOf } from "../../../core/common/owners.ts";
 import { mayBeTestDouble, type RedisAdapter } from "../clients/adapter.ts";
-import {
-  failing,
-  failure,
-  isMoving,
-  stoppedHalfway,
-} from "../commands/failure.ts";
 import { derivedKey } from "../commands/keys.ts";
-import { retryBriefly } from "../commands/retries.ts";
 import {
   define,
   meaningOf,
-  run,
-  runThen,
   type Script,
   toVerdict,
   VERDICTS,
@@ -75,37 +64,6 @@ ${RELEASE_LUA}`,
 });
 
 /**
- * Finishes a release. Takes the server's verdict, and returns the verdict to report to the caller.
- */
-export type EndRelease = (verdict: Verdict) => Verdict;
-
-/**
- * Releases the lock, or calls `toNext` if it has waiters. It uses only one promise, because every
- * lock goes through here and more promises would lower the throughput.
- *
- * @param end Called with the verdict, unless `toNext` is called.
- * @throws {LockBackendError} As a rejection, if the server failed.
- */
-export function release(
-  redis: RedisAdapter,
-  hold: Hold,
-  end: EndRelease,
-  toNext: () => Promise<Verdict>,
-): Promise<Verdict> {
-  const [byHash, keys, args] = releaseCommand(redis, hold);
-  const script = inOrderFor(hold, byHash);
-  const onReply = (verdict: Verdict | "wanted") =>
-    verdict === "wanted" ? toNext() : end(verdict);
-  // Use as many promises as an attempt to acquire does, so that events keep their order.
-  return runThen(redis, script, keys, args, onReply, (cause) => {
-    const again = (fail: (cause: unknown) => never) =>
-      run(redis, script, keys, args).catch(fail);
-    return retryRelease(redis, hold, cause, again, (verdict) => verdict)
-      .then(onReply);
-  });
-}
-
-/**
  * Makes the release of a custom owner send its `script` in full. The owner's next attempt would
  * otherwise overtake the retry after NOSCRIPT, find its own owner, and then lose the lock.
  */
@@ -125,49 +83,4 @@ export function releaseCommand(
   return mayBeTestDouble(redis)
     ? [RELEASE_PLAIN, [key], [owner, queue, key]]
     : [RELEASE, [key, queue], [owner]];
-}
-
-/**
- * Recovers from a release that failed with `cause`. It retries the release while the server is not
- * ready, and finally tries it with only the lock's key.
- *
- * @param attempt Repeats the release, and passes any error to `fail`.
- * @param releasedAlone Converts the verdict of that final try to the result.
- */
-export function retryRelease<T>(
-  redis: RedisAdapter,
-  hold: Hold,
-  cause: unknown,
-  attempt: (fail: (cause: unknown) => never) => Promise<T>,
-  releasedAlone: (verdict: Verdict) => T,
-): Promise<T> {
-  const again = () => attempt(failing("release", hold.key, redis));
-  return retryBriefly(failure("release", hold.key, cause, redis), again)
-    .catch((error) => releaseAlone(redis, hold, error).then(releasedAlone));
-}
-
-/**
- * Releases the lock using only its own key. Waiters are not notified, and find out when they next
- * poll. This is for users without access to the derived keys, for a key prefix that puts those keys
- * on another shard, and for a moving Cluster slot, which refuses scripts with several keys.
- *
- * @throws {LockBackendError} `error` itself, if it has another cause, or if the owner may be one of
- * several holders, which are stored in another key.
- */
-async function releaseAlone(
-  redis: RedisAdapter,
-  { key, owner }: Hold,
-  error: LockBackendError,
-): Promise<Verdict> {
-  const isAboutQueue = ["NOPERM", "CROSSSLOT", "ERR"].includes(error.reply!);
-  if (!isMoving(error) && !isAboutQueue) throw error;
-  const release = () =>
-    run(redis, RELEASE_ALONE, [key], [owner])
-      .catch(failing("release", key, redis));
-  // Some clients need several attempts while the slot is being moved.
-  const verdict = await release().catch((it) => retryBriefly(it, release));
-  if (verdict === "done") return verdict;
-  if (permitsOf(owner) > 0) throw error;
-  // The script that stopped halfway may already have deleted the key or passed the lock on.
-  return stoppedHalfway(error) ? "unclear" : verdict;
 }

@@ -1,0 +1,87 @@
+/** Releases locks that have no waiters, or that can't be passed to the next waiter. */
+
+import type { Hold, Verdict } from "../../core/backend/backend.ts";
+import type { LockBackendError } from "../../core/common/errors.ts";
+import { permitsOf } from "../../core/common/owners.ts";
+import type { RedisAdapter } from "./clients/adapter.ts";
+import {
+  failing,
+  failure,
+  isMoving,
+  stoppedHalfway,
+} from "./commands/failure.ts";
+import { retryBriefly } from "./commands/retries.ts";
+import { run, runThen } from "./commands/script.ts";
+import { inOrderFor, RELEASE_ALONE, releaseCommand } from "./lua/release.ts";
+import type { EndRelease } from "./recovery/leftovers.ts";
+
+/**
+ * Releases the lock, or calls `toNext` if it has waiters. It uses only one promise, because every
+ * lock goes through here and more promises would lower the throughput.
+ *
+ * @param end Called with the verdict, unless `toNext` is called.
+ * @throws {LockBackendError} As a rejection, if the server failed.
+ */
+export function release(
+  redis: RedisAdapter,
+  hold: Hold,
+  end: EndRelease,
+  toNext: () => Promise<Verdict>,
+): Promise<Verdict> {
+  const [byHash, keys, args] = releaseCommand(redis, hold);
+  const script = inOrderFor(hold, byHash);
+  const onReply = (verdict: Verdict | "wanted") =>
+    verdict === "wanted" ? toNext() : end(verdict);
+  // Use as many promises as an attempt to acquire does, so that events keep their order.
+  return runThen(redis, script, keys, args, onReply, (cause) => {
+    const again = (fail: (cause: unknown) => never) =>
+      run(redis, script, keys, args).catch(fail);
+    return retryRelease(redis, hold, cause, again, (verdict) => verdict)
+      .then(onReply);
+  });
+}
+
+/**
+ * Recovers from a release that failed with `cause`. It retries the release while the server is not
+ * ready, and finally tries it with only the lock's key.
+ *
+ * @param attempt Repeats the release, and passes any error to `fail`.
+ * @param releasedAlone Converts the verdict of that final try to the result.
+ */
+export function retryRelease<T>(
+  redis: RedisAdapter,
+  hold: Hold,
+  cause: unknown,
+  attempt: (fail: (cause: unknown) => never) => Promise<T>,
+  releasedAlone: (verdict: Verdict) => T,
+): Promise<T> {
+  const again = () => attempt(failing("release", hold.key, redis));
+  return retryBriefly(failure("release", hold.key, cause, redis), again)
+    .catch((error) => releaseAlone(redis, hold, error).then(releasedAlone));
+}
+
+/**
+ * Releases the lock using only its own key. Waiters are not notified, and find out when they next
+ * poll. This is for users without access to the derived keys, for a key prefix that puts those keys
+ * on another shard, and for a moving Cluster slot, which refuses scripts with several keys.
+ *
+ * @throws {LockBackendError} `error` itself, if it has another cause, or if the owner may be one of
+ * several holders, which are stored in another key.
+ */
+async function releaseAlone(
+  redis: RedisAdapter,
+  { key, owner }: Hold,
+  error: LockBackendError,
+): Promise<Verdict> {
+  const isAboutQueue = ["NOPERM", "CROSSSLOT", "ERR"].includes(error.reply!);
+  if (!isMoving(error) && !isAboutQueue) throw error;
+  const release = () =>
+    run(redis, RELEASE_ALONE, [key], [owner])
+      .catch(failing("release", key, redis));
+  // Some clients need several attempts while the slot is being moved.
+  const verdict = await release().catch((it) => retryBriefly(it, release));
+  if (verdict === "done") return verdict;
+  if (permitsOf(owner) > 0) throw error;
+  // The script that stopped halfway may already have deleted the key or passed the lock on.
+  return stoppedHalfway(error) ? "unclear" : verdict;
+}
