@@ -4,31 +4,20 @@
  */
 
 import {
-  type Claim,
   type Grant,
   GRANTED,
   type Refusal,
 } from "../../../core/backend/backend.ts";
-import type { RedisAdapter } from "../clients/adapter.ts";
-import { keysAtRest, keysOf } from "../commands/keys.ts";
-import {
-  define,
-  isDone,
-  run,
-  runInFull,
-  toLeftMs,
-  toNumber,
-  UnexpectedReply,
-} from "../commands/script.ts";
+import { define, isDone, toLeftMs, toNumber } from "../commands/script.ts";
 import { PRIMARY_ONLY } from "./primary.ts";
-import { ADMIT, ENQUEUE, FENCE_MS, memberOf } from "./queue_scripts.ts";
+import { ADMIT, FENCE_MS } from "./queue_scripts.ts";
 
 /**
  * Runs `SET … NX` inside a script. It is used for a client's first lock, soon after a refusal, and
  * for clients that are not known to honour NX. If the server refuses the SET, the caller sends a
  * plain SET to get the error.
  */
-const ACQUIRE_PLAIN = define({
+export const ACQUIRE_PLAIN = define({
   keys: ["lock"],
   args: ["owner", "ttlMs"],
   lua: `local set = redis.pcall("SET", lock, owner, "PX", ttlMs, "NX")
@@ -41,31 +30,10 @@ return {isOurs and 1 or 0, left, owner}`,
 });
 
 /**
- * Makes one attempt with `ACQUIRE_PLAIN`.
- *
- * @returns `undefined` if the script decided nothing, because the server refused the SET or the
- * client is not a real one.
- */
-export async function acquirePlain(
-  redis: RedisAdapter,
-  { key, owner, ttlMs, isChosen, isVote }: Claim,
-): Promise<Grant | Refusal | undefined> {
-  // Another handle or a quorum can release such a claim before its reply has arrived. That release
-  // would overtake the retry after NOSCRIPT.
-  const send = isChosen || isVote ? runInFull : run;
-  const args = [owner, String(ttlMs)] as const;
-  const reply = await send(redis, ACQUIRE_PLAIN, [key], args);
-  if (!Array.isArray(reply) || String(reply[2]) !== owner) return undefined;
-  const [granted, leftMs] = reply.map(Number);
-  if (granted < 0) return undefined;
-  return granted === 1 ? GRANTED : refusal(toLeftMs(leftMs));
-}
-
-/**
  * Acquires the lock if it is free, and issues its fencing token. If the client sends the script
  * twice, the second run finds its own owner and token. The script never shortens the lease.
  */
-const ACQUIRE_FENCED = define({
+export const ACQUIRE_FENCED = define({
   keys: ["lock", "fence"],
   args: ["owner", "ttlMs"],
   // Read everything first, because a refused command would stop the script halfway.
@@ -98,7 +66,7 @@ return {1, token}`,
  *
  * Keys: lock, queue, fence and holders of each lock. Arguments: the request for each lock.
  */
-const ACQUIRE_ALL = define({
+export const ACQUIRE_ALL = define({
   // The script starts with a fast path for the usual case, in which all locks are free.
   lua: `local wanted = {}
 for i = 1, #KEYS, 4 do
@@ -151,41 +119,6 @@ return {1, tokens}`,
     );
   },
 });
-
-/** Makes one attempt to acquire a lock with a fencing token. */
-export function acquireFenced(
-  redis: RedisAdapter,
-  { key, owner, ttlMs }: Claim,
-): Promise<Grant | Refusal> {
-  const [lock, , fence] = keysOf(redis, key);
-  return run(redis, ACQUIRE_FENCED, [lock, fence], [owner, String(ttlMs)]);
-}
-
-/** Makes one attempt to acquire a lock that others may hold at the same time. */
-export async function acquireShared(
-  redis: RedisAdapter,
-  claim: Claim,
-  fencing: boolean,
-): Promise<Grant | Refusal> {
-  const args = [memberOf({ ...claim, fencing }), "-", ""];
-  const keys = keysAtRest(redis, keysOf(redis, claim.key));
-  const [reply] = await run(redis, ENQUEUE, keys, args);
-  if (reply === undefined) throw new UnexpectedReply();
-  if (!reply.granted) return refusal(reply.retryAfterMs ?? Infinity);
-  const { fencingToken } = reply;
-  return fencingToken === undefined ? GRANTED : { granted: true, fencingToken };
-}
-
-/** Makes one attempt to acquire several keys together. */
-export function acquireAll(
-  redis: RedisAdapter,
-  claims: readonly Claim[],
-  fencing: boolean,
-): Promise<readonly Grant[] | Refusal> {
-  const keys = claims.flatMap(({ key }) => keysOf(redis, key));
-  const args = claims.map((claim) => memberOf({ ...claim, fencing }));
-  return run(redis, ACQUIRE_ALL, keys, args);
-}
 
 /**
  * Creates a refusal with the holder's remaining lease, which is `Infinity` for a key without

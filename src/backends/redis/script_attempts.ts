@@ -1,0 +1,79 @@
+/** Sends the attempts that run in a script. `attempts.ts` decides when, and cleans up after them. */
+
+import {
+  type Claim,
+  type Grant,
+  GRANTED,
+  type Refusal,
+} from "../../core/backend/backend.ts";
+import type { RedisAdapter } from "./clients/adapter.ts";
+import { keysAtRest, keysOf } from "./commands/keys.ts";
+import {
+  run,
+  runInFull,
+  toLeftMs,
+  UnexpectedReply,
+} from "./commands/script.ts";
+import {
+  ACQUIRE_ALL,
+  ACQUIRE_FENCED,
+  ACQUIRE_PLAIN,
+  refusal,
+} from "./lua/acquire.ts";
+import { ENQUEUE, memberOf } from "./lua/queue_scripts.ts";
+
+/**
+ * Makes one attempt with `ACQUIRE_PLAIN`.
+ *
+ * @returns `undefined` if the script decided nothing, because the server refused the SET or the
+ * client is not a real one.
+ */
+export async function acquirePlain(
+  redis: RedisAdapter,
+  { key, owner, ttlMs, isChosen, isVote }: Claim,
+): Promise<Grant | Refusal | undefined> {
+  // Another handle or a quorum can release such a claim before its reply has arrived. That release
+  // would overtake the retry after NOSCRIPT.
+  const send = isChosen || isVote ? runInFull : run;
+  const args = [owner, String(ttlMs)] as const;
+  const reply = await send(redis, ACQUIRE_PLAIN, [key], args);
+  if (!Array.isArray(reply) || String(reply[2]) !== owner) return undefined;
+  const [granted, leftMs] = reply.map(Number);
+  if (granted < 0) return undefined;
+  return granted === 1 ? GRANTED : refusal(toLeftMs(leftMs));
+}
+
+/** Makes one attempt to acquire a lock with a fencing token. */
+export function acquireFenced(
+  redis: RedisAdapter,
+  { key, owner, ttlMs }: Claim,
+): Promise<Grant | Refusal> {
+  const [lock, , fence] = keysOf(redis, key);
+  return run(redis, ACQUIRE_FENCED, [lock, fence], [owner, String(ttlMs)]);
+}
+
+/** Makes one attempt to acquire a lock that others may hold at the same time. */
+export async function acquireShared(
+  redis: RedisAdapter,
+  claim: Claim,
+  fencing: boolean,
+): Promise<Grant | Refusal> {
+  const args = [memberOf({ ...claim, fencing }), "-", ""];
+  const keys = keysAtRest(redis, keysOf(redis, claim.key));
+  const [reply] = await run(redis, ENQUEUE, keys, args);
+  if (reply === undefined) throw new UnexpectedReply();
+  if (!reply.granted) return refusal(reply.retryAfterMs ?? Infinity);
+  const { fencingToken } = reply;
+  return fencingToken === undefined ? GRANTED : { granted: true, fencingToken };
+}
+
+/** Makes one attempt to acquire several keys together. */
+export function acquireAll(
+  redis: RedisAdapter,
+  claims: readonly Claim[],
+  fencing: boolean,
+): Promise<readonly Grant[] | Refusal> {
+  const keys = claims.flatMap(({ key }) => keysOf(redis, key));
+  const args = claims.map((claim) => memberOf({ ...claim, fencing }));
+  return run(redis, ACQUIRE_ALL, keys, args);
+}
