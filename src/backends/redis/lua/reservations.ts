@@ -3,21 +3,12 @@
  * see `features/quorum_member.ts`.
  */
 
-import type {
-  Claim,
-  Grant,
-  Hold,
-  Refusal,
-  Verdict,
-} from "../../../core/backend/backend.ts";
-import type { RedisAdapter } from "../clients/adapter.ts";
-import { failing } from "../commands/failure.ts";
-import { derivedKey, keysOf } from "../commands/keys.ts";
-import { define, isDone, run, toLeftMs, toNumber } from "../commands/script.ts";
+import type { Grant, Refusal } from "../../../core/backend/backend.ts";
+import { define, isDone, toLeftMs, toNumber } from "../commands/script.ts";
 import { refusal } from "./acquire.ts";
 import { PRIMARY_ONLY } from "./primary.ts";
 import { FENCE_MS, QUEUE_MS } from "./queue_scripts.ts";
-import { inOrderFor, toFreed } from "./release.ts";
+import { toFreed } from "./release.ts";
 
 /** How long the lock stays reserved, which is enough for the next attempt of the waiter. */
 const RESERVED_MS = 200;
@@ -31,7 +22,7 @@ export const RESERVED = `next ${TURN}`;
  * Acquires the lock if it is free or reserved for the turn. Otherwise it adds `TURN` to the
  * `watch` key. If the client sends the script twice, the second run finds its own owner.
  */
-const ACQUIRE = define({
+export const ACQUIRE_IN_TURN = define({
   keys: ["lock", "fence", "watch"],
   args: ["owner", "ttlMs", "isFenced"],
   lua: `local holder = redis.call("GET", lock)
@@ -65,7 +56,7 @@ return {1, token}`,
  * Releases the lock on one server of a quorum, and reserves it if the process with the turn is
  * polling. It returns `wanted` instead if the lock has waiters that use only this server.
  */
-const RELEASE = define({
+export const RELEASE_TO_TURN = define({
   keys: ["lock", "queue", "watch"],
   args: ["owner"],
   lua: `if owner == "${RESERVED}" then redis.call("ZREM", watch, "${TURN}") end
@@ -81,27 +72,3 @@ redis.call("SET", lock, "${RESERVED}", "PX", ${RESERVED_MS})
 return 1`,
   decode: toFreed,
 });
-
-/** Makes one attempt for the process that has the turn. */
-export function acquireInTurn(
-  redis: RedisAdapter,
-  { key, owner, ttlMs }: Claim,
-  isFenced: boolean,
-): Promise<Grant | Refusal> {
-  const [lock, , fence] = keysOf(redis, key);
-  const keys = [lock, fence, derivedKey(redis, key, "watch")] as const;
-  const args = [owner, String(ttlMs), isFenced ? "1" : ""] as const;
-  return run(redis, ACQUIRE, keys, args);
-}
-
-/** Releases the lock, and reserves it if the process with the turn is polling. */
-export function releaseToTurn(
-  redis: RedisAdapter,
-  hold: Hold,
-): Promise<Verdict | "wanted"> {
-  const { key, owner } = hold;
-  const [lock, queue] = keysOf(redis, key);
-  const keys = [lock, queue, derivedKey(redis, key, "watch")] as const;
-  return run(redis, inOrderFor(hold, RELEASE), keys, [owner])
-    .catch(failing("release", key, redis));
-}

@@ -1,0 +1,39 @@
+/** Sends the attempts and releases with which a quorum's server reserves a lock for the next waiter. */
+
+import type {
+  Claim,
+  Grant,
+  Hold,
+  Refusal,
+  Verdict,
+} from "../../core/backend/backend.ts";
+import type { RedisAdapter } from "./clients/adapter.ts";
+import { failing } from "./commands/failure.ts";
+import { derivedKey, keysOf } from "./commands/keys.ts";
+import { run } from "./commands/script.ts";
+import { inOrderFor } from "./lua/release.ts";
+import { ACQUIRE_IN_TURN, RELEASE_TO_TURN } from "./lua/reservations.ts";
+
+/** Makes one attempt for the process that has the turn. */
+export function acquireInTurn(
+  redis: RedisAdapter,
+  { key, owner, ttlMs }: Claim,
+  isFenced: boolean,
+): Promise<Grant | Refusal> {
+  const [lock, , fence] = keysOf(redis, key);
+  const keys = [lock, fence, derivedKey(redis, key, "watch")] as const;
+  const args = [owner, String(ttlMs), isFenced ? "1" : ""] as const;
+  return run(redis, ACQUIRE_IN_TURN, keys, args);
+}
+
+/** Releases the lock, and reserves it if the process with the turn is polling. */
+export function releaseToTurn(
+  redis: RedisAdapter,
+  hold: Hold,
+): Promise<Verdict | "wanted"> {
+  const { key, owner } = hold;
+  const [lock, queue] = keysOf(redis, key);
+  const keys = [lock, queue, derivedKey(redis, key, "watch")] as const;
+  return run(redis, inOrderFor(hold, RELEASE_TO_TURN), keys, [owner])
+    .catch(failing("release", key, redis));
+}
