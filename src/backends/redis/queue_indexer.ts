@@ -1,0 +1,56 @@
+/**
+ * Keeps an index of the keys that have waiters, so that a listing finds them quickly among millions
+ * of other keys.
+ *
+ * Waiters add a key only after they have waited for a second, so short waits cost nothing extra.
+ */
+
+import type { QueueRequest } from "../../core/backend/server_queue.ts";
+import { systemClock } from "../../core/util/clock.ts";
+import type { RedisAdapter } from "./clients/adapter.ts";
+import { run } from "./commands/script.ts";
+import { ADD_TO_INDEX, INDEX, INDEXED_MS } from "./lua/queue_index.ts";
+
+/**
+ * How long a wait must last to be indexed. Polling waiters repeat their requests immediately, so a
+ * repeat alone doesn't show a long wait.
+ */
+const SHORT_MS = 1_000;
+
+/** What this process knows about a key. */
+interface Known {
+  /** When a request for the key was first repeated. */
+  readonly since: number;
+  /** When the key was last added to the index. */
+  addedAt: number;
+}
+
+/** Returns a function that indexes the keys of repeated requests, unless it did so recently. */
+export function queueIndexer(redis: RedisAdapter) {
+  /** Ordered by when each key was last added. */
+  const byKey = new Map<string, Known>();
+  return (requests: readonly QueueRequest[], isPolling: boolean): void => {
+    const now = systemClock.now();
+    for (const [key, { since, addedAt }] of byKey) {
+      if (now - Math.max(since, addedAt) < INDEXED_MS) break;
+      byKey.delete(key);
+    }
+    const keys: string[] = [];
+    for (const { key, ticket } of requests) {
+      if (ticket === undefined) continue;
+      const known = byKey.get(key) ??
+        { since: isPolling ? now : now - SHORT_MS, addedAt: -Infinity };
+      const isDue = now - known.since >= SHORT_MS &&
+        now - known.addedAt > INDEXED_MS / 2;
+      if (isDue) {
+        byKey.delete(key);
+        known.addedAt = now;
+        keys.push(key);
+      }
+      byKey.set(key, known);
+    }
+    if (keys.length === 0) return;
+    // Don't wait for the reply. If a key is missing from the index, SCAN still finds it.
+    run(redis, ADD_TO_INDEX, [INDEX], keys).catch(() => {});
+  };
+}
