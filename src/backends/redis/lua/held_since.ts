@@ -1,31 +1,10 @@
-/**
- * Records on the server when a hold started and which process has it, so that inspection can show
- * both.
- *
- * A "note" is such a record. Until a lock is extended, its start follows from its lease, and it will
- * expire even if its holder is stuck. So only extended locks need a note, and all others cost nothing
- * extra.
- */
+/** The script that notes when a hold started, and which process has it: see `recovery/hold_notes.ts`. */
 
-import type { Claim, Hold } from "../../../core/backend/backend.ts";
-import { mapKeyOf } from "../../../core/backend/map_key.ts";
-import { leaseIn } from "../../../core/common/owner_lease.ts";
-import { systemClock } from "../../../core/util/clock.ts";
-import { mayBeNamed, nameProcess } from "../../shared/process_name.ts";
-import type { RedisAdapter } from "../clients/adapter.ts";
-import { derivedKey } from "../commands/keys.ts";
-import { define, run } from "../commands/script.ts";
-import { isSharded } from "../commands/split.ts";
+import { define } from "../commands/script.ts";
 import { SEVERAL } from "./queue_scripts.ts";
 
 /** How long a note lasts if nobody removes it. It is renewed after half of this time. */
-const NOTE_MS = 3_600_000;
-
-/**
- * If a lock is extended by its usual lease within this time, we don't record the start of its hold in
- * a note. Its reported start can therefore be off by this much.
- */
-const SHORT_MS = 1_000;
+export const NOTE_MS = 3_600_000;
 
 /**
  * Comes before an owner in the name of the field that has its process. The process needs a field of
@@ -39,7 +18,7 @@ export const PROCESS_OF = "process ";
  * Keys: each lock and its notes. Arguments: each owner, how many milliseconds it has held the lock
  * or an empty string to remove the note, and the name of its process or an empty string.
  */
-const NOTE = define({
+export const NOTE = define({
   lua: `local time = redis.call("TIME")
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 for i = 1, #KEYS / 2 do
@@ -59,64 +38,3 @@ end
 return 1`,
   decode: () => {},
 });
-
-/** Writes and removes the notes for the locks of one client. */
-export class HoldNotes {
-  readonly #redis: RedisAdapter;
-  /** When each hold was noted, oldest first. The entry of a lost lock stays for an hour. */
-  readonly #noted = new Map<string, number>();
-
-  constructor(redis: RedisAdapter) {
-    this.#redis = redis;
-  }
-
-  /** Writes a note for each extended hold in `claims` that needs one and has no recent one. */
-  add(claims: readonly (Hold & Partial<Claim>)[]): void {
-    const now = systemClock.now();
-    const missing = claims.filter((claim) => {
-      const notedAt = this.#noted.get(mapKeyOf(claim)) ?? -Infinity;
-      const { heldMs = 0, owner, ttlMs } = claim;
-      const leaseMs = leaseIn(owner)?.leaseMs;
-      const isOther = leaseMs !== undefined && ttlMs !== leaseMs;
-      const isNeeded = heldMs > SHORT_MS || (heldMs > 0 && isOther);
-      return isNeeded && now - notedAt > NOTE_MS / 2;
-    });
-    if (missing.length === 0) return;
-    for (const [name, notedAt] of this.#noted) {
-      if (now - notedAt < NOTE_MS) break;
-      this.#noted.delete(name);
-    }
-    for (const claim of missing) {
-      this.#noted.delete(mapKeyOf(claim));
-      this.#noted.set(mapKeyOf(claim), now);
-    }
-    const name = nameProcess() ?? "";
-    this.#send(missing.map((claim) => [
-      claim,
-      claim.heldMs!.toFixed(),
-      mayBeNamed(claim) ? name : "",
-    ]));
-  }
-
-  /** Removes the note of a hold that is about to be released. */
-  remove(hold: Hold): void {
-    if (this.#noted.size > 0 && this.#noted.delete(mapKeyOf(hold))) {
-      this.#send([[hold, "", ""]]);
-    }
-  }
-
-  /** Sends the notes without waiting for the reply, because a missing note does no harm. */
-  #send(notes: readonly (readonly [Hold, string, string])[]): void {
-    const groups = isSharded(this.#redis)
-      ? notes.map((note) => [note])
-      : [notes];
-    for (const group of groups) {
-      const keys = group.flatMap(([{ key }]) => [
-        key,
-        derivedKey(this.#redis, key, "since"),
-      ]);
-      const args = group.flatMap(([{ owner }, ...note]) => [owner, ...note]);
-      run(this.#redis, NOTE, keys, args).catch(() => {});
-    }
-  }
-}
