@@ -617,7 +617,9 @@ test("ls, show and a refused run name the process of an unlabeled holder", async
 
 test("show says how a holder gets a name, if it has none", () => {
   const explains = (info: Partial<LockInfo>) =>
-    page({ key: "k", held: true, ...info }).join().includes("option label");
+    page({ key: "k", held: true, ...info }).join().includes(
+      "A holder is named",
+    );
   const named = { label: "web-3", remainingMs: 1 };
   assert(explains({}));
   assert(explains({ holders: [named, { remainingMs: 1 }] }));

@@ -202,6 +202,25 @@ test("the dialog says that a release is in progress", async () => {
   assertEquals(await world.tab.read("window.yes.checkVisibility()"), false);
 });
 
+test("the end of a slow release doesn't close the next dialog", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  const { tab } = world;
+  await tab.click("#free");
+  await tab.read(`{
+    const send = window.fetch;
+    window.fetch = () => {
+      window.fetch = send;
+      return new Promise((_, reject) => window.fail = reject);
+    };
+    window.yes.click();
+    window.ask.close();
+  }`);
+  await tab.click("#free");
+  await tab.read(`window.fail(new Error("offline"))`);
+  await world.shows("may or may not have been released");
+  assertEquals(await tab.read("window.ask.open"), true);
+});
+
 test("the message of a failed release stays until the user dismisses it", async () => {
   const canRelease = ({ method }: Request) => method === "GET";
   await using world = await World.open({ canRelease });

@@ -192,12 +192,17 @@ async function release(key: string, hold: Hold): Promise<void> {
   byId("choice").hidden = true;
   byId("ask-head").focus();
   outcome = await sendRelease(key, hold);
-  byId<HTMLDialogElement>("ask").close();
+  // The user may have closed this dialog meanwhile, and opened that of another lock.
+  const isAsking = byId<HTMLDialogElement>("ask").open &&
+    !byId("choice").hidden;
+  if (!isAsking) byId<HTMLDialogElement>("ask").close();
   // What we know about the holders is from before this release.
   view &&= { ...view, released: undefined };
   show();
-  byId("head").focus();
-  scrollTo(0, 0);
+  if (!isAsking) {
+    byId("head").focus();
+    scrollTo(0, 0);
+  }
   await poll();
 }
 

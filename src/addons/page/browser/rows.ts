@@ -179,7 +179,7 @@ function named(name: string, more?: string, note?: Child): HTMLElement {
 
 function namingNote(): HTMLElement {
   const text =
-    "A holder is named by its option label, or else by its process once it has renewed the lock.";
+    'A holder is named by its "label" option, or by its process once it has renewed the lock.';
   return make("p", { class: "dim" }, text);
 }
 
