@@ -152,3 +152,13 @@ onTwoInstances(
     assert(await redis.pttl(flag) > 0);
   },
 );
+
+onTwoInstances("a refused request starts no poll", async ({ redis }) => {
+  let timers = 0;
+  const recipe = await loadStopping({ setInterval: () => timers++ });
+  const { generate } = createModel();
+  await assertRejects(async () =>
+    await recipe.streamReply(redis, "", "1", generate)
+  );
+  assertEquals(timers, 0);
+});
