@@ -1,5 +1,5 @@
 /**
- * Simulates a server and several processes for `wait_queue.ts`, fast enough for tens of thousands
+ * Simulates a server and several processes for `wait_state.ts`, fast enough for tens of thousands
  * of random schedules. Messages are lost, delayed and repeated, processes crash, holders never
  * release, and clocks run at different speeds.
  */
@@ -13,7 +13,7 @@ import {
   step,
   type Waiter,
   type WaitQueue,
-} from "../../../src/core/wait/wait_queue.ts";
+} from "../../../src/core/wait/wait_state.ts";
 import type {
   QueueEvent,
   QueueProcess,

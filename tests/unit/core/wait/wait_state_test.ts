@@ -8,7 +8,7 @@ import {
   step,
   type Waiter,
   type WaitQueue,
-} from "../../../../src/core/wait/wait_queue.ts";
+} from "../../../../src/core/wait/wait_state.ts";
 import type {
   QueueEffect,
   QueueEvent,
