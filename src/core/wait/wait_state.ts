@@ -35,7 +35,7 @@ import type {
   QueueProcess,
   QueueReply,
   WantedLease,
-} from "./wait_queue_events.ts";
+} from "./wait_events.ts";
 
 /** For how long after a grant the lock can be handed to other waiters in this process. */
 const HAND_OFF_MS = 10;

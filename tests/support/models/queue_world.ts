@@ -18,7 +18,7 @@ import type {
   QueueEvent,
   QueueProcess,
   QueueReply,
-} from "../../../src/core/wait/wait_queue_events.ts";
+} from "../../../src/core/wait/wait_events.ts";
 import { LockBackendError } from "../../../src/core/common/errors.ts";
 import { validMs } from "../../../src/core/hold/lease.ts";
 import { seededRandom } from "../random.ts";

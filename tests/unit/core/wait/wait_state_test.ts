@@ -12,7 +12,7 @@ import {
 import type {
   QueueEffect,
   QueueEvent,
-} from "../../../../src/core/wait/wait_queue_events.ts";
+} from "../../../../src/core/wait/wait_events.ts";
 import { test } from "../../../support/test.ts";
 
 const TTL_MS = 10_000;
