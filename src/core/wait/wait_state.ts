@@ -1,7 +1,7 @@
 /**
  * The state machine for the waiters of one process for one key.
  *
- * It takes an event and the time, and returns effects, which `queue_driver.ts` runs.
+ * It takes an event and the time, and returns effects, which `wait_driver.ts` runs.
  *
  * Besides its waiters, a queue can have an *entry* in the server's queue, or a *hand-off window*
  * after a grant, but never both. `reconcile()` ensures this after every event by restoring one

@@ -21,7 +21,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../../src/core/util/clock.ts";
-import { driverOf } from "../../../../../src/core/wait/queue_driver.ts";
+import { driverOf } from "../../../../../src/core/wait/wait_driver.ts";
 import { FakeClock, settle } from "../../../../support/time/fake_clock.ts";
 import { test } from "../../../../support/test.ts";
 import {

@@ -56,13 +56,13 @@ const IDLE_MS = 1_000;
 const FREE_AFTER = 8;
 
 /** The driver of each `ServerQueue` in which a caller has waited. */
-const drivers = new WeakMap<ServerQueue, QueueDriver>();
+const drivers = new WeakMap<ServerQueue, WaitDriver>();
 
 /** Returns the driver for the queues that `backend` has on `server`. */
-export function driverOf(backend: Backend, server: ServerQueue): QueueDriver {
+export function driverOf(backend: Backend, server: ServerQueue): WaitDriver {
   let driver = drivers.get(server);
   if (driver === undefined) {
-    drivers.set(server, driver = new QueueDriver(backend, server));
+    drivers.set(server, driver = new WaitDriver(backend, server));
   }
   return driver;
 }
@@ -76,9 +76,9 @@ export function endIdleSubscription(server: ServerQueue): void {
 class QueuedLock implements QueueReturn {
   readonly #queue: CallerQueue;
   readonly #entry: QueueEntry;
-  readonly #driver: QueueDriver;
+  readonly #driver: WaitDriver;
 
-  constructor(queue: CallerQueue, entry: QueueEntry, driver: QueueDriver) {
+  constructor(queue: CallerQueue, entry: QueueEntry, driver: WaitDriver) {
     this.#queue = queue;
     this.#entry = entry;
     this.#driver = driver;
@@ -100,7 +100,7 @@ class QueuedLock implements QueueReturn {
 }
 
 /** Drives the queues of one process on one backend. */
-export class QueueDriver implements QueueProcess, QueueReceiver {
+export class WaitDriver implements QueueProcess, QueueReceiver {
   readonly overtime: Overtime = new Overtime(() => this.random());
   readonly #backend: Backend;
   readonly #server: ServerQueue;

@@ -6,7 +6,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Subscription } from "../../../../../src/backends/shared/subscription.ts";
 import type { QueueRequest } from "../../../../../src/core/backend/server_queue.ts";
 import { pause } from "../../../../../src/core/util/clock.ts";
-import { driverOf } from "../../../../../src/core/wait/queue_driver.ts";
+import { driverOf } from "../../../../../src/core/wait/wait_driver.ts";
 import { FakeClock } from "../../../../support/time/fake_clock.ts";
 import { withJitter } from "../../../../support/time/jitter.ts";
 
