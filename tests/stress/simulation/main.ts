@@ -1,4 +1,4 @@
-/** The command line of the simulation, which `tools/simulate.mjs` starts. */
+/** The command line of the simulation, which `npm run simulate` starts. */
 import process from "node:process";
 import { parseArgs } from "node:util";
 

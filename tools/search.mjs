@@ -1,6 +1,10 @@
 /**
- * Runs a few small scenarios through every schedule with at most two faults: see
- * `docs/design/simulation.md`.
+ * Starts one of the searches of `docs/design/simulation.md`, which is named by its folder in
+ * `tests/stress`.
+ *
+ *     node tools/search.mjs simulation --seconds 600
+ *     node tools/search.mjs exploration --faults 1
+ *     node tools/search.mjs callers
  */
 import process from "node:process";
 import { pathToFileURL } from "node:url";
@@ -9,7 +13,8 @@ import { installPackages } from "./install.mjs";
 import { installServers } from "./system/packages.mjs";
 import { compile } from "./compile.mjs";
 
-const MAIN = "tests/stress/exploration/main.ts";
+const [search] = process.argv.splice(2, 1);
+const MAIN = `tests/stress/${search}/main.ts`;
 
 await installPackages();
 await installServers();
