@@ -1,16 +1,16 @@
 /**
  * Draws docs/cli.svg from a real terminal session, for which it starts a server and some holders.
  *
- *     deno run -A tools/terminal_picture.ts
+ *     deno run -A tools/pictures/terminal.ts
  */
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 
-import { lockCli, PROGRAM, ROOT } from "../cli/tests/support/cli.ts";
-import { openTerminal, word } from "../cli/tests/support/terminal.ts";
-import { startRedis } from "../tests/support/redis/server.ts";
+import { lockCli, PROGRAM, ROOT } from "../../cli/tests/support/cli.ts";
+import { openTerminal, word } from "../../cli/tests/support/terminal.ts";
+import { startRedis } from "../../tests/support/redis/server.ts";
 
 const COLUMNS = 107;
 const ROWS = 24;

@@ -1,12 +1,12 @@
 /**
  * Draws docs/trace.svg from the real spans of examples/opentelemetry.ts.
  *
- *     deno run -A tools/trace_picture.ts
+ *     deno run -A tools/pictures/trace.ts
  */
 import * as otel from "@opentelemetry/api";
 import { writeFileSync } from "node:fs";
 
-import { idOf, openTelemetry } from "../tests/support/telemetry.ts";
+import { idOf, openTelemetry } from "../../tests/support/telemetry.ts";
 
 const WIDTH = 720;
 const PADDING = 16;
@@ -24,7 +24,7 @@ const COLORS: Record<string, string> = {
 const { api, started } = openTelemetry();
 otel.trace.setGlobalTracerProvider(api.trace.getTracerProvider());
 otel.context.setGlobalContextManager(api.context as otel.ContextManager);
-await import("../examples/opentelemetry.ts");
+await import("../../examples/opentelemetry.ts");
 
 const toMs = ([seconds, nanos]: otel.HrTime) => seconds * 1e3 + nanos / 1e6;
 const spans = started.filter((span) => !span.parentSpanContext)
@@ -89,4 +89,4 @@ const svg = [
   ...spans.flatMap(drawSpan),
   "</svg>\n",
 ];
-writeFileSync(new URL("../docs/trace.svg", import.meta.url), svg.join("\n"));
+writeFileSync(new URL("../../docs/trace.svg", import.meta.url), svg.join("\n"));

@@ -1,20 +1,20 @@
 /**
  * Redraws the screenshots of the status page in docs/.
  *
- *     deno run -A tools/page_pictures.ts
+ *     deno run -A tools/pictures/page.ts
  */
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 
-import { lockPage } from "../src/addons/page/mod.ts";
-import { createSampleLocks } from "./demo/sample_locks.ts";
-import { startBrowser } from "../tests/support/web/browser.ts";
-import { servePage } from "../tests/support/web/page_server.ts";
-import { until } from "../tests/support/time/until.ts";
-import { installPuppeteer } from "./install.mjs";
-import { ROOT } from "./programs.mjs";
-import { installChromium } from "./system/packages.mjs";
+import { lockPage } from "../../src/addons/page/mod.ts";
+import { createSampleLocks } from "../demo/sample_locks.ts";
+import { startBrowser } from "../../tests/support/web/browser.ts";
+import { servePage } from "../../tests/support/web/page_server.ts";
+import { until } from "../../tests/support/time/until.ts";
+import { installPuppeteer } from "../install.mjs";
+import { ROOT } from "../programs.mjs";
+import { installChromium } from "../system/packages.mjs";
 
 await installPuppeteer();
 await installChromium();
