@@ -16,7 +16,7 @@ import process from "node:process";
 import { parseArgs } from "node:util";
 
 import { installBun, installPackages } from "./install.mjs";
-import { capture, ROOT } from "./programs.mjs";
+import { capture, ROOT } from "./support/programs.mjs";
 
 await installPackages();
 const { values: { binary }, positionals: [file] } = parseArgs({

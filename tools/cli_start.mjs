@@ -11,7 +11,7 @@ import { join } from "node:path";
 import process from "node:process";
 
 import { installBun, installDeno } from "./install.mjs";
-import { capture, ROOT } from "./programs.mjs";
+import { capture, ROOT } from "./support/programs.mjs";
 
 const rounds = Number(process.argv[2] ?? 20);
 const folder = mkdtempSync(join(tmpdir(), "lock-start-"));

@@ -6,7 +6,7 @@ import { existsSync, statSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 
-import { announce, capture, ROOT, run } from "./programs.mjs";
+import { announce, capture, ROOT, run } from "./support/programs.mjs";
 import { which } from "./system/find.mjs";
 
 const RUNTIMES = join(ROOT, "tools", "runtimes");

@@ -11,7 +11,7 @@ import { pathToFileURL } from "node:url";
 
 import { installPackages } from "./install.mjs";
 import { installServers } from "./system/packages.mjs";
-import { compile } from "./compile.mjs";
+import { compile } from "./support/compile.mjs";
 
 const [search] = process.argv.splice(2, 1);
 const MAIN = `tests/stress/${search}/main.ts`;

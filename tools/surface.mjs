@@ -7,8 +7,8 @@ import { join } from "node:path";
 import process from "node:process";
 
 import { installDeno } from "./install.mjs";
-import { capture, ROOT } from "./programs.mjs";
-import { doorsOf, membersOf } from "./members.mjs";
+import { capture, ROOT } from "./support/programs.mjs";
+import { doorsOf, membersOf } from "./support/members.mjs";
 
 const LIST = join(ROOT, "tests", "public_surface.txt");
 

@@ -6,7 +6,7 @@ import process from "node:process";
 import { assertEquals, assertStringIncludes } from "@std/assert";
 
 import { installBun } from "../../tools/install.mjs";
-import { capture, ROOT } from "../../tools/programs.mjs";
+import { capture, ROOT } from "../../tools/support/programs.mjs";
 import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
 

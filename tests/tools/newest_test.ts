@@ -5,7 +5,7 @@ import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
 import process from "node:process";
 
-import { capture } from "../../tools/programs.mjs";
+import { capture } from "../../tools/support/programs.mjs";
 import { after, test } from "../support/test.ts";
 
 /** Stands in for npm and Deno. It prints its arguments, one on each line, and installs nothing. */

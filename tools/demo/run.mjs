@@ -8,9 +8,9 @@ import { spawn } from "node:child_process";
 import process from "node:process";
 
 import { installDemoPackages } from "../install.mjs";
-import { ROOT } from "../programs.mjs";
+import { ROOT } from "../support/programs.mjs";
 import { installRedis } from "../system/packages.mjs";
-import { compile } from "../compile.mjs";
+import { compile } from "../support/compile.mjs";
 
 const args = process.argv.slice(2);
 const isPage = args.includes("--page");

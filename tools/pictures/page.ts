@@ -13,7 +13,7 @@ import { startBrowser } from "../../tests/support/web/browser.ts";
 import { servePage } from "../../tests/support/web/page_server.ts";
 import { until } from "../../tests/support/time/until.ts";
 import { installPuppeteer } from "../install.mjs";
-import { ROOT } from "../programs.mjs";
+import { ROOT } from "../support/programs.mjs";
 import { installChromium } from "../system/packages.mjs";
 
 await installPuppeteer();

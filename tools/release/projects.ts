@@ -12,8 +12,8 @@ import { join, posix } from "node:path";
 import process from "node:process";
 import { pathToFileURL } from "node:url";
 
-import { capture, ROOT } from "../programs.mjs";
-import { doorsOf } from "../members.mjs";
+import { capture, ROOT } from "../support/programs.mjs";
+import { doorsOf } from "../support/members.mjs";
 
 /** The folder that contains the projects. It is removed when the process exits. */
 export const temporary: string = mkdtempSync(join(tmpdir(), "lock-install-"));

@@ -13,7 +13,7 @@ import process from "node:process";
 import { fileURLToPath } from "node:url";
 
 import { installDeno } from "../install.mjs";
-import { ROOT } from "../programs.mjs";
+import { ROOT } from "../support/programs.mjs";
 
 /** Matches a scope that both JSR and npm accept. */
 const SCOPE = /^@(?=.{2,20}$)[a-z0-9]+(-[a-z0-9]+)*$/;

@@ -17,7 +17,7 @@ import { basename, delimiter, join } from "node:path";
 import process from "node:process";
 
 import { npm } from "../install.mjs";
-import { capture, ROOT } from "../programs.mjs";
+import { capture, ROOT } from "../support/programs.mjs";
 import { which } from "../system/find.mjs";
 import { installRedis } from "../system/packages.mjs";
 

@@ -9,7 +9,7 @@ import { join } from "node:path";
 import { startPostgres } from "../../tests/support/postgres/server.ts";
 import { startRedis } from "../../tests/support/redis/server.ts";
 import { installOldestRuntimes } from "../install.mjs";
-import { ROOT } from "../programs.mjs";
+import { ROOT } from "../support/programs.mjs";
 import {
   copyPrograms,
   createProject,

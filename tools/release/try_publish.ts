@@ -3,8 +3,8 @@ import { assertRejects } from "@std/assert";
 import { delimiter, dirname, join } from "node:path";
 import process from "node:process";
 
-import { ROOT } from "../programs.mjs";
-import { membersOf } from "../members.mjs";
+import { ROOT } from "../support/programs.mjs";
+import { membersOf } from "../support/members.mjs";
 import { cloneWorkingCopy, run } from "./projects.ts";
 
 /** A version that npm doesn't have, because the release skips what is already there. */

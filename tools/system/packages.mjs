@@ -2,7 +2,7 @@
 /** Installs the servers and other programs that come from apt or brew, if they are missing. */
 import process from "node:process";
 
-import { announce, capture, run } from "../programs.mjs";
+import { announce, capture, run } from "../support/programs.mjs";
 import {
   findPgBouncer,
   findRedis,

@@ -12,7 +12,7 @@ import {
 import { basename, join } from "node:path";
 import process from "node:process";
 
-import { announce, capture, run } from "../programs.mjs";
+import { announce, capture, run } from "../support/programs.mjs";
 import { CACHE, LAUNCHERS } from "./find.mjs";
 
 /** A command with a time limit ends with this process, so it can't refill a removed folder. */

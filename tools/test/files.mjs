@@ -2,7 +2,7 @@
 import { readdirSync } from "node:fs";
 import { join, posix } from "node:path";
 
-import { ROOT } from "../programs.mjs";
+import { ROOT } from "../support/programs.mjs";
 
 /** Returns the TypeScript files in `folder` and below it. */
 export function filesIn(folder) {

@@ -6,7 +6,7 @@ import process from "node:process";
 
 import { withLock } from "@dreamer/utils/lock";
 import { supabaseLocks } from "@dreamer/utils/lock/supabase";
-import { ROOT } from "../../../tools/programs.mjs";
+import { ROOT } from "../../../tools/support/programs.mjs";
 import {
   createProject,
   packWorkingCopy,

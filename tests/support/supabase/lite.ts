@@ -2,7 +2,7 @@
 import { join } from "node:path";
 import process from "node:process";
 
-import { ROOT } from "../../../tools/programs.mjs";
+import { ROOT } from "../../../tools/support/programs.mjs";
 
 const { Bun } = Object(globalThis);
 

@@ -3,7 +3,7 @@ import { existsSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 
-import { ROOT } from "../../programs.mjs";
+import { ROOT } from "../../support/programs.mjs";
 import { filesIn } from "../files.mjs";
 import { FOLDERS } from "../tiers.mjs";
 

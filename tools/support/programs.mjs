@@ -12,7 +12,7 @@ import { fileURLToPath } from "node:url";
  */
 
 /** The root of the project. */
-export const ROOT = fileURLToPath(new URL("../", import.meta.url));
+export const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 
 const isWindows = process.platform === "win32";
 
