@@ -179,7 +179,7 @@ function driverOf(lock: DistributedLock): HoldDriver {
 /** Warns once if the function has released its own lock, because no error would reveal that. */
 function warnIfReleased(driver: HoldDriver): void {
   const isReleased = !driver.mayBeHeld && driver.loss === undefined &&
-    !driver.wasGivenAway;
+    !driver.custody.wasGivenAway;
   if (!isReleased) return;
   warnOnce(
     "release inside once()",
