@@ -3,6 +3,7 @@
 import type { Standing, Verdict } from "../backend/backend.ts";
 import type { Moment } from "../util/clock.ts";
 import type { LockBackendError, LossReason } from "../common/errors.ts";
+import type { LockEvent } from "../common/events.ts";
 
 /** A request to make the lease longer or shorter. */
 export interface Extension {
@@ -95,3 +96,8 @@ export function newExtension(ms: number, isAwaited: boolean): Extension {
     waitUntil: Infinity,
   };
 }
+
+/** An event for observers, without the key and the label, which the driver's `emit()` adds. */
+export type WithoutKey<Event> = Event extends LockEvent
+  ? Omit<Event, "key" | "label">
+  : never;
