@@ -65,3 +65,16 @@ export const BATCH_OF: Partial<Record<FunctionName, BatchName>> = {
   keep_result: "results",
   read_result: "reads",
 };
+
+/** How the schema's functions say that a crash may undo a call. Inside a text, its quotes are escaped. */
+const HURRIED = '"isHurried": true';
+
+/**
+ * Returns the replies in the value of a statement. If one call has made the commit durable, no reply
+ * says `isHurried` any more, so that the client needn't flush and check those releases.
+ */
+export function toReplies(value: string): string[] {
+  const replies: string[] = JSON.parse(value);
+  if (replies.every((reply) => reply.includes(HURRIED))) return replies;
+  return replies.map((reply) => reply.replace(HURRIED, '"isHurried": false'));
+}
