@@ -1,8 +1,11 @@
 /** Explores one Redis server through ioredis. */
 import type { Redis } from "ioredis";
 
+import * as acquire from "../../../../src/backends/redis/lua/acquire.ts";
 import * as leases from "../../../../src/backends/redis/lua/lease_scripts.ts";
 import * as queue from "../../../../src/backends/redis/lua/queue_scripts.ts";
+import * as release from "../../../../src/backends/redis/lua/release.ts";
+import { FIND } from "../../../../src/backends/redis/recovery/leftovers.ts";
 import { startRedis } from "../../../support/redis/server.ts";
 import { hashOf } from "../../simulation/redis/server.ts";
 import { RedisSite } from "../../simulation/redis/site.ts";
@@ -43,10 +46,12 @@ export async function startRedisRig(): Promise<Rig> {
   };
 }
 
+const SCRIPTS = { ...acquire, ...leases, ...queue, ...release, FIND };
+
 /** Names the main scripts, and leaves out housekeeping commands. */
 function tidy(line: string): string | undefined {
   if (/ (HELLO|CLIENT|INFO) |lock:inbox:queues/i.test(line)) return undefined;
-  for (const [name, script] of Object.entries({ ...leases, ...queue })) {
+  for (const [name, script] of Object.entries(SCRIPTS)) {
     const { lua } = Object(script);
     if (lua) line = line.replace(`#${hashOf(lua).slice(0, 4)}`, name);
   }

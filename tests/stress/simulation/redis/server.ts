@@ -77,7 +77,11 @@ export abstract class Server implements Listener {
   /** Sends a message to the subscribers of `channel`, and to those of `pattern` if given. */
   publish(channel: string, text: string, pattern?: string): void {
     for (const peer of this.#peers) {
-      if (peer.channels.has(channel)) push(peer, ["message", channel, text]);
+      if (peer.channels.has(channel)) {
+        const { name } = peer.connection;
+        this.timeline.trace(() => `${name} ${this.name} is notified: ${text}`);
+        push(peer, ["message", channel, text]);
+      }
       if (pattern !== undefined && peer.channels.has(pattern)) {
         push(peer, ["pmessage", pattern, channel, text]);
       }
