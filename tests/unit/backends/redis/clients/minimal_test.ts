@@ -5,6 +5,7 @@ import {
   acquireLock,
   DistributedLock,
   inspectLock,
+  listLocks,
   LockBackendError,
   LockLostError,
 } from "@dreamer/utils/lock";
@@ -73,4 +74,11 @@ test("the error for permits says whether the server is down or the client can't 
   );
   isOffline = false;
   assertStringIncludes((await refused()).message, "need Lua scripts");
+});
+
+test("listLocks() says what to pass instead of a client with four methods", async () => {
+  const send = () => Promise.resolve(null);
+  const double = { set: send, get: send, del: send, eval: send };
+  const list = () => listLocks(double, "lock:*").next();
+  await assertRejects(list, TypeError, "pass your Redis client itself");
 });
