@@ -1,7 +1,7 @@
 /** Builds the SQL around the stored functions, for what their released revisions can't do alone. */
 
-import { MOST_SHOWN } from "../../core/backend/backend.ts";
-import type { FunctionName } from "./schema.ts";
+import { MOST_SHOWN } from "../../../core/backend/backend.ts";
+import type { FunctionName } from "../schema.ts";
 
 /** Returns the SQL expression that calls a function of the schema, or `inspect` for a list of keys. */
 export function callOf(

@@ -1,6 +1,6 @@
 /** Builds the SQL of the statements that run several calls of the schema's functions together. */
 
-import type { FunctionName } from "./schema.ts";
+import type { FunctionName } from "../schema.ts";
 
 /** A batch stops reading at this many bytes, because several connections carry large results faster. */
 const LONGEST_REPLY = 262_144;

@@ -9,9 +9,9 @@
  * nothing with a tag for another name.
  */
 
-import { generateId } from "../../core/backend/results.ts";
-import { wrongReply } from "./failure.ts";
-import { SELECT } from "./text.ts";
+import { generateId } from "../../../core/backend/results.ts";
+import { wrongReply } from "../failure.ts";
+import { SELECT } from "../text.ts";
 
 /** Generates the tag for one call of the statement `name`. */
 export function generateTag(name: string): string {
