@@ -1,4 +1,6 @@
 /** The ways to lock a key in PostgreSQL: this library, a bare lease, and the server's advisory locks. */
+import { Socket } from "node:net";
+
 import type { LockTarget } from "../../mod.ts";
 import type { PostgresClient } from "../../src/addons/postgres/mod.ts";
 import { startPostgres } from "../../tests/support/postgres/server.ts";
@@ -26,6 +28,21 @@ const DEFAULTS = {
 
 /** Keeps a pool from closing its connections while other subjects have their turns. */
 export const KEEP_CONNECTIONS = { idleTimeoutMillis: 0 };
+
+/** Returns the options of a pool whose server seems `ms` away, because each write is that late. */
+export function awayBy(ms: number): object {
+  class DistantSocket extends Socket {
+    override _write(...args: Parameters<Socket["_write"]>): void {
+      setTimeout(() => super._write(...args), ms);
+    }
+    override _writev(
+      ...args: Parameters<NonNullable<Socket["_writev"]>>
+    ): void {
+      setTimeout(() => super._writev!(...args), ms);
+    }
+  }
+  return ms > 0 ? { stream: () => new DistantSocket() } : {};
+}
 
 /** Starts a server that flushes each commit to disk, as one in production does. */
 export function startDurableServer(): ReturnType<typeof startPostgres> {
