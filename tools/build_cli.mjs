@@ -59,7 +59,7 @@ const { metafile } = await build({
   entryPoints: ["cli/mod.ts"],
   bundle: true,
   platform: "node",
-  target: "node20",
+  target: "node26",
   format: "esm",
   // Node parses the whole file at each start, so it is minified. Lines stay short, because an
   // uncaught error prints the line that threw it.

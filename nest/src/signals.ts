@@ -1,8 +1,7 @@
 /**
  * Combines two abort signals, such as that of a shutdown and that of a caller.
  *
- * We can't use `AbortSignal.any()`, because it refuses polyfills, and on Node 20 each call leaks
- * some memory.
+ * We can't use `AbortSignal.any()`, because it refuses polyfills.
  */
 
 /** A combined signal, which follows its sources until `end()` is called. */

@@ -13,8 +13,7 @@ import { after, before, timersEnd } from "./test.ts";
 
 /**
  * What a file does with its server before and after its tests. It can't use hooks of its own for
- * that, because Node 20 runs all `before()` hooks concurrently, and a later `after()` hook would
- * find the server stopped.
+ * that, because a later `after()` hook would find the server stopped.
  */
 export interface ServerHooks {
   /** Runs after the server has started, for example to open a client. */

@@ -1,5 +1,5 @@
 /**
- * Compiles TypeScript for Node 20, once for all processes. With tsx, each process would compile it
+ * Compiles TypeScript for Node, once for all processes. With tsx, each process would compile it
  * again, which takes as long as the tests themselves.
  */
 import { mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
@@ -38,7 +38,7 @@ export async function compile(files, home = "tests") {
     // They are also listed by name, because the paths in tsconfig.json override `packages`.
     external: Object.keys(devDependencies),
     platform: "node",
-    target: "node20",
+    target: "node26",
     format: "esm",
     sourcemap: true,
     sourcesContent: false,

@@ -2,8 +2,7 @@
  * Finds out from async stack traces which functions are awaiting the current one.
  *
  * V8 (in Node and Deno) and Bun list those functions in stack traces. `AsyncLocalStorage` would
- * only show where a call was made, not whether anyone awaits it. It also slows down every promise
- * in the process on Node 20 and 22.
+ * only show where a call was made, not whether anyone awaits it.
  */
 
 import { generateOwner } from "../common/owners.ts";
