@@ -11,7 +11,6 @@ import { acquireLock, type LockTarget, once } from "@dreamer/utils/lock";
 import { runIdempotent } from "@dreamer/utils/lock/idempotency";
 import { postgres } from "@dreamer/utils/lock/postgres";
 import { clients } from "../../tests/support/redis/clients.ts";
-import { Closing } from "../../tests/support/closing.ts";
 import { lockOf, post, wrap } from "../../tests/support/idempotent.ts";
 import { pgKind } from "../../tests/support/postgres/clients.ts";
 import { startPostgres } from "../../tests/support/postgres/server.ts";
@@ -19,7 +18,7 @@ import { startRedis } from "../../tests/support/redis/server.ts";
 import { after, before, test } from "../../tests/support/test.ts";
 import { callShared, testFew } from "./support/cli.ts";
 
-const resources = new Closing();
+const resources = new AsyncDisposableStack();
 const servers: Record<string, { url: string; on: LockTarget }> = {};
 before(async () => {
   const redis = resources.use(await startRedis());

@@ -11,7 +11,6 @@ import {
 import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
 import { Redis } from "ioredis";
 import { createClient } from "redis";
-import { Closing } from "../support/closing.ts";
 import { clients } from "../support/redis/clients.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { useRedis } from "../support/servers.ts";
@@ -100,7 +99,7 @@ test("a release whose reply is missing doesn't hold up its owner's next attempt"
 });
 
 /** Starts three servers that have no cached scripts, and a quorum of them. */
-async function startQuorum(resources: Closing) {
+async function startQuorum(resources: AsyncDisposableStack) {
   const servers = await Promise.all(
     [1, 2, 3].map(async () => resources.use(await startRedis())),
   );
@@ -119,7 +118,7 @@ async function startQuorum(resources: Closing) {
 }
 
 test("on a quorum, an attempt doesn't overtake its owner's release", async () => {
-  await using resources = new Closing();
+  await using resources = new AsyncDisposableStack();
   const { servers, quorum, untilIdle } = await startQuorum(resources);
   const [first, second] = [handle(quorum), handle(quorum)];
   assert(await first.acquire());
@@ -139,7 +138,7 @@ test("on a quorum, an attempt doesn't overtake its owner's release", async () =>
 });
 
 test("on a quorum, a generated owner sends only the hash of its release script", async () => {
-  await using resources = new Closing();
+  await using resources = new AsyncDisposableStack();
   const { servers: [first], quorum, untilIdle } = await startQuorum(resources);
   await withLock(quorum, "k", untilIdle).then(untilIdle);
   await withLock(

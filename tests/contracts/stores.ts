@@ -13,7 +13,6 @@ import {
 } from "./wait_suite.ts";
 import { twoClients } from "./wait_worlds.ts";
 import { type ClientKind, runtimeClients } from "../support/redis/clients.ts";
-import { Closing } from "../support/closing.ts";
 import { keysLeft } from "../support/redis/keys_left.ts";
 import {
   type OpenPostgres,
@@ -77,7 +76,7 @@ export function useStores(
   redisKinds: readonly ClientKind[] = runtimeClients,
   postgresKinds: readonly PostgresKind[] = runtimePostgresClients,
 ): Store[] {
-  const opened = new Closing();
+  const opened = new AsyncDisposableStack();
   let redisServer: RedisServer;
   let postgresServer: PostgresServer;
   let admin: OpenPostgres;

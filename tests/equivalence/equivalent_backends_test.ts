@@ -16,7 +16,6 @@ import {
   type Store,
   wire,
 } from "../support/time/clocked_stores.ts";
-import { Closing } from "../support/closing.ts";
 import type { Whole } from "../support/redis/direct.ts";
 import { isFull, test, timersEnd } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
@@ -504,7 +503,7 @@ async function compareDebouncing([here, redis]: Store[]): Promise<void> {
 test(
   "locks behave the same on Redis, on PostgreSQL and in memory()",
   async () => {
-    await using closing = new Closing();
+    await using closing = new AsyncDisposableStack();
     const stores = await startStores(closing);
     const queues = stores.flatMap(({ seenBy }) => seenBy.map((it) => it.queue));
     for (const queue of queues) {

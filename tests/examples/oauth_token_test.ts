@@ -4,7 +4,6 @@ import { once } from "node:events";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 
-import { Closing } from "../support/closing.ts";
 import { concurrently } from "../support/concurrently.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { until } from "../support/time/until.ts";
@@ -24,7 +23,7 @@ async function start(
   stored: string,
   reply: (nth: number) => object | number | Promise<object>,
 ) {
-  const closing = new Closing();
+  const closing = new AsyncDisposableStack();
   const server = closing.use(await startRedis());
   await server.command("SET", KEY, stored);
   /** The refresh tokens that the provider has got. */

@@ -1,7 +1,6 @@
 /** `examples/outbox.ts` delivers every row, although its leader is killed or stopped. */
 import { assert, assertEquals } from "@std/assert";
 
-import { Closing } from "../support/closing.ts";
 import { pgKind } from "../support/postgres/clients.ts";
 import { startSmallPostgres } from "../support/postgres/server.ts";
 import type { Script } from "../support/processes/process.ts";
@@ -17,7 +16,7 @@ const deliveredBy = ({ stderr }: Script) =>
 test("no row is lost if the leader is killed in the middle of a batch, and a shutdown repeats none", async () => {
   await using server = await startSmallPostgres();
   await using db = await pgKind.open(server.url);
-  await using closing = new Closing();
+  await using closing = new AsyncDisposableStack();
   const all = [1, 2, 3].map(() =>
     closing.use(startExample("outbox.ts", { DATABASE_URL: server.url }))
   );

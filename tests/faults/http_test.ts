@@ -7,7 +7,6 @@ import { assert, assertEquals } from "@std/assert";
 import { inspectLock } from "@dreamer/utils/lock";
 import { streamWithLock } from "@dreamer/utils/lock/http";
 import { clients } from "../support/redis/clients.ts";
-import { Closing } from "../support/closing.ts";
 import { concurrently } from "../support/concurrently.ts";
 import { Payment } from "../support/web/payments.ts";
 import { startProxy } from "../support/network/proxy.ts";
@@ -84,7 +83,7 @@ concurrently(({ test }) => {
   for (const { name, open } of sentinelClients) {
     test(`${name}: after a failover, a handler runs again only if the replica has missed its response`, async () => {
       await using group = await startGroup(DOWN_AFTER_MS);
-      await using closing = new Closing();
+      await using closing = new AsyncDisposableStack();
       const [here, there] = await Promise.all(
         [1, 2].map(async () => closing.use(await open(group)).client),
       );

@@ -10,7 +10,6 @@ import {
 import { lockPage } from "@dreamer/utils/lock/page";
 import type { View } from "../../src/addons/page/view.ts";
 import { useBackends } from "../support/backends.ts";
-import { Closing } from "../support/closing.ts";
 import { runtimeClients } from "../support/redis/clients.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
@@ -50,7 +49,7 @@ onEachBackend(
 );
 
 test("the status page shows and releases the lock of a quorum", async () => {
-  await using opened = new Closing();
+  await using opened = new AsyncDisposableStack();
   const store = stores.find(({ isPostgres }) => !isPostgres)!;
   const members = [];
   for (let i = 0; i < 3; i++) {

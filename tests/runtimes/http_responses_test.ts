@@ -3,7 +3,7 @@
  * from the differences that `docs/http.md` lists.
  */
 import { assertEquals } from "@std/assert";
-import { Buffer } from "node:buffer";
+import type { Buffer } from "node:buffer";
 import { once } from "node:events";
 import { createServer, type IncomingMessage, request } from "node:http";
 import type { AddressInfo } from "node:net";
@@ -18,8 +18,6 @@ import { after, before, test } from "../support/test.ts";
 
 const TEXT = "paid";
 const TYPE = { "Content-Type": "text/plain" };
-/** Node 20 has no zstd. After these bytes, that format has four bytes that aren't compressed. */
-const ZSTD_START = Buffer.from("28b52ffd2004210000", "hex");
 
 /** `TEXT` in each encoding. */
 const ENCODED: Record<string, Uint8Array> = {
@@ -28,7 +26,7 @@ const ENCODED: Record<string, Uint8Array> = {
   "x-gzip": zlib.gzipSync(TEXT),
   "deflate": zlib.deflateSync(TEXT),
   "br": zlib.brotliCompressSync(TEXT),
-  "zstd": Buffer.concat([ZSTD_START, Buffer.from(TEXT)]),
+  "zstd": zlib.zstdCompressSync(TEXT),
   "gzip, br": zlib.brotliCompressSync(zlib.gzipSync(TEXT)),
   "identity, gzip": zlib.gzipSync(TEXT),
   "unknown": Uint8Array.of(255, 254),

@@ -22,7 +22,6 @@ import {
 } from "@dreamer/utils/lock";
 import { LockedError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { clients } from "../support/redis/clients.ts";
-import { Closing } from "../support/closing.ts";
 import { startProxy } from "../support/network/proxy.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { stall } from "../support/time/stall.ts";
@@ -72,7 +71,7 @@ const first = direct.map(({ name, open }) =>
 
 const quorums = direct.map(({ name, open }) =>
   [`${name}: a slow quorum reports a taken lock, not a timeout`, async () => {
-    await using all = new Closing();
+    await using all = new AsyncDisposableStack();
     const on = [];
     for (let i = 0; i < 3; i++) {
       const server = all.use(await startRedis());
@@ -107,7 +106,7 @@ const steps = Object.entries(calls).map(([what, call]) =>
   [
     `a slow quorum ${what}, although that takes several round trips`,
     async () => {
-      await using all = new Closing();
+      await using all = new AsyncDisposableStack();
       const wires: Awaited<ReturnType<typeof startProxy>>[] = [];
       const on = [];
       for (let i = 0; i < 3; i++) {

@@ -1,5 +1,4 @@
 /** Measures what many stored responses cost locks, requests, listings and the server's memory. */
-import { Closing } from "../../tests/support/closing.ts";
 import {
   type FilledServer,
   MODEL,
@@ -67,7 +66,7 @@ export async function fullServers({ quick }: Settings): Promise<Report> {
       PostgreSQL: openPostgres,
     })
   ) {
-    await using closing = new Closing();
+    await using closing = new AsyncDisposableStack();
     const subjects: Subject[] = [];
     for (const size of sizes) {
       subjects.push(await prepare(closing.use(await open()), size));

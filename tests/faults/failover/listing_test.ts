@@ -7,7 +7,6 @@ import { GlideClient, Logger } from "@valkey/valkey-glide";
 import { Redis } from "ioredis";
 
 import { listLocks, type LockTarget } from "@dreamer/utils/lock";
-import { Closing } from "../../support/closing.ts";
 import { startProxy } from "../../support/network/proxy.ts";
 import { startRedis } from "../../support/redis/server.ts";
 import { test } from "../../support/test.ts";
@@ -17,7 +16,7 @@ import { until } from "../../support/time/until.ts";
 const LOCKS = 6_000;
 
 /** Starts a primary with that many locks, and replicas that scan them in a different order. */
-async function startWithLocks(all: Closing, replicaCount: number) {
+async function startWithLocks(all: AsyncDisposableStack, replicaCount: number) {
   const args = ["--repl-diskless-sync-delay", "0"];
   const primary = all.use(await startRedis({ args }));
   const lua = `for i = 1, ${LOCKS} do redis.call("SET", "lock:" .. i, i) end`;
@@ -45,7 +44,7 @@ async function count(on: LockTarget, halfWay = async () => {}) {
 }
 
 test("listLocks() misses no lock across a failover", async () => {
-  await using all = new Closing();
+  await using all = new AsyncDisposableStack();
   const { primary, replicas: [next] } = await startWithLocks(all, 1);
   const proxy = all.use(await startProxy(primary.port));
   const client = new Redis(proxy.url).on("error", () => {});
@@ -59,7 +58,7 @@ test("listLocks() misses no lock across a failover", async () => {
 });
 
 test("listLocks() finishes and misses no lock if its connection keeps breaking", async () => {
-  await using all = new Closing();
+  await using all = new AsyncDisposableStack();
   const { primary } = await startWithLocks(all, 0);
   const client = new Redis(primary.url).on("error", () => {});
   const scan = client.scan.bind(client) as (...args: unknown[]) => unknown;
@@ -76,7 +75,7 @@ test("listLocks() finishes and misses no lock if its connection keeps breaking",
 });
 
 test("listLocks() misses no lock if GLIDE reads from several replicas", async () => {
-  await using all = new Closing();
+  await using all = new AsyncDisposableStack();
   const { primary, replicas } = await startWithLocks(all, 2);
   Logger.setLoggerConfig("off");
   const client = await GlideClient.createClient({

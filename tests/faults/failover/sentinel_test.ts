@@ -11,7 +11,6 @@ import {
   LockLostError,
   type LockOptions,
 } from "@dreamer/utils/lock";
-import { Closing } from "../../support/closing.ts";
 import { concurrently } from "../../support/concurrently.ts";
 import { areInLine } from "../../support/redis/line.ts";
 import {
@@ -62,7 +61,7 @@ concurrently(({ test }) => {
   for (const { name, open } of sentinelClients) {
     test(`${name}: replicated locks and waiters survive a killed primary, and the others are reported lost`, async () => {
       await using group = await startGroup(DOWN_AFTER_MS);
-      await using closing = new Closing();
+      await using closing = new AsyncDisposableStack();
       const on = await Promise.all(
         [1, 2, 3].map(async () => closing.use(await open(group)).client),
       );

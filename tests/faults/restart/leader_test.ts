@@ -15,7 +15,6 @@ import {
   releaseAll,
 } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
-import { Closing } from "../../support/closing.ts";
 import { concurrently } from "../../support/concurrently.ts";
 import { pgKind } from "../../support/postgres/clients.ts";
 import { startSmallPostgres } from "../../support/postgres/server.ts";
@@ -37,7 +36,10 @@ const WAITING = { ttl: 10, waitForServer: true };
 const warnings = recordWarnings();
 after(() => warnings[Symbol.dispose]());
 
-function useClient<T extends Redis | Cluster>(closing: Closing, client: T): T {
+function useClient<T extends Redis | Cluster>(
+  closing: AsyncDisposableStack,
+  client: T,
+): T {
   client.on("error", () => {});
   closing.use({
     [Symbol.asyncDispose]: () => Promise.resolve(client.disconnect()),
@@ -45,7 +47,10 @@ function useClient<T extends Redis | Cluster>(closing: Closing, client: T): T {
   return client;
 }
 
-const SETUPS: Record<string, (closing: Closing) => Promise<Setup>> = {
+const SETUPS: Record<
+  string,
+  (closing: AsyncDisposableStack) => Promise<Setup>
+> = {
   async Redis(closing) {
     const server = closing.use(await startRedis());
     return {
@@ -100,7 +105,7 @@ async function startCandidate(on: LockTarget, signal?: AbortSignal) {
 concurrently(({ test }) => {
   for (const [name, start] of Object.entries(SETUPS)) {
     test(`${name}: a candidate warns once, and leads when the outage ends`, async () => {
-      await using closing = new Closing();
+      await using closing = new AsyncDisposableStack();
       const { servers, open } = await start(closing);
       for (const server of servers) await server.kill();
       const { leading, warned } = await startCandidate(await open());
@@ -111,7 +116,7 @@ concurrently(({ test }) => {
     });
 
     test(`${name}: signal and releaseAll() end the wait for the server`, async () => {
-      await using closing = new Closing();
+      await using closing = new AsyncDisposableStack();
       const { servers, open } = await start(closing);
       for (const server of servers) await server.kill();
       const [on, shutdown] = [await open(), new AbortController()];
@@ -126,7 +131,7 @@ concurrently(({ test }) => {
     });
 
     test(`${name}: a refused login rejects in spite of waitForServer`, async () => {
-      await using closing = new Closing();
+      await using closing = new AsyncDisposableStack();
       const on = await (await start(closing)).open(STRANGER);
       const call = () => lead(on, "k", () => {}, WAITING);
       assertFalse((await assertRejects(call, LockBackendError)).isTransient);

@@ -6,7 +6,6 @@ import {
   type LockTarget,
 } from "@dreamer/utils/lock";
 import { type ClientKind, clients } from "./clients.ts";
-import { Closing } from "../closing.ts";
 import { areInLine } from "./line.ts";
 import { type Script, spawnScript } from "../processes/process.ts";
 import { type Proxy, startProxy } from "../network/proxy.ts";
@@ -41,7 +40,7 @@ interface Duplicable {
 
 /** Starts a scene whose clients are of this kind. */
 export async function openScene(kind: ClientKind): Promise<Scene> {
-  const closing = new Closing();
+  const closing = new AsyncDisposableStack();
   const server = closing.use(await startRedis());
   const open = async (url = server.url) =>
     closing.use(await kind.open(url)).client;

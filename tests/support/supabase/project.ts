@@ -5,7 +5,6 @@ import {
 } from "@supabase/supabase-js";
 
 import { migration } from "@dreamer/utils/lock/supabase";
-import { Closing } from "../closing.ts";
 import { type OpenPostgres, pgKind } from "../postgres/clients.ts";
 import { type DataApi, rolesFor, startDataApi } from "./data_api.ts";
 import { startSmallPostgres } from "../postgres/server.ts";
@@ -24,7 +23,7 @@ export interface Project {
 
 /** Starts the project before the tests of the calling file, and stops it afterwards. */
 export function useProject() {
-  const opened = new Closing();
+  const opened = new AsyncDisposableStack();
   const project = {} as Project;
   before(async () => {
     const { url } = opened.use(await startSmallPostgres());
@@ -48,8 +47,6 @@ export function useProject() {
     { url }: { url: string } = project.api,
   ) =>
     createClient(url, key, {
-      // On Node 20, which has no WebSocket, the client demands one even if it never connects.
-      realtime: { transport: class {} as never },
       // With a token of its own, the client starts no timers for a session.
       accessToken: () => Promise.resolve(key),
       ...options,

@@ -10,7 +10,6 @@ import { PostgresBackend } from "../../../src/backends/postgres/backend.ts";
 import { adapterOf } from "../../../src/backends/postgres/clients/detect.ts";
 import { SETUP_ONCE } from "../../../src/backends/postgres/schema.ts";
 import { makeAdapter } from "../../../src/backends/redis/clients/detect.ts";
-import type { Closing } from "../closing.ts";
 import { direct, type Whole } from "../redis/direct.ts";
 import { pgKind } from "../postgres/clients.ts";
 import { startSmallPostgres } from "../postgres/server.ts";
@@ -71,7 +70,9 @@ end`;
 const LASTING = /:(fence|result|value|seen|burst|queues)$/;
 
 /** Starts the stores, with `memory()` first. */
-export async function startStores(closing: Closing): Promise<Store[]> {
+export async function startStores(
+  closing: AsyncDisposableStack,
+): Promise<Store[]> {
   const now = () => clock.ms;
   const here = memory({ clock: { now, wall: now, setTimer: () => () => {} } });
   return [
@@ -81,7 +82,7 @@ export async function startStores(closing: Closing): Promise<Store[]> {
   ];
 }
 
-async function redisStore(closing: Closing): Promise<Store> {
+async function redisStore(closing: AsyncDisposableStack): Promise<Store> {
   const server = closing.use(await startRedis());
   const client = new Redis(server.url);
   closing.use({ [Symbol.asyncDispose]: async () => void await client.quit() });
@@ -114,7 +115,7 @@ async function redisStore(closing: Closing): Promise<Store> {
   };
 }
 
-async function postgresStore(closing: Closing): Promise<Store> {
+async function postgresStore(closing: AsyncDisposableStack): Promise<Store> {
   const server = closing.use(await startSmallPostgres());
   const { client, query } = closing.use(await pgKind.open(server.url));
   await query(`${SETUP_ONCE} CREATE SEQUENCE IF NOT EXISTS public.clock;
