@@ -14,7 +14,7 @@ const MANIFEST = new URL(
   import.meta.url,
 );
 
-/** Only the full tier installs Puppeteer, so the slow tier's type check can't import its types. */
+/** Only the full tier installs Puppeteer with npm, so this file doesn't import its types. */
 // deno-lint-ignore no-explicit-any
 type PuppeteerPage = any;
 
@@ -84,7 +84,10 @@ export async function startBrowser(): Promise<Browser> {
       "No browser was found. Add chromium or google-chrome to PATH",
     );
   }
-  const puppeteer = createRequire(MANIFEST)("puppeteer-core");
+  // Deno resolves the imports of an ES module only in a package that it has installed itself.
+  const puppeteer = process.versions.deno
+    ? await import("puppeteer-core")
+    : createRequire(MANIFEST)("puppeteer-core");
   const browser = await puppeteer.launch({
     executablePath: program,
     args: ARGS,
