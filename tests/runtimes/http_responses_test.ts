@@ -8,6 +8,7 @@ import { once } from "node:events";
 import { createServer, type IncomingMessage, request } from "node:http";
 import type { AddressInfo } from "node:net";
 import { buffer } from "node:stream/consumers";
+import process from "node:process";
 import zlib from "node:zlib";
 import { serve } from "srvx";
 
@@ -190,3 +191,21 @@ test("a forwarded page of a list arrives undamaged, although its status is 206",
     forwarded("gzip", { "X-Content-Range": "0-9/100" }),
     encoded("gzip", "0-9/100"),
   ));
+
+const OLD_UNDICI =
+  "zstd that undici 6 from npm leaves compressed keeps its encoding";
+if (process.versions.deno || process.versions.bun) {
+  test.inapplicable(OLD_UNDICI, "that package is for Node");
+} else {
+  test(OLD_UNDICI, async () => {
+    const undici = await import("undici6");
+    const { port } = provider.address() as AddressInfo;
+    const forward = async () =>
+      await undici.fetch(
+        `http://127.0.0.1:${port}/zstd`,
+      ) as unknown as Response;
+    const response = await streamWithLock(memory(), "k", forward);
+    assertEquals(response.headers.get("Content-Encoding"), "zstd");
+    assertEquals(await response.bytes(), new Uint8Array(ENCODED.zstd));
+  });
+}

@@ -16,12 +16,12 @@ export function isDecompressed(response: Response): boolean {
   const names = encoding.split(",").map((name) => name.trim());
   if ("Bun" in globalThis) {
     const compressions = names.filter((name) => name !== "identity");
-    return compressions.length === 1 && isSupported(compressions[0]);
+    return compressions.length === 1 && isSupported(compressions[0], response);
   }
   const isCloudflare = "WebSocketPair" in globalThis;
   if (isCloudflare) return isGzipOrBrotli;
   // Only Node decompresses a body that has been compressed several times.
-  return names.every(isSupported);
+  return names.every((name) => isSupported(name, response));
 }
 
 /** Some APIs also use the status 206 for a page of a list, which needs no request for a range. */
@@ -29,19 +29,17 @@ function isByteRange({ status, headers }: Response): boolean {
   return status === 206 && /^bytes /i.test(headers.get("Content-Range") ?? "");
 }
 
-/** Whether the `fetch()` of Bun or Node supports this encoding. */
-function isSupported(encoding: string): boolean {
-  if (encoding === "zstd") return supportsZstd();
+/** Whether the `fetch()` that returned `response`, under Bun or Node, supports this encoding. */
+function isSupported(encoding: string, response: Response): boolean {
+  if (encoding === "zstd") return !isOfOldUndici(response);
   return ["gzip", "x-gzip", "deflate", "br"].includes(encoding);
 }
 
-/** Node's `fetch()` is the package undici, which has supported zstd since version 7.11. */
-function supportsZstd(): boolean {
-  const { process } = globalThis as {
-    process?: { versions?: Record<string, string | undefined> };
-  };
-  const version = process?.versions?.undici;
-  if (version === undefined) return true;
-  const [major, minor] = version.split(".").map(Number);
-  return major > 7 || (major === 7 && minor >= 11);
+/**
+ * Node's `fetch()` is the package undici, of which an application may have its own version. Up to
+ * version 6, it has no zstd, and a response keeps its state under a symbol.
+ */
+function isOfOldUndici(response: Response): boolean {
+  return Object.getOwnPropertySymbols(response)
+    .some(({ description }) => description === "state");
 }
