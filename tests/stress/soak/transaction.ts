@@ -8,6 +8,8 @@ import { sleep } from "../../support/time/sleep.ts";
 /** Matches the errors of a connection that the server or the network has closed. */
 const LOST =
   /terminat|closed|connection|ECONN|EPIPE|starting up|shutting down/i;
+/** The pool's error if it has no client in time. A fault can last longer than its timeout. */
+const NO_CLIENT = "timeout exceeded when trying to connect";
 /** The SQLSTATE of a serialization failure, which rolls the transaction back. */
 const UNDONE = "40001";
 const LEVELS = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
@@ -43,7 +45,7 @@ export async function transact(
     client?.release(true);
     const { code, message } = error as Error & { code?: string };
     const isExpected = error instanceof LockLostError || code === UNDONE ||
-      LOST.test(message);
+      LOST.test(message) || (client === undefined && message === NO_CLIENT);
     if (!isExpected) throw error;
     return [];
   }
