@@ -100,8 +100,8 @@ export interface LockInfo extends GuardInfo {
   isForeign?: boolean;
   /**
    * How long the lock has been held, in milliseconds. Missing if that is unknown, as for locks of
-   * other libraries. On Redis, it can also be missing if `ttl` is over 74 hours, and it can start
-   * again from 0 after `resume()`.
+   * other libraries. On Redis, it can also be missing if `ttl` is over 74 hours, or in the last 2
+   * seconds of a lease that was never extended. It can start again from 0 after `resume()`.
    */
   heldMs?: number;
   /**

@@ -1,14 +1,16 @@
-/** `inspectLock()` on a lock with more holders than it lists. */
-import { assertEquals } from "@std/assert";
+/** Which holders `inspectLock()` lists, and in which order. */
+import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { useBackends } from "../support/backends.ts";
+import { useRedis } from "../support/servers.ts";
 import { test } from "../support/test.ts";
 import { sleep } from "../support/time/sleep.ts";
 import { until } from "../support/time/until.ts";
 
 const { onEachBackend, stores } = useBackends();
+const server = useRedis();
 
 const READER = { shared: true, ttl: 600 } as const;
 
@@ -41,6 +43,38 @@ for (const store of stores.filter(({ name }) => name !== "minimal")) {
     assertEquals((await inspectLock(on, key)).holders?.[0].label, "old");
     assertEquals((await on.inspect!(key)).holders?.length, 100);
     await releaseAll(on, { force: true });
+  });
+}
+
+for (const permits of [1, 3, 101]) {
+  test(`a waiter that has yet to learn of its turn is no old holder: ${permits} permits`, async () => {
+    const key = `turn:${permits}`;
+    const options = { permits, ttl: 600, waitMs: 60_000 };
+    const startedAt = performance.now();
+    let resumed = Promise.resolve();
+    const here = (args: string[]) => server.command(...args);
+    const there = (args: string[]) => resumed.then(() => here(args));
+    const first = await acquireLock(here, key, options);
+    for (let i = 1; i < permits; i++) {
+      await acquireLock(here, key, { ...options, label: "old" });
+    }
+    const waiter = acquireLock(there, key, { ...options, label: "new" });
+    await until("it waits", async () => (await inspectLock(here, key)).waiting);
+    const stall = Promise.withResolvers<void>();
+    resumed = stall.promise;
+    await first.release();
+    const lock = await inspectLock(here, key).finally(stall.resolve);
+
+    const mostMs = performance.now() - startedAt + 1_000;
+    for (const { heldMs = 0 } of [lock, ...lock.holders ?? []]) {
+      assert(heldMs < mostMs, `held for ${heldMs} ms`);
+    }
+    const oldest = lock.holders?.slice(0, permits - 1) ?? [];
+    assertEquals(oldest.map((it) => it.label), Array(permits - 1).fill("old"));
+    await waiter;
+    await Promise.all(
+      [here, there].map((on) => releaseAll(on, { force: true })),
+    );
   });
 }
 

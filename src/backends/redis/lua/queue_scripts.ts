@@ -49,7 +49,7 @@ export const FENCE_MS = 86_400_000;
 /** A queue expires this long after its last request. */
 export const QUEUE_MS = 10_000;
 /** The initial lease for a waiter that may no longer be alive. */
-const SHORT_LEASE_MS = 2_000;
+export const SHORT_LEASE_MS = 2_000;
 /** The most waiters that one script admits, because a script blocks all other clients. */
 const MOST_AT_ONCE = 100;
 

@@ -22,21 +22,28 @@ import {
 } from "../../commands/script.ts";
 import { PROCESS_OF } from "../../lua/held_since.ts";
 import { toMs } from "../../lua/queue_replies.ts";
+import { SHORT_LEASE_MS } from "../../lua/queue_scripts.ts";
 import { behind, MARK } from "./marks.ts";
+
+/** The most that can be left of a short lease. Its end is rounded up if another holder joins. */
+const SHORT_LEFT_MS = SHORT_LEASE_MS + 1;
 
 /**
  * Defines `oldest`, which takes the flat lists of a lock's holders and notes, and leaves only the
  * oldest holders in both. Holders are stored in the order of expiry, so it has to look at each one.
  * It derives their starts as `toEntry()` does, and reads their leases as `leaseIn()` does.
  */
-const OLDEST = `local function oldest(holders, notes)
+const OLDEST = `local function oldest(holders, notes, nowMs)
   if #holders <= ${2 * MOST_SHOWN} then return holders, notes end
   local noted, starts, order = {}, {}, {}
   for i = 1, #notes, 2 do noted[notes[i]] = notes[i + 1] end
   for i = 1, #holders, 2 do
     local lease = string.match(holders[i], "^%x+1ea5e[01](%x%x%x%x%x%x%x)@")
+    lease = lease and tonumber(lease, 16)
+    local isKnown = lease and
+      (lease <= ${SHORT_LEASE_MS} or holders[i + 1] - nowMs > ${SHORT_LEFT_MS})
     starts[i] = tonumber(noted[holders[i]] or "")
-      or lease and holders[i + 1] - tonumber(lease, 16) or math.huge
+      or isKnown and holders[i + 1] - lease or math.huge
     order[#order + 1] = i
   end
   table.sort(order, function(a, b) return starts[a] < starts[b] end)
@@ -85,7 +92,7 @@ for i = 1, #KEYS, 6 do
     if owner == "${SEVERAL}" then
       inside = read({}, "ZRANGEBYSCORE", holders, "(" .. nowMs, "+inf", "WITHSCORES")
     end
-    local shown, noted = oldest(inside, owner and read({}, "HGETALL", notes) or {})
+    local shown, noted = oldest(inside, owner and read({}, "HGETALL", notes) or {}, nowMs)
     answers[#answers + 1] = {
       owner and "=" .. owner, redis.call("PTTL", lock), read(false, "GET", fence),
       time[1], time[2], read(0, "ZCARD", queue),
@@ -138,14 +145,10 @@ function toEntry(fields: readonly unknown[]): Entry {
   const found = holder === null ? undefined : behind("=", holder);
   const fencingToken = Number(token ?? NaN) || undefined;
   const noted = new Map(pairsOf(notes || []));
-  /**
-   * An extended lock has a note with its start. For any other lock, we derive the start from the
-   * lease.
-   */
   const heldMs = (owner: string, leftMs: number) => {
+    // Only an extended lock has a note with its start.
     const at = noted.get(`=${owner}`);
-    const leaseMs = leaseIn(owner)?.leaseMs ?? -Infinity;
-    const ms = at === undefined ? leaseMs - leftMs : now - toNumber(at);
+    const ms = at === undefined ? usedMs(owner, leftMs) : now - toNumber(at);
     return ms >= 0 ? ms : undefined;
   };
   const processOf = (owner: string) =>
@@ -188,6 +191,16 @@ function toEntry(fields: readonly unknown[]): Entry {
     })),
     resultMs: result?.keptMs || undefined,
   };
+}
+
+/**
+ * Returns how much of its lease `owner` has used, or `NaN` if that is unknown. The end of a full
+ * lease looks like the short lease of a waiter that has only just got the lock.
+ */
+function usedMs(owner: string, leftMs: number): number {
+  const leaseMs = leaseIn(owner)?.leaseMs ?? NaN;
+  const mayBeShort = leaseMs > SHORT_LEASE_MS && leftMs <= SHORT_LEFT_MS;
+  return mayBeShort ? NaN : leaseMs - leftMs;
 }
 
 /** Decodes a flat list of members and scores into pairs. */
