@@ -34,6 +34,7 @@ export class Lookup<T, Name = string> {
     for (const entry of this.#byName.get(name) ?? []) {
       if (isWanted(entry)) return entry;
     }
+    return undefined;
   }
 
   /** Records that `entry` was added to the list. */
