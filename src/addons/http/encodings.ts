@@ -16,7 +16,7 @@ export function isDecompressed(response: Response): boolean {
   const names = encoding.split(",").map((name) => name.trim());
   if ("Bun" in globalThis) {
     const compressions = names.filter((name) => name !== "identity");
-    return compressions.length === 1 && isSupported(compressions[0], response);
+    return compressions.length === 1 && isSupported(compressions[0]!, response);
   }
   const isCloudflare = "WebSocketPair" in globalThis;
   if (isCloudflare) return isGzipOrBrotli;

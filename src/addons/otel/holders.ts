@@ -67,6 +67,6 @@ function enter(on: object, keys: readonly string[]): [History[], () => void] {
     return history;
   });
   const leave = () =>
-    keys.forEach((key, at) => --histories[at].users || byKey.delete(key));
+    keys.forEach((key, at) => --histories[at]!.users || byKey.delete(key));
   return [histories, leave];
 }

@@ -70,6 +70,6 @@ export class Holders extends Map<string, StoredHolder> {
 
   /** Whether the lock has an exclusive holder. */
   get isExclusive(): boolean {
-    return this.size === 1 && permitsOf([...this.keys()][0]) === 0;
+    return this.size === 1 && permitsOf([...this.keys()][0]!) === 0;
   }
 }

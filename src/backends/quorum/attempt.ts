@@ -66,7 +66,7 @@ export function collectVotes(
     for (const [index, vote] of outcomes.entries()) {
       // A server that has not replied gets a clean-up now, and another one when it replies.
       if (vote === undefined || mayBeGranted(vote)) {
-        servers[index].discard(claim);
+        servers[index]!.discard(claim);
       }
     }
   };
@@ -74,8 +74,8 @@ export function collectVotes(
     send,
     onReply(vote, index) {
       const now = clock.now();
-      if (now > dueAt) failedAt.set(servers[index], now);
-      else if (!isFailure(vote)) failedAt.delete(servers[index]);
+      if (now > dueAt) failedAt.set(servers[index]!, now);
+      else if (!isFailure(vote)) failedAt.delete(servers[index]!);
       votes.receive(claim, open, vote, index);
     },
     decide(outcomes) {
@@ -86,10 +86,10 @@ export function collectVotes(
       for (let index = 0; index < outcomes.length; index++) {
         const vote = outcomes[index];
         if (vote === undefined) {
-          if (noteMissing(servers[index])) doubtful++;
+          if (noteMissing(servers[index]!)) doubtful++;
         } else if (isFailure(vote)) {
           failed++;
-          failedAt.set(servers[index], clock.now());
+          failedAt.set(servers[index]!, clock.now());
         } else if (vote.granted) granted++;
         else refused++;
       }
@@ -132,7 +132,7 @@ function refusalOf(outcomes: ServerOutcomes<Vote>): Refusal {
     // A granted vote is released immediately, and a missing reply may be a grant too.
     return vote?.granted === false ? vote.retryAfterMs ?? Infinity : 0;
   }).sort((a, b) => a - b);
-  const retryAfterMs = left[majorityOf(outcomes.length) - 1];
+  const retryAfterMs = left[majorityOf(outcomes.length) - 1]!;
   return retryAfterMs > 0 && retryAfterMs < Infinity
     ? { granted: false, retryAfterMs }
     : { granted: false };

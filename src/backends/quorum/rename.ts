@@ -24,7 +24,7 @@ export function rename(
   // A server that missed the change, or that voted after it, would keep the former owner.
   const cleanUp = (outcome: unknown, index: number) => {
     const isMissed = outcome !== undefined && outcome !== "done";
-    if (needsCleanUp && isMissed) quorum.servers[index].discard(former);
+    if (needsCleanUp && isMissed) quorum.servers[index]!.discard(former);
   };
   return sendToAll<Verdict, Verdict>(quorum, "change the owner of", claim.key, {
     send: (server) => server.rename!(former, owner),

@@ -86,7 +86,7 @@ export class Votes {
       // after the release.
       const isBehind = release && release.verdicts[index] === undefined;
       if (isBehind) this.#followUp(claim, release, index);
-      else this.#servers[index].discard(claim);
+      else this.#servers[index]!.discard(claim);
     }
     this.settle(claim, votes);
   }
@@ -100,7 +100,7 @@ export class Votes {
       this.settle(claim, votes);
       // Either the owner has requested the lock again, or the failed release cleans up by itself.
       if (votes.isWanted || isFailure(verdict)) return;
-      if (verdict !== "done") this.#servers[index].discard(claim);
+      if (verdict !== "done") this.#servers[index]!.discard(claim);
     });
   }
 
@@ -120,7 +120,7 @@ export class Votes {
   reclaim(claim: Claim, { isWanted }: OpenVotes, index: number): void {
     if (!isWanted) return;
     const votes = this.expect(claim, 1);
-    this.#servers[index].tryAcquire({ ...claim, isVote: true })
+    this.#servers[index]!.tryAcquire({ ...claim, isVote: true })
       .catch(() => new LockBackendError(claim.key, ""))
       .then((outcome) => this.receive(claim, votes, outcome, index));
   }
