@@ -39,15 +39,17 @@ export function requiresTls([name, value]: [string, string]): boolean {
 
 /** Lists everything after the host that its author may have meant as a parameter. */
 function writtenIn({ pathname, search, hash }: URL): Written[] {
-  const read = (text: string, isStray: boolean) => {
+  const read = (text: string): Written => {
     // A name without a value, as in `?ssl`, is a switch that is on.
     const [name, value = "true"] = text.split(/=|%3D/i);
-    return { name, value, isStray };
+    return { name, value, isStray: false };
   };
+  const readStray = (text: string) => ({ ...read(text), isStray: true });
   const strays = (text: string) =>
-    text.split(/[?&;#]|%20/).slice(1).map((part) => read(part, true));
+    text.split(/[?&;#]|%20/).slice(1).map(readStray);
   const inQuery = search.slice(1).split("&").flatMap((text) => {
-    return text.split(/[?;]/).map((part, i) => read(part, i > 0));
+    const [first, ...rest] = text.split(/[?;]/);
+    return [read(first), ...rest.map(readStray)];
   });
   return [...strays(pathname), ...inQuery, ...strays(hash)];
 }
