@@ -1,11 +1,22 @@
 /** Removes a password from the command line, which other users can see in the process list. */
 import { closeSync, openSync, readFileSync, writeSync } from "node:fs";
 
+import { failUsage } from "../failure.ts";
 import { statusOf } from "../system/processes.ts";
 import process from "../system/process.ts";
 
 /** The index of `arg_start` in `/proc/self/stat`, counted after the name of the process. */
 const ARG_START = 45;
+
+/** Hides lock-cli's command line from other users if one of the `urls` in it has a password. */
+export function hidePasswordsOrThrow(urls: readonly string[]): void {
+  if (urls.some(hasPassword) && !hideArguments("lock-cli")) {
+    failUsage(
+      "other users can see a password on the command line; put the URL in " +
+        "LOCK_SERVER, or in another variable and pass --server env:NAME",
+    );
+  }
+}
 
 /**
  * Replaces the process's arguments with `title`. Returns whether that worked, as far as we can
@@ -14,7 +25,7 @@ const ARG_START = 45;
  * Node and Deno overwrite the arguments when they set a title. Bun doesn't, so this function writes
  * to the process's own memory, which Linux allows.
  */
-export function hideArguments(title: string): boolean {
+function hideArguments(title: string): boolean {
   process.title = title;
   if (process.platform !== "linux") return !("Bun" in globalThis);
   try {
