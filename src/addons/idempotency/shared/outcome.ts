@@ -116,15 +116,14 @@ async function attemptOnce<R>(
     ttlMs: settings.ttlMs,
     throwOnFail: false,
   };
-  // The work doesn't see the lock's signal, so its result is complete even after an abort.
-  const canBeCancelled = false;
   try {
     const entry = await runOnce(
       on,
       identity.key,
       toEntry,
       options,
-      canBeCancelled,
+      // The work doesn't see the lock's signal, so its result is complete even after an abort.
+      "uncancellable",
     ) as StoredEntry | null;
     return entry === null ? { type: "busy" } : { type: "found", entry };
   } catch (error) {
