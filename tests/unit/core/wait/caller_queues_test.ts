@@ -83,7 +83,9 @@ test("by default, a lease lasts 30 s and a grant serves 32 local waiters", async
 test("the queues of labels that are no longer used are dropped", () => {
   const queues = new CallerQueues();
   const caller = { localTurns: 32, settings: { fencing: false } };
-  for (let i = 0; i < 1_000; i++) queues.find("k", caller as never, `${i}`, 0);
+  for (let i = 0; i < 1_000; i++) {
+    queues.findOrCreate("k", caller as never, `${i}`, 0);
+  }
   assert(queues.all().length < 100, `${queues.all().length}`);
 });
 
@@ -94,7 +96,7 @@ test("a waiter doesn't scan the queues of other labels", () => {
   const queues = new CallerQueues();
   const caller = { localTurns: 32, settings: { fencing: false } } as never;
   const join = (label: string) => {
-    const queue = queues.find("k", caller, label, 0);
+    const queue = queues.findOrCreate("k", caller, label, 0);
     queue.waiters.push(caller);
     return queue;
   };
