@@ -18,7 +18,8 @@ testInFakeTime(
     );
     const cluster = { ...port, isCluster: true };
     const owner = generateOwner(undefined, undefined, false, 2);
-    assertEquals(await extend(cluster, [{ key: "k", owner, ttlMs: 9_000 }]), [
+    const claim = { key: "k", owner, ttlMs: 9_000 };
+    assertEquals(await extend(cluster, [claim], "exactly"), [
       "done",
     ]);
   },

@@ -119,7 +119,7 @@ test("the error for a lost lock explains the server's reply code", async () => {
   const { clock, on } = open();
   const lock = await acquireLock(on, 'a": b', TERMS);
   on.extend = ([{ key }]) =>
-    Promise.reject(toBackendError("extend", key, { code: "53100" }, false));
+    Promise.reject(toBackendError("extend", key, { code: "53100" }));
   await clock.advance(TTL_MS);
   assertEquals(
     whyLost(lock).message,

@@ -86,13 +86,14 @@ for (const [what, reply, ...expected] of cases) {
             ? Promise.reject(reply)
             : Promise.resolve(reply),
       };
-      for (const [i, needsTime] of [false, true].entries()) {
+      const commandSets = ["without TIME", "with TIME"] as const;
+      for (const [i, commands] of commandSets.entries()) {
         const rights = new Probe(port);
-        const message = await rights.check("k", needsTime)
+        const message = await rights.check("k", commands)
           .then(() => "", ({ message }) => message);
         const wanted = expected[i] && `Cannot acquire "k": ${expected[i]}`;
         assertEquals(message, wanted);
-        assertEquals(rights.isPermitted(needsTime), message === "");
+        assertEquals(rights.isPermitted(commands), message === "");
       }
     },
   );
