@@ -42,11 +42,10 @@ export class Holders extends Map<string, StoredHolder> {
     this.set(owner, { ...this.get(owner)!, expiresAt });
   }
 
-  /** Passes the hold of `from` to `to`, if there is one. Returns whether `to` is a holder. */
-  rename(from: string, to: string): boolean {
+  /** Passes the hold of `from` to `to`, if there is one. */
+  rename(from: string, to: string): void {
     const holder = this.get(from);
     if (this.delete(from)) this.set(to, holder!);
-    return this.has(to);
   }
 
   /** Removes the holders whose leases have expired. */

@@ -33,14 +33,9 @@ const REMEMBERED_MS = 10_000;
  */
 const failedAt = new WeakMap<Backend, number>();
 
-/** Records that the vote of `server` is still missing. Returns whether it has failed recently. */
-function noteMissing(server: Backend): boolean {
+function hasFailedRecently(server: Backend): boolean {
   const before = failedAt.get(server);
-  if (before === undefined) return false;
-  const now = clockOf(server).now();
-  if (now - before >= REMEMBERED_MS) return false;
-  failedAt.set(server, now);
-  return true;
+  return before !== undefined && clockOf(server).now() - before < REMEMBERED_MS;
 }
 
 /**
@@ -84,12 +79,15 @@ export function collectVotes(
       let failed = 0;
       let doubtful = 0;
       for (let index = 0; index < outcomes.length; index++) {
+        const server = servers[index]!;
         const vote = outcomes[index];
         if (vote === undefined) {
-          if (noteMissing(servers[index]!)) doubtful++;
+          if (!hasFailedRecently(server)) continue;
+          doubtful++;
+          failedAt.set(server, clock.now());
         } else if (isFailure(vote)) {
           failed++;
-          failedAt.set(servers[index]!, clock.now());
+          failedAt.set(server, clock.now());
         } else if (vote.granted) granted++;
         else refused++;
       }
