@@ -4,6 +4,7 @@ import { assertEquals } from "@std/assert";
 import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { type Store, useStores } from "../contracts/stores.ts";
+import { startSmallPostgres } from "../support/postgres/server.ts";
 import { useRedis } from "../support/servers.ts";
 import { after, before, test } from "../support/test.ts";
 import { sleep } from "../support/time/sleep.ts";
@@ -66,10 +67,8 @@ for (const store of stores) {
       await shows(tab, `Release ${key} for ${MARKUP}?`);
       await shows(tab, "after the other holders release it");
       await tab.click("#yes");
-      await shows(
-        tab,
-        `Previous holder: ${MARKUP}. The lock is shared by 2 readers. Oldest holder: hung.`,
-      );
+      await shows(tab, `Released ${key}. Previous holder: ${MARKUP}.`);
+      await shows(tab, "shared by 2 readers, oldest hung for");
       const { holders = [] } = await inspectLock(app.on, key);
       assertEquals(holders.map(({ label }) => label), ["hung", "web-3"]);
       assertEquals(await tab.read("document.images.length"), 0);
@@ -80,13 +79,13 @@ for (const store of stores) {
   );
 
   test(
-    `${store.name}: the page names the waiter that got a released permit, if it has a label`,
+    `${store.name}: after the release of one of 101 permits, the page names the first waiter`,
     async () => {
       await using app = await store.connect();
       const key = `lock:export:${store.name}`;
-      const options = { permits: 3, ttl: 600, waitMs: 60_000 };
-      for (const label of ["web-1", "web-2", "web-3"]) {
-        await acquireLock(app.on, key, { ...options, label });
+      const options = { permits: 101, ttl: 600, waitMs: 60_000 };
+      for (let i = 0; i < options.permits; i++) {
+        await acquireLock(app.on, key, { ...options, label: "web" });
       }
       const waiters = [];
       for (const label of [MARKUP, undefined]) {
@@ -97,13 +96,18 @@ for (const store of stores) {
       }
       await using page = await openDetails(store, key);
       const { tab } = page;
-      await shows(tab, "2 waiters");
-      for (
-        const text of [`New holder: ${MARKUP}.`, "The new holder has no label."]
-      ) {
+      const firsts = {
+        [`1. ${MARKUP}`]: MARKUP,
+        "1. (no label)": "A waiter without a label",
+      };
+      for (const [position, name] of Object.entries(firsts)) {
+        await shows(tab, position);
         await tab.click("#rows .free");
         await tab.click("#yes");
-        await shows(tab, `The lock has 3 of 3 permits in use. ${text}`);
+        await shows(
+          tab,
+          `Previous holder: web. ${name} was first in the queue.`,
+        );
       }
       assertEquals(await tab.read("document.images.length"), 0);
       await Promise.all(waiters);
@@ -122,6 +126,47 @@ for (const store of stores) {
     await shows(page.tab, "150 of 150 permits");
     await shows(page.tab, "Held by (the oldest 100 are listed)");
     await releaseAll(app.on, { force: true });
+  });
+}
+
+for (const hasEnded of [false, true]) {
+  const fate = hasEnded ? "ends" : "outlasts it";
+  test(`after an outage of PostgreSQL during a release, the page keeps its answer if the hold ${fate}`, async () => {
+    const store = stores.find(({ isPostgres }) => isPostgres)!;
+    await using server = await startSmallPostgres();
+    await using app = await store.connect(server.url);
+    const key = "lock:payout";
+    const lock = await acquireLock(app.on, key, { label: "web-1", ttl: 600 });
+    await using page = await openDetails(store, key, server.url);
+    const { tab } = page;
+    const textOf = (id: string) =>
+      tab.read(`document.getElementById("${id}").innerText`);
+    await shows(tab, "Held by web-1");
+    await tab.click("#rows .free");
+    await server.shutDown();
+    await tab.click("#yes");
+    await shows(tab, `${key} may or may not have been released.`);
+    await shows(tab, "The data below is out of date");
+    // A hidden page doesn't poll, so its first read follows all of these steps.
+    await tab.read(`{
+      Object.defineProperty(document, "hidden", { value: true, configurable: true });
+      const { now } = Date;
+      Date.now = () => now() + 60_000;
+    }`);
+    await server.restart();
+    if (hasEnded) await lock.release();
+    await tab.read(`{
+      delete document.hidden;
+      document.dispatchEvent(new Event("visibilitychange"));
+    }`);
+    const answer = hasEnded
+      ? `The hold of web-1 on ${key} has ended.`
+      : `${key} has not been released so far.`;
+    await shows(tab, answer);
+    assertEquals([await textOf("status"), await textOf("alarm")], [answer, ""]);
+    await tab.click("#dismiss");
+    assertEquals(await textOf("status"), "");
+    await lock.release();
   });
 }
 

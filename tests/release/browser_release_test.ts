@@ -6,8 +6,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { test } from "../support/test.ts";
 import { FakeClock } from "../support/time/fake_clock.ts";
-import { until } from "../support/time/until.ts";
-import { shows } from "../support/web/browser.ts";
+import { shows, type Tab } from "../support/web/browser.ts";
 import { servePage } from "../support/web/page_server.ts";
 import {
   KEY,
@@ -23,6 +22,9 @@ useBrowser();
 const SKIP_A_MINUTE =
   "{ const { now } = Date; Date.now = () => now() + 60_000; }";
 
+const messageOf = (tab: Tab) =>
+  tab.read(`document.querySelector("#status").innerText`);
+
 test("the page highlights a lock with a long wait, and lets the user release it", async () => {
   await using world = await World.open({ canRelease: () => true });
   const { tab, lock, on } = world;
@@ -31,11 +33,29 @@ test("the page highlights a lock with a long wait, and lets the user release it"
   await world.shows("The next waiter, next, can then acquire the lock");
   await tab.click("#yes");
   await world.shows(`Released ${KEY}`);
-  await world.shows("Current holder: next.");
   await (await world.next).extend();
   assertEquals((await inspectLock(on, KEY)).label, "next");
   assertEquals(await lock.release(), false);
   assertEquals(tab.complaints, []);
+});
+
+test("the message of a release names the first waiter, and stays the same until it is dismissed", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  const { tab, on } = world;
+  await tab.click("#free");
+  await tab.click("#yes");
+  await world.shows(`Released ${KEY}`);
+  await (await world.next).release();
+  await using _ = await acquireLock(on, KEY, { label: "later" });
+  await tab.read(SKIP_A_MINUTE);
+  await world.shows(`${KEY} later`);
+  await world.polls(2);
+  assertEquals(
+    await messageOf(tab),
+    `Released ${KEY}. Previous holder: ${LABEL}. next was first in the queue.`,
+  );
+  await tab.click("#dismiss");
+  assertEquals(await messageOf(tab), "");
 });
 
 test("a user can find and release a lock with the keyboard alone", async () => {
@@ -61,11 +81,7 @@ test("a user can find and release a lock with the keyboard alone", async () => {
   await tab.press("Enter");
   await world.shows("Held by");
   // Refreshing the data must not move the focus.
-  const count = world.requests.length;
-  await until(
-    "the page has polled twice more",
-    () => world.requests.length > count + 1,
-  );
+  await world.polls(2);
   assertEquals(await focused(), KEY);
   await tab.press("Tab");
   assertEquals(await focused(), "Release …");
@@ -122,14 +138,21 @@ test("a release without a reply has an unknown outcome only until the page has r
   await world.shows(`${KEY} may or may not have been released`);
   world.intercept = undefined;
   await world.shows(`${KEY} has not been released so far.`);
-  await world.shows(`HTTP 504. Current holder: ${LABEL}`);
   await world.lock.release();
-  await world.shows(`is no longer held by ${LABEL}. Current holder: next.`);
-  await tab.read(SKIP_A_MINUTE);
-  const message = `document.querySelector("#status").innerText`;
-  await until(
-    "the message is gone",
-    async () => await tab.read(message) === "",
+  await world.shows(`The hold of ${LABEL} on ${KEY} has ended.`);
+});
+
+test("a release that fails while the page can read the lock keeps its error", async () => {
+  await using world = await World.open({ canRelease: () => true });
+  const { tab, on } = world;
+  on.forceReleaseOwner = () => Promise.reject(new Error("It is read-only"));
+  await tab.click("#free");
+  await tab.click("#yes");
+  await world.shows("has not been released so far.");
+  await world.polls(2);
+  assertEquals(
+    await messageOf(tab),
+    `${KEY} has not been released so far. It is read-only.`,
   );
 });
 
@@ -138,7 +161,7 @@ test("a release of a hold that has ended is not reported as a failure", async ()
   await world.tab.click("#free");
   await world.lock.release();
   await world.tab.click("#yes");
-  await world.shows(`is no longer held by ${LABEL}. Current holder: next.`);
+  await world.shows(`The hold of ${LABEL} on ${KEY} has ended.`);
 });
 
 test("a refused release is not mistaken for a logout", async () => {
@@ -225,16 +248,12 @@ test("the end of a slow release doesn't close the next dialog", async () => {
 test("the message of a failed release stays until the user dismisses it", async () => {
   const canRelease = ({ method }: Request) => method === "GET";
   await using world = await World.open({ canRelease });
-  const { tab, requests } = world;
+  const { tab } = world;
   await tab.click("#free");
   await tab.click("#yes");
   await world.shows(`Releasing ${KEY} failed.`);
   await tab.read(SKIP_A_MINUTE);
-  const count = requests.length;
-  await until(
-    "the page has polled twice more",
-    () => requests.length > count + 1,
-  );
+  await world.polls(2);
   await world.shows(`Releasing ${KEY} failed.`);
   await tab.click("#dismiss");
   assertEquals(await tab.read("window.outcome.innerText"), "");
