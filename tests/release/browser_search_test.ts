@@ -137,13 +137,23 @@ test('a search that stays open states the age of its scan, and offers "Scan now"
   const { tab } = app;
   await app.search("invoice");
   await app.skip(20 * LARGE_SCAN_MS);
-  await shows(tab, "No locks match your search");
+  await shows(tab, "No locks match your search (last scan 10 s ago)");
   await acquireLock(app.on, KEY);
   await app.skip(420_000);
-  await shows(tab, "No locks matched your search 7 min ago");
+  await shows(tab, "No locks match your search (last scan 7 min ago)");
   await shows(tab, "The next scan starts in 59 min.");
   await tab.click("#scan-now");
   await shows(tab, KEY);
+});
+
+test('on a large server, "Nobody is waiting" states the age of its scan', async () => {
+  await using app = await openApp();
+  const { tab } = app;
+  await acquireLock(app.on, KEY);
+  await tab.click("#scan-now");
+  await shows(tab, "Nobody is waiting (last scan 10 s ago)");
+  await app.skip(420_000);
+  await shows(tab, "Nobody is waiting (last scan 7 min ago)");
 });
 
 test("a link to a search is not answered by the scan for an earlier one", async () => {
@@ -174,7 +184,8 @@ test("on a small server, a search finds a new lock, and the page never mentions 
   await shows(app.tab, "Searching for locks …");
   await app.skip(1_000);
   await shows(app.tab, KEY);
-  assertEquals((await app.headlines()).filter(isDenial), []);
+  const headlines = await app.headlines();
+  assertEquals(headlines.filter((it) => isDenial(it) || /scan/.test(it)), []);
   assertEquals(await app.tab.read("window.wasOffered"), false);
 });
 
@@ -197,7 +208,12 @@ for (const [text, headline] of Object.entries(RESULTS)) {
     await shows(tab, headline);
     await tab.read("window.headlines = [window.head.innerText]");
     await app.polls(3);
-    assertEquals(await app.headlines(), [headline]);
+    const headlines = await app.headlines();
+    const texts = headlines.map((it) => it.replace(/\d+/, "N"));
+    assertEquals(new Set(texts), new Set([`${headline} (last scan N s ago)`]));
+    // The scan of the second process is a minute older.
+    const ages = headlines.map((it) => Number(it.match(/\d+/)));
+    assert(Math.max(...ages) - Math.min(...ages) < 60, String(ages));
     assertEquals(app.state.scans, 4);
   });
 }

@@ -6,6 +6,8 @@ import {
   emptySummary,
   keysToKeep,
   scanLineOf,
+  withNewestScan,
+  withScanAge,
 } from "../../../../../src/addons/page/browser/scans.ts";
 import type { View } from "../../../../../src/addons/page/view.ts";
 import { test } from "../../../../support/test.ts";
@@ -37,15 +39,11 @@ test("the summary of a search gives no advice on options", () => {
   ]);
 });
 
-test("an empty list is final only after a scan, and states its age once it is old", () => {
+test("an empty list is final only after a scan", () => {
   const wordsOf = (more: Partial<View>) => {
     return [emptySummary(view(more), "")[0], countOf(view(more))];
   };
   assertEquals(wordsOf({}), ["No locks found", "0 locks"]);
-  assertEquals(wordsOf({ scanAgeMs: 8 * MIN }), [
-    "No locks found 8 min ago",
-    "0 locks",
-  ]);
   assertEquals(wordsOf({ hasScanned: false }), [
     "Waiting for the next scan",
     "0 locks so far",
@@ -59,6 +57,32 @@ test("an empty list is final only after a scan, and states its age once it is ol
     "Searching for locks …",
     "3 locks, searching …",
   ]);
+});
+
+test("the headline gives the age of a scan that is rare or old, unless it has failed", () => {
+  const headlineOf = (more: Partial<View>) => withScanAge("Locks", view(more));
+  assertEquals(headlineOf({}), "Locks (last scan 2 s ago)");
+  assertEquals(
+    headlineOf({ scanPauseMs: 4_500, scanAgeMs: 8 * MIN }),
+    "Locks (last scan 8 min ago)",
+  );
+  assertEquals(headlineOf({ scanAgeMs: undefined }), "Locks");
+});
+
+test("another process's newer scan counts only while the page shows all the locks that it found", () => {
+  const replyOf = (keys: string[], more: Partial<View>) => ({
+    ...view({ total: keys.length, ...more }),
+    rows: keys.map((key) => ({ key, held: true, ageMs: 0, at: 0 })),
+    ...{ search: "", searchId: "1", at: 0 },
+  });
+  const ageOf = (total: number, ...keys: string[]) =>
+    withNewestScan(
+      replyOf(["a"], { total }),
+      replyOf(keys, { scanAgeMs: 8 * MIN }),
+    ).scanAgeMs;
+  assertEquals(ageOf(1, "a", "b"), 2_000);
+  assertEquals(ageOf(1, "b"), 8 * MIN);
+  assertEquals(ageOf(2, "a"), 8 * MIN);
 });
 
 test("a list with results also states its age, because it may lack a newer lock", () => {
@@ -90,7 +114,7 @@ test("on a small server, the page mentions scans only after one has failed", () 
 test("the page doesn't mention a frequent scan just because the next poll is late", () => {
   const late = view({ scanPauseMs: 19_000, scanAgeMs: 21_000, nextScanMs: 0 });
   assertEquals(scanLineOf(late), undefined);
-  assertEquals(emptySummary(late, "")[0], "No locks found");
+  assertEquals(withScanAge("No locks found", late), "No locks found");
 });
 
 test("long keys don't make the URL of a poll too long", () => {
