@@ -114,21 +114,22 @@ test('a search doesn\'t deny a lock that is newer than the last scan, and "Scan 
   assertEquals(tab.complaints, []);
 });
 
-test('after "Scan now", the next search has to wait for its scan', async () => {
+test('after "Scan now", the next press has to wait, but for at most 15 seconds', async () => {
   await using app = await openApp();
   const { tab, state } = app;
   await tab.click("#scan-now");
   await shows(tab, "No locks found");
   await shows(tab, "Scan sooner");
   await app.search("refund");
-  await shows(
-    tab,
-    "To limit the load on the server, the next scan starts in 3 min.",
-  );
-  assert(await tab.read(`window["scan-now"].disabled`));
+  await shows(tab, "The next scan starts in 3 min.");
+  await tab.click("#scan-now");
+  await shows(tab, "To limit the load on the server, the next scan starts in");
+  const isDisabled = () => tab.read(`window["scan-now"].disabled`);
+  assert(await isDisabled());
   assertEquals(state.scans, 3);
-  await app.skip(20 * LARGE_SCAN_MS);
+  await app.skip(15_000);
   await shows(tab, "No locks match your search");
+  assertEquals(await isDisabled(), false);
   assertEquals(state.scans, 4);
 });
 

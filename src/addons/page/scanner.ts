@@ -28,6 +28,8 @@ export const PATIENCE_MS = 400;
  */
 const SEARCH_PAUSE = 20;
 const IDLE_PAUSE = 400;
+/** The longest wait of "Scan now". The button is disabled during it, and during the scan. */
+const MAX_URGENT_PAUSE_MS = 10_000;
 /** The shortest pause of an idle page, and the pause after a single timeout. */
 const SHORTEST_PAUSE_MS = 4_500;
 /** The pause after a scan that failed slowly. It is shorter, so that the page recovers soon. */
@@ -200,12 +202,9 @@ function isAfter(scan: Scan, { id, at }: Search): boolean {
   return scan.startedAt > at || (id !== "" && id === scan.searchId);
 }
 
-/**
- * Returns when "Scan now" can start the next scan. It can skip a pause, but not two in a row, so
- * viewers can keep the server scanning for at most a tenth of the time.
- */
+/** Returns when "Scan now" can start the next scan. It can't skip two pauses in a row. */
 function soonestAfter({ endedAt, isEarly, searchPauseMs }: PastScan): number {
-  return isEarly ? endedAt + searchPauseMs : endedAt;
+  return endedAt + (isEarly ? Math.min(searchPauseMs, MAX_URGENT_PAUSE_MS) : 0);
 }
 
 /** Returns the same pause for all viewers. */
