@@ -70,7 +70,9 @@ export function fill(parent: Element, ...children: Child[]): void {
     }
     // An element loses the focus when it moves, so move the others around it.
     if (old.parentNode === parent && old.contains(document.activeElement)) {
-      while (parent.childNodes[i] !== old) parent.append(parent.childNodes[i]);
+      while (parent.childNodes[i] !== old) {
+        parent.append(parent.childNodes.item(i));
+      }
     } else if (old !== here) parent.insertBefore(old, here);
     update(old, child);
   }
