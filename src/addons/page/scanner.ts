@@ -147,11 +147,11 @@ export class Scanner {
     try {
       await this.#scan(scan.startedAt);
       this.#hasTimedOut = false;
-      this.#end(scan, this.#measure(tookMs()));
+      this.#endWithDuration(scan, tookMs());
     } catch (error) {
       const message = error instanceof Error ? error.message : String(error);
       if (isTooSlow(this.#on, error)) {
-        return this.#end(scan, this.#measureTimeout(tookMs()), message);
+        return this.#endAfterTimeout(scan, tookMs(), message);
       }
       if (tookMs() > PATIENCE_MS) {
         const ms = Math.min(tookMs() * RETRY_PAUSE, LONGEST_RETRY_PAUSE_MS);
@@ -175,26 +175,31 @@ export class Scanner {
     this.#end(scan, pauseOf(0), "the scan did not finish within its request");
   }
 
-  /** Records the duration of a scan, and returns the pauses that follow it. */
-  #measure(tookMs: number): Pauses {
+  /** Ends a scan whose duration decides the pauses that follow it. */
+  #endWithDuration(scan: Scan, tookMs: number, error?: string): void {
     this.#tookMs = [tookMs, ...this.#tookMs].slice(0, 2);
-    // A stall or a failover can slow down one scan, so use the faster of the last two.
-    const usualMs = Math.min(...this.#tookMs);
-    const factor = this.#tookMs.length < 2 ? SEARCH_PAUSE : IDLE_PAUSE;
-    return {
-      searchPauseMs: usualMs * SEARCH_PAUSE,
-      idlePauseMs: Math.max(SHORTEST_PAUSE_MS, usualMs * factor),
-    };
+    this.#end(scan, pausesAfter(this.#tookMs), error);
   }
 
-  /** Like `#measure()`, for a scan that was too slow, and so needs its pause most of all. */
-  #measureTimeout(tookMs: number): Pauses {
-    if (this.#hasTimedOut) return this.#measure(tookMs);
+  /** Ends a scan that was too slow, and so needs its pause most of all. */
+  #endAfterTimeout(scan: Scan, tookMs: number, error: string): void {
+    if (this.#hasTimedOut) return this.#endWithDuration(scan, tookMs, error);
     // One timeout may be due to a stalled connection, so it is followed by a short pause.
     this.#hasTimedOut = true;
     this.#tookMs = [];
-    return pauseOf(SHORTEST_PAUSE_MS);
+    this.#end(scan, pauseOf(SHORTEST_PAUSE_MS), error);
   }
+}
+
+/** Returns the pauses that follow scans of these durations. */
+function pausesAfter(tookMs: readonly number[]): Pauses {
+  // A stall or a failover can slow down one scan, so use the faster of the last two.
+  const usualMs = Math.min(...tookMs);
+  const factor = tookMs.length < 2 ? SEARCH_PAUSE : IDLE_PAUSE;
+  return {
+    searchPauseMs: usualMs * SEARCH_PAUSE,
+    idlePauseMs: Math.max(SHORTEST_PAUSE_MS, usualMs * factor),
+  };
 }
 
 /** Whether `scan` started after `search`, so that it can't miss a lock that is held since then. */
