@@ -79,14 +79,14 @@ export async function runLocks(
   urls: { REDIS_URL: string; DATABASE_URL: string },
 ): Promise<void> {
   const readme = readFileSync(join(ROOT, "README.md"), "utf8");
-  writeFileSync(join(folder, "app.mjs"), readme.match(/```js\n(.*?)```/s)![1]);
+  writeFileSync(join(folder, "app.mts"), readme.match(/```ts\n(.*?)```/s)![1]);
   copyPrograms(folder, "job.mjs", "entry_points.mjs");
   const text = readFileSync(join(folder, "entry_points.mjs"), "utf8");
   for (const name of Object.keys(ENTRY_POINTS)) {
     if (text.includes(`from "${name}"`)) continue;
     throw new Error(`Use ${name} in tools/release/install/entry_points.mjs`);
   }
-  for (const program of ["app.mjs", "job.mjs", "entry_points.mjs"]) {
+  for (const program of ["app.mts", "job.mjs", "entry_points.mjs"]) {
     await run(folder, runtime, [...args, program], urls);
   }
 }
