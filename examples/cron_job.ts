@@ -1,6 +1,7 @@
 /**
  * Runs a cron job on only one of the hosts that start it. The others wait, and one of them
  * restarts the job if that host dies. A host that starts late finds the job already done.
+ * If a run can last until the next one starts, add the inner lock of deno_cron.ts.
  *
  *     0 3 * * *  deno run --allow-net=localhost:6379 --allow-env examples/cron_job.ts
  */
