@@ -1,4 +1,6 @@
 /** Starts the programs in `examples/`, and talks to them. */
+import { connect } from "node:net";
+
 import { type Script, spawnScript } from "../support/processes/process.ts";
 import { until } from "../support/time/until.ts";
 
@@ -46,4 +48,30 @@ export async function request(url: string, init: RequestInit = {}) {
   const headers = { connection: "close", ...init.headers };
   const response = await fetch(url, { ...init, headers });
   return { status: response.status, text: await response.text() };
+}
+
+/** Sends a POST request, and closes its connection as soon as `hasStarted` resolves. */
+export async function abandonRequest(
+  url: string,
+  hasStarted: () => Promise<unknown>,
+): Promise<void> {
+  const { port, hostname, host, pathname } = new URL(url);
+  const socket = connect(Number(port), hostname);
+  socket.write(
+    `POST ${pathname} HTTP/1.1\r\nHost: ${host}\r\nContent-Length: 0\r\n\r\n`,
+  );
+  await hasStarted().finally(() => socket.destroy());
+}
+
+/** Waits until the server at `url` accepts no new connection. */
+export function untilClosed(url: string): Promise<void> {
+  const { port, hostname } = new URL(url);
+  const isRefused = () =>
+    new Promise<boolean>((resolve) => {
+      const socket = connect(Number(port), hostname, () => {
+        socket.destroy();
+        resolve(false);
+      }).on("error", () => resolve(true));
+    });
+  return until("the server is closed", isRefused);
 }
