@@ -116,7 +116,7 @@ testInFakeTime(
     const rights = new Probe(port);
     const all = () =>
       Promise.allSettled(
-        ["a", "b", "c"].map((key) => rights.check(key, false)),
+        ["a", "b", "c"].map((key) => rights.check(key, "without TIME")),
       );
     await all();
     assertEquals(checked.splice(0).sort(), ["a", "b", "c"]);
