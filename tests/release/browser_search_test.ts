@@ -10,7 +10,7 @@ import { FakeClock } from "../support/time/fake_clock.ts";
 import { until } from "../support/time/until.ts";
 import { shows } from "../support/web/browser.ts";
 import { fullView, servePage } from "../support/web/page_server.ts";
-import { openTab, useBrowser } from "../support/web/page_world.ts";
+import { aged, openTab, useBrowser } from "../support/web/page_world.ts";
 
 useBrowser();
 
@@ -155,6 +155,14 @@ test('on a large server, "Nobody is waiting" states the age of its scan', async 
   await shows(tab, "Nobody is waiting (last scan 10 s ago)");
   await app.skip(420_000);
   await shows(tab, "Nobody is waiting (last scan 7 min ago)");
+});
+
+test("on a large server, a headline that names a lock states the age of its scan", async () => {
+  await using app = await openApp();
+  const { tab } = app;
+  await acquireLock(aged(app.on), KEY, { autoExtend: true });
+  await tab.click("#scan-now");
+  await shows(tab, `${KEY} has been held for 5 min (last scan 10 s ago)`);
 });
 
 test("a link to a search is not answered by the scan for an earlier one", async () => {
