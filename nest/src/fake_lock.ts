@@ -3,9 +3,9 @@
 import { memory } from "@dreamer/utils/lock/memory";
 import { RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 
-import { ROOT } from "./inject.ts";
+import { DEFAULT_LOCK_NAME } from "./inject.ts";
 
-const fakes = new Map<string, RedisMutex>();
+const fakeLocks = new Map<string, RedisMutex>();
 
 /**
  * Replaces the lock `name` in unit tests that create their objects with `new`, or mock the lock with
@@ -45,13 +45,13 @@ const fakes = new Map<string, RedisMutex>();
  * await assertRejects(() => new Accounts().withdraw("ann"), LockNotAcquiredError);
  * ```
  */
-export function useFakeLock(name: string = ROOT): RedisMutex {
+export function useFakeLock(name: string = DEFAULT_LOCK_NAME): RedisMutex {
   const lock = new RedisMutex({ client: memory() });
-  fakes.set(name, lock);
+  fakeLocks.set(name, lock);
   return lock;
 }
 
 /** The lock that replaces the lock `name`, if there is one. */
-export function fakeLockOf(name: string): RedisMutex | undefined {
-  return fakes.get(name);
+export function findFakeLock(name: string): RedisMutex | undefined {
+  return fakeLocks.get(name);
 }

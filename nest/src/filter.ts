@@ -13,8 +13,8 @@ export interface LockNotAcquiredFilterOptions {
   status?: 423 | 409 | undefined;
 }
 
-const ERRORS = { 423: "Locked", 409: "Conflict" };
-const JSON_TYPE = "application/json; charset=utf-8";
+const STATUS_TEXTS = { 423: "Locked", 409: "Conflict" };
+const JSON_CONTENT_TYPE = "application/json; charset=utf-8";
 
 /** The gRPC status for a call that failed because of a conflict with another call. */
 const GRPC_ABORTED = 10;
@@ -27,7 +27,7 @@ interface NodeResponse {
 }
 
 /** The common members of the responses of Express and Fastify. */
-interface Response extends NodeResponse {
+interface FrameworkResponse extends NodeResponse {
   /** Fastify's middleware gets Node's plain response, which lacks these three methods. */
   status?(code: number): this;
   header(name: string, value: string): this;
@@ -37,7 +37,7 @@ interface Response extends NodeResponse {
 }
 
 /** The client of a gateway, which is a Socket.IO socket or a WebSocket. */
-interface Client {
+interface GatewayClient {
   emit(event: string, data: object): unknown;
   /** This is a number only for a WebSocket, whose `emit()` doesn't send anything. */
   readyState?: unknown;
@@ -94,7 +94,7 @@ export class LockNotAcquiredFilter {
    * @throws {RangeError} The status is neither 423 nor 409.
    */
   constructor({ status = 423 }: LockNotAcquiredFilterOptions = {}) {
-    if (!Object.hasOwn(ERRORS, status)) {
+    if (!Object.hasOwn(STATUS_TEXTS, status)) {
       throw new RangeError(
         `Cannot create a LockNotAcquiredFilter: status must be 423 or 409, got ${status}`,
       );
@@ -120,18 +120,18 @@ export class LockNotAcquiredFilter {
     const type = host.getType();
     // A RedisMutex's message names the resources, which may be confidential. The default message of
     // other locks ends with a hint that is meant for the developer.
-    const busy = "Operation in progress, please try again later";
+    const genericMessage = "Operation in progress, please try again later";
     const message =
-      error instanceof LockedError || error.message.startsWith(busy)
-        ? busy
+      error instanceof LockedError || error.message.startsWith(genericMessage)
+        ? genericMessage
         : error.message;
     const { retryAfterMs = 1_000 } = error;
     if (type === "http") {
-      const response = host.switchToHttp().getResponse() as Response;
-      this.#respond(response, message, retryAfterMs);
+      const response = host.switchToHttp().getResponse() as FrameworkResponse;
+      this.#sendHttpResponse(response, message, retryAfterMs);
       return;
     }
-    const code = ERRORS[this.#status].toUpperCase();
+    const code = STATUS_TEXTS[this.#status].toUpperCase();
     const payload = { status: "error", message, code, retryAfterMs };
     if (type === "graphql") {
       // The drivers pass on the extensions of any error.
@@ -139,7 +139,7 @@ export class LockNotAcquiredFilter {
       throw Object.assign(new Error(message), { extensions });
     }
     if (type === "rpc") {
-      const isGrpc = isMetadata(host.switchToRpc?.().getContext());
+      const isGrpc = isGrpcMetadata(host.switchToRpc?.().getContext());
       if (!isGrpc) {
         new Logger("LockNotAcquiredFilter").warn(
           `A message was not handled, because the lock "${error.key}" is taken. ` +
@@ -153,32 +153,42 @@ export class LockNotAcquiredFilter {
     if (type === "ws") {
       const ws = host.switchToWs?.();
       const cause = { pattern: ws?.getPattern?.() };
-      emit(ws?.getClient() as Client, { ...payload, cause });
+      sendExceptionEvent(ws?.getClient() as GatewayClient, {
+        ...payload,
+        cause,
+      });
     }
     // If this returns nothing, NestJS handles the error of any other type.
   }
 
-  #respond(response: Response, message: string, retryAfterMs: number): void {
+  #sendHttpResponse(
+    response: FrameworkResponse,
+    message: string,
+    retryAfterMs: number,
+  ): void {
     const raw = response.raw ?? response;
     if (raw.headersSent) {
       raw.end();
       return;
     }
     const statusCode = this.#status;
-    const body = { statusCode, message, error: ERRORS[statusCode] };
-    const after = String(Math.ceil(retryAfterMs / 1_000));
+    const body = { statusCode, message, error: STATUS_TEXTS[statusCode] };
+    const retryAfterSeconds = String(Math.ceil(retryAfterMs / 1_000));
     if (response.status === undefined) {
       raw.writeHead(statusCode, {
-        "Retry-After": after,
-        "Content-Type": JSON_TYPE,
+        "Retry-After": retryAfterSeconds,
+        "Content-Type": JSON_CONTENT_TYPE,
       });
       raw.end(JSON.stringify(body));
       return;
     }
-    const reply = response.status(statusCode).header("Retry-After", after);
+    const reply = response.status(statusCode).header(
+      "Retry-After",
+      retryAfterSeconds,
+    );
     // The route may have set another content type, with which Fastify refuses to send an object.
     if (response.getHeader?.("Content-Type") !== undefined) {
-      reply.header("Content-Type", JSON_TYPE);
+      reply.header("Content-Type", JSON_CONTENT_TYPE);
     }
     reply.send(body);
   }
@@ -186,13 +196,13 @@ export class LockNotAcquiredFilter {
 Catch(LockNotAcquiredError)(LockNotAcquiredFilter);
 
 /** Whether the context of a call is gRPC's `Metadata`. */
-function isMetadata(context: unknown): boolean {
+function isGrpcMetadata(context: unknown): boolean {
   return typeof (context as { getMap?: unknown } | undefined)?.getMap ===
     "function";
 }
 
 /** Sends an exception to the client of a gateway, as NestJS does. */
-function emit(client: Client, data: object): void {
+function sendExceptionEvent(client: GatewayClient, data: object): void {
   const event = "exception";
   if (typeof client.readyState === "number") {
     client.send(JSON.stringify({ event, data }));

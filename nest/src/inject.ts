@@ -2,10 +2,14 @@
 
 import { Inject } from "@nestjs/common";
 
-import { addInjected, addRequested, type InjectionSite } from "./missing.ts";
+import {
+  type InjectionSite,
+  recordInjectionSite,
+  recordTokenRequest,
+} from "./missing_locks.ts";
 
 /** The name of a lock that is registered without one. */
-export const ROOT = "root";
+export const DEFAULT_LOCK_NAME = "root";
 
 /**
  * Returns the injection token of a lock, for `app.get()`, factories, and `overrideProvider()` in
@@ -27,13 +31,13 @@ export const ROOT = "root";
  * assertNotEquals(provider.inject[0], getLockToken());
  * ```
  */
-export function getLockToken(name: string = ROOT): string {
-  addRequested(name);
-  return tokenOf(name);
+export function getLockToken(name: string = DEFAULT_LOCK_NAME): string {
+  recordTokenRequest(name);
+  return toLockToken(name);
 }
 
 /** Returns a lock's token for internal use. Unlike `getLockToken()`, it doesn't record the name. */
-export function tokenOf(name: string): string {
+export function toLockToken(name: string): string {
   return `@trellisorg/distributed-lock:${name}DistributedLock:token`;
 }
 
@@ -55,13 +59,15 @@ export function tokenOf(name: string): string {
  * ```
  */
 export function InjectLock(
-  name: string = ROOT,
+  name: string = DEFAULT_LOCK_NAME,
 ): ParameterDecorator & PropertyDecorator {
-  const token = tokenOf(name);
-  const inject = Inject(token) as (...site: InjectionSite) => void;
+  const token = toLockToken(name);
+  const applyInjectDecorator = Inject(token) as (
+    ...site: InjectionSite
+  ) => void;
   return (...site: unknown[]) => {
     const [target, key, index] = site as unknown as InjectionSite;
-    addInjected(name, token, [target, key, index]);
-    inject(target, key, index);
+    recordInjectionSite(name, token, [target, key, index]);
+    applyInjectDecorator(target, key, index);
   };
 }

@@ -1,7 +1,7 @@
 /** Reads and copies the metadata by which NestJS and other libraries recognise methods. */
 
 /** The functions that `reflect-metadata` adds to `Reflect`. `@nestjs/common` loads that package. */
-export const metadata = Reflect as unknown as {
+export const reflectMetadata = Reflect as unknown as {
   getMetadataKeys(target: object): unknown[];
   getMetadata(key: unknown, target: object): unknown;
   hasMetadata(key: unknown, target: object): boolean;
@@ -12,11 +12,15 @@ export const metadata = Reflect as unknown as {
  * Copies the name, length and metadata of a method to its replacement. This preserves what earlier
  * decorators have attached, such as the route. Later decorators see only the replacement.
  */
-export function copyIdentity(from: object, to: object): void {
+export function copyNameAndMetadata(from: object, to: object): void {
   for (const key of ["name", "length"]) {
     Object.defineProperty(to, key, Object.getOwnPropertyDescriptor(from, key)!);
   }
-  for (const key of metadata.getMetadataKeys(from)) {
-    metadata.defineMetadata(key, metadata.getMetadata(key, from), to);
+  for (const key of reflectMetadata.getMetadataKeys(from)) {
+    reflectMetadata.defineMetadata(
+      key,
+      reflectMetadata.getMetadata(key, from),
+      to,
+    );
   }
 }

@@ -4,39 +4,47 @@
  * We can't use `AbortSignal.any()`, because it refuses polyfills.
  */
 
-/** A combined signal, which follows its sources until `end()` is called. */
-export interface Joined {
+/** A combined signal, which follows its sources until `stopListening()` is called. */
+export interface CombinedSignal {
   readonly signal: AbortSignal;
-  end(): void;
+  stopListening(): void;
 }
 
 /**
  * A signal's only listener, and the controllers that it aborts. Calls share one listener because
  * Node warns if a signal has more than ten.
  */
-interface Listener {
-  readonly followers: Set<AbortController>;
+interface SharedListener {
+  readonly controllers: Set<AbortController>;
   readonly onAbort: () => void;
 }
 
-const listeners = new WeakMap<AbortSignal, Listener>();
+const sharedListeners = new WeakMap<AbortSignal, SharedListener>();
 
-/** Returns a signal that aborts when either `own` or `given` does. */
-export function join(own: AbortSignal, given: AbortSignal | undefined): Joined {
+/** Returns a signal that aborts when either `ownSignal` or `sharedSignal` does. */
+export function combineSignals(
+  ownSignal: AbortSignal,
+  sharedSignal: AbortSignal | undefined,
+): CombinedSignal {
   // An invalid or aborted signal is passed on, so that the lock rejects it immediately.
-  if (typeof given?.addEventListener !== "function" || given.aborted) {
-    return { signal: given ?? own, end() {} };
+  if (
+    typeof sharedSignal?.addEventListener !== "function" || sharedSignal.aborted
+  ) {
+    return { signal: sharedSignal ?? ownSignal, stopListening() {} };
   }
-  const either = new AbortController();
-  own.addEventListener("abort", () => either.abort(own.reason));
-  const { followers, onAbort } = listeners.get(given) ?? listenerFor(given);
-  if (followers.size === 0) given.addEventListener("abort", onAbort);
-  followers.add(either);
+  const controller = new AbortController();
+  ownSignal.addEventListener("abort", () => controller.abort(ownSignal.reason));
+  const { controllers, onAbort } = sharedListeners.get(sharedSignal) ??
+    createAndCacheListener(sharedSignal);
+  if (controllers.size === 0) sharedSignal.addEventListener("abort", onAbort);
+  controllers.add(controller);
   return {
-    signal: either.signal,
-    end() {
-      followers.delete(either);
-      if (followers.size === 0) given.removeEventListener("abort", onAbort);
+    signal: controller.signal,
+    stopListening() {
+      controllers.delete(controller);
+      if (controllers.size === 0) {
+        sharedSignal.removeEventListener("abort", onAbort);
+      }
     },
   };
 }
@@ -45,26 +53,33 @@ export function join(own: AbortSignal, given: AbortSignal | undefined): Joined {
  * Joins the signals of two locks. Like them, the result checks the lease whenever it is read,
  * because after the event loop was blocked, a read may come before the timer that aborts it.
  */
-export function joinLocks(own: AbortSignal, given: AbortSignal): Joined {
-  const joined = join(own, given);
-  const { signal } = joined;
-  if (signal === given) return joined;
-  const lost = () => [own, given].find(({ aborted }) => aborted);
-  const read = (name: "aborted" | "reason") => () => {
-    lost();
+export function combineLockSignals(
+  ownSignal: AbortSignal,
+  sharedSignal: AbortSignal,
+): CombinedSignal {
+  const combined = combineSignals(ownSignal, sharedSignal);
+  const { signal } = combined;
+  if (signal === sharedSignal) return combined;
+  const checkLeasesAndFindAborted = () =>
+    [ownSignal, sharedSignal].find(({ aborted }) => aborted);
+  const createGetter = (name: "aborted" | "reason") => () => {
+    checkLeasesAndFindAborted();
     return Reflect.get(AbortSignal.prototype, name, signal);
   };
   Object.defineProperties(signal, {
-    aborted: { get: read("aborted") },
-    reason: { get: read("reason") },
-    throwIfAborted: { value: () => lost()?.throwIfAborted() },
+    aborted: { get: createGetter("aborted") },
+    reason: { get: createGetter("reason") },
+    throwIfAborted: {
+      value: () => checkLeasesAndFindAborted()?.throwIfAborted(),
+    },
   });
-  return joined;
+  return combined;
 }
 
-function listenerFor(signal: AbortSignal): Listener {
-  const followers = new Set<AbortController>();
-  const onAbort = () => followers.forEach((one) => one.abort(signal.reason));
-  listeners.set(signal, { followers, onAbort });
-  return { followers, onAbort };
+function createAndCacheListener(signal: AbortSignal): SharedListener {
+  const controllers = new Set<AbortController>();
+  const onAbort = () =>
+    controllers.forEach((controller) => controller.abort(signal.reason));
+  sharedListeners.set(signal, { controllers, onAbort });
+  return { controllers, onAbort };
 }

@@ -1,7 +1,7 @@
 /** Works out from a cron job's pattern which of its runs is due. */
 
 /** How many seconds late a call may be. A finished run is remembered for the same time. */
-const LATEST_S = 600;
+const MAX_LATENESS_SECONDS = 600;
 
 /**
  * Returns the scheduled time, in milliseconds, of the tick for which `@nestjs/schedule` is calling
@@ -16,36 +16,40 @@ const LATEST_S = 600;
  * @param cronTime The pattern or date that was passed to `Cron()`.
  * @param now This host's current time, in milliseconds.
  * @param zone The pattern's time zone, if it isn't this host's.
- * @param before The result for the previous call on this host. A new call never counts as a late
+ * @param previousTickAt The result for the previous call on this host. A new call never counts as a late
  * call for that tick, because the scheduler has moved it, for daylight saving time or `setTime()`.
  */
-export function lastTick(
+export function latestTickAt(
   cronTime: unknown,
   now: number,
-  zone: Zone = {},
-  before: number = -Infinity,
+  zone: TimeZoneOptions = {},
+  previousTickAt: number = -Infinity,
 ): number {
   if (typeof cronTime !== "string") return Number(cronTime);
-  const [seconds, minutes] = fieldsOf(cronTime);
-  const second = Math.floor(now / 1_000);
-  const shift = shiftOf(zone, now);
-  const isDue = (time: number) =>
-    isIn(seconds, time % 60) &&
-    (shift === undefined ||
-      isIn(minutes, (Math.floor(time / 60) + shift) % 60));
-  const first = Math.max(second - LATEST_S, before / 1_000) + 1;
-  for (let time = second; time >= first; time--) {
-    if (isDue(time)) return time * 1_000;
+  const [secondsField, minutesField] = parseCronFields(cronTime);
+  const nowSeconds = Math.floor(now / 1_000);
+  const offsetMinutes = findUtcOffsetMinutes(zone, now);
+  const matchesSecondAndMinute = (time: number) =>
+    matchesCronField(secondsField, time % 60) &&
+    (offsetMinutes === undefined ||
+      matchesCronField(
+        minutesField,
+        (Math.floor(time / 60) + offsetMinutes) % 60,
+      ));
+  const earliestTime =
+    Math.max(nowSeconds - MAX_LATENESS_SECONDS, previousTickAt / 1_000) + 1;
+  for (let time = nowSeconds; time >= earliestTime; time--) {
+    if (matchesSecondAndMinute(time)) return time * 1_000;
   }
   // No recent tick matches the pattern, so we match only its seconds.
-  for (let time = second; time > second - 60; time--) {
-    if (isIn(seconds, time % 60)) return time * 1_000;
+  for (let time = nowSeconds; time > nowSeconds - 60; time--) {
+    if (matchesCronField(secondsField, time % 60)) return time * 1_000;
   }
-  return second * 1_000;
+  return nowSeconds * 1_000;
 }
 
 /** The options of `Cron()` that set the pattern's time zone. */
-export interface Zone {
+export interface TimeZoneOptions {
   readonly timeZone?: string | undefined;
   /** The offset from UTC, in minutes. */
   readonly utcOffset?: unknown;
@@ -54,7 +58,7 @@ export interface Zone {
 /**
  * Splits a pattern into fields. The first is always the seconds, even if the pattern omits them.
  */
-function fieldsOf(pattern: string): string[] {
+function parseCronFields(pattern: string): string[] {
   const fields = pattern.trim().toLowerCase().split(/\s+/);
   if (fields[0] === "@secondly") return ["*", "*"];
   if (fields[0] === "@minutely") return ["0", "*"];
@@ -66,8 +70,8 @@ function fieldsOf(pattern: string): string[] {
  * Returns the offset of `zone` from UTC in minutes, or `undefined` if it is unknown. The result may
  * be off by whole hours.
  */
-function shiftOf(
-  { timeZone, utcOffset }: Zone,
+function findUtcOffsetMinutes(
+  { timeZone, utcOffset }: TimeZoneOptions,
   now: number,
 ): number | undefined {
   if (utcOffset !== undefined) {
@@ -86,7 +90,7 @@ function shiftOf(
 }
 
 /** Whether the field of a pattern, such as `*` or `0,30-45/5`, contains `value`. */
-function isIn(field: string, value: number): boolean {
+function matchesCronField(field: string, value: number): boolean {
   return field.replaceAll("*", "0-59").split(",").some((range) => {
     const [bounds, step] = range.split("/");
     const [first, last = step === undefined ? first : 59] = bounds.split("-");

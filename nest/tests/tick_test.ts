@@ -1,8 +1,8 @@
-/** `lastTick()` finds the scheduled time of a cron job's call, even if the call is late. */
+/** `latestTickAt()` finds the scheduled time of a cron job's call, even if the call is late. */
 import { assertEquals } from "@std/assert";
 
 import { test } from "../../tests/support/test.ts";
-import { lastTick } from "../src/tick.ts";
+import { latestTickAt } from "../src/tick.ts";
 
 const at = (time: string) => Date.parse(`2026-12-21T${time}Z`);
 
@@ -26,32 +26,38 @@ for (
   ]
 ) {
   test(`a call of "${pattern}" at ${now} belongs to the tick at ${tick}`, () => {
-    assertEquals(lastTick(pattern, at(now), { timeZone: "UTC" }), at(tick));
+    assertEquals(latestTickAt(pattern, at(now), { timeZone: "UTC" }), at(tick));
   });
 }
 
 test("the tick of a job for a single date is that date", () => {
-  assertEquals(lastTick(new Date(at("03:00:00")), 0), at("03:00:00"));
+  assertEquals(latestTickAt(new Date(at("03:00:00")), 0), at("03:00:00"));
 });
 
 test("a late call finds its tick in a time zone with a half-hour offset", () => {
   const zones = [{ timeZone: "Asia/Kolkata" }, { utcOffset: -210 }];
   for (const zone of zones) {
-    assertEquals(lastTick("0 * * * *", at("03:32:10"), zone), at("03:30:00"));
+    assertEquals(
+      latestTickAt("0 * * * *", at("03:32:10"), zone),
+      at("03:30:00"),
+    );
   }
 });
 
 test("in an unrecognized time zone, a call counts as at most a minute late", () => {
   for (const zone of [{ timeZone: "UTC+5:30" }, { utcOffset: "+05:30" }]) {
-    assertEquals(lastTick("0 * * * *", at("03:30:10"), zone), at("03:30:00"));
+    assertEquals(
+      latestTickAt("0 * * * *", at("03:30:10"), zone),
+      at("03:30:00"),
+    );
   }
 });
 
 test("a call that the scheduler has moved is not mistaken for the previous tick", () => {
   const zone = { timeZone: "UTC" };
   assertEquals(
-    lastTick("59 1,2 * * *", at("02:00:00.004"), zone, at("01:59:00")),
+    latestTickAt("59 1,2 * * *", at("02:00:00.004"), zone, at("01:59:00")),
     at("02:00:00"),
   );
-  assertEquals(lastTick("0 3 * * *", at("10:20:00"), zone), at("10:20:00"));
+  assertEquals(latestTickAt("0 3 * * *", at("10:20:00"), zone), at("10:20:00"));
 });

@@ -2,7 +2,7 @@
 
 import { type DynamicModule, Scope } from "@nestjs/common";
 
-import { metadata } from "./metadata.ts";
+import { reflectMetadata } from "./metadata.ts";
 
 /** One use of `InjectLock()`, described by the decorator's arguments. */
 export type InjectionSite = readonly [
@@ -11,81 +11,86 @@ export type InjectionSite = readonly [
   index: number | undefined,
 ];
 
-interface Injected {
+interface InjectedLock {
   readonly token: string;
   readonly sites: InjectionSite[];
 }
 
 /** The names of all locks that were registered in this process. */
-const registered = new Set<string>();
+const registeredNames = new Set<string>();
 /** The names that were passed to `getLockToken()`. The application may provide these itself. */
-const requested = new Set<string>();
-const injected = new Map<string, Injected>();
+const requestedNames = new Set<string>();
+const injectedLocks = new Map<string, InjectedLock>();
 
 /** Remembers that the lock `name` was registered. */
-export function addRegistered(name: string): void {
-  registered.add(name);
+export function recordRegisteredLock(name: string): void {
+  registeredNames.add(name);
 }
 
 /** Keeps the lock `name` from being reported as missing, because the application may provide it. */
-export function addRequested(name: string): void {
-  requested.add(name);
+export function recordTokenRequest(name: string): void {
+  requestedNames.add(name);
 }
 
 /** Remembers that `site` injects the lock `name` through `token`. */
-export function addInjected(
+export function recordInjectionSite(
   name: string,
   token: string,
   site: InjectionSite,
 ): void {
-  const known = injected.get(name);
-  if (known === undefined) injected.set(name, { token, sites: [site] });
-  else known.sites.push(site);
+  const injectedLock = injectedLocks.get(name);
+  if (injectedLock === undefined) {
+    injectedLocks.set(name, { token, sites: [site] });
+  } else injectedLock.sites.push(site);
 }
 
 /** The message for a lock that is not registered. */
-export function unknownLock(name: string): string {
-  const names = [...registered].sort().join(", ");
+export function formatUnknownLockMessage(name: string): string {
+  const names = [...registeredNames].sort().join(", ");
   return `no lock named "${name}" is registered; the registered locks are ${names}`;
 }
 
-/** The empty class that NestJS requires for {@linkcode missingLocks}. */
+/** The empty class that NestJS requires for {@linkcode missingLocksModule}. */
 class MissingLocks {}
 
 /**
  * A module with a failing provider for each lock that is injected but not registered. NestJS's own
  * error would show the token, but neither the lock's name nor the registered locks.
  */
-export const missingLocks: DynamicModule = {
+export const missingLocksModule: DynamicModule = {
   module: MissingLocks,
   global: true,
   // NestJS reads this when an application starts, after all decorators have run.
   get providers() {
-    return missing().map(([name, { token, sites }]) => ({
+    return findMissingLocks().map(([name, { token, sites }]) => ({
       provide: token,
       // A transient provider is created for each consumer, so it never fails if there is none.
       scope: Scope.TRANSIENT,
       // With this token NestJS injects the object that is being created.
       inject: [{ token: "INQUIRER", optional: true }],
       useFactory: (consumer?: object) => {
-        const here = sites.filter(([target]) =>
+        const consumerSites = sites.filter(([target]) =>
           consumer instanceof classOf(target)
         );
-        if (here.length > 0 && here.every(isOptional)) return undefined;
-        const who = consumer?.constructor.name ?? "a provider";
-        throw new Error(`Cannot create ${who}: ${unknownLock(name)}`);
+        if (consumerSites.length > 0 && consumerSites.every(isOptionalSite)) {
+          return undefined;
+        }
+        const consumerName = consumer?.constructor.name ?? "a provider";
+        throw new Error(
+          `Cannot create ${consumerName}: ${formatUnknownLockMessage(name)}`,
+        );
       },
     }));
   },
   get exports() {
-    return missing().map(([, { token }]) => token);
+    return findMissingLocks().map(([, { token }]) => token);
   },
 };
 
-function missing(): [string, Injected][] {
-  return [...injected].filter(([name, { sites }]) =>
-    !registered.has(name) && !requested.has(name) &&
-    !sites.every(isOptional)
+function findMissingLocks(): [string, InjectedLock][] {
+  return [...injectedLocks].filter(([name, { sites }]) =>
+    !registeredNames.has(name) && !requestedNames.has(name) &&
+    !sites.every(isOptionalSite)
   );
 }
 
@@ -97,11 +102,11 @@ function classOf(target: object): CallableFunction {
 }
 
 /** Whether the site has `@Optional()`, so that `undefined` may be injected. */
-function isOptional([target, key, index]: InjectionSite): boolean {
-  const indexesOf = (key: string, of: object) =>
-    metadata.getMetadata(key, of) as unknown[] | undefined;
+function isOptionalSite([target, key, index]: InjectionSite): boolean {
+  const readMetadataList = (key: string, owner: object) =>
+    reflectMetadata.getMetadata(key, owner) as unknown[] | undefined;
   return index === undefined
-    ? indexesOf("optional:properties_metadata", target.constructor)
+    ? readMetadataList("optional:properties_metadata", target.constructor)
       ?.includes(key) ?? false
-    : indexesOf("optional:paramtypes", target)?.includes(index) ?? false;
+    : readMetadataList("optional:paramtypes", target)?.includes(index) ?? false;
 }

@@ -13,18 +13,20 @@ import { clearTimeout, setTimeout } from "node:timers";
 import { ServiceUnavailableException } from "@nestjs/common";
 import type { LockedFunction } from "@dreamer/utils/lock/redis-mutex";
 
-import { joinLocks } from "./signals.ts";
+import { combineLockSignals } from "./signals.ts";
 
 /** The delay after a plain `app.close()`, if the user has set none. */
-const DEFAULT_MS = 30_000;
+const DEFAULT_ABORT_AFTER_MS = 30_000;
 /** The longest delay that `setTimeout` supports. With a longer one, it fires immediately. */
-const FURTHEST_MS = 2 ** 31 - 1;
+const MAX_TIMEOUT_MS = 2 ** 31 - 1;
 
 /** A function that runs under a lock, and may be able to tell whether it has used its signal. */
-export type Work<R> = LockedFunction<R> & { hasReadSignal?: () => boolean };
+export type AbortableFunction<R> = LockedFunction<R> & {
+  hasReadSignal?: () => boolean;
+};
 
 /** Aborts the signals of the functions that run under one registered lock. */
-export class LateAbort {
+export class ShutdownAbortTimer {
   readonly #controller = new AbortController();
   readonly #afterMs: number | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
@@ -38,9 +40,10 @@ export class LateAbort {
    *
    * @param willExit Whether NestJS will end the process after its last hook.
    */
-  start(willExit: boolean): void {
-    const afterMs = this.#afterMs ?? (willExit ? Infinity : DEFAULT_MS);
-    if (afterMs > FURTHEST_MS) return;
+  startIfEnabled(willExit: boolean): void {
+    const afterMs = this.#afterMs ??
+      (willExit ? Infinity : DEFAULT_ABORT_AFTER_MS);
+    if (afterMs > MAX_TIMEOUT_MS) return;
     const abort = () =>
       this.#controller.abort(
         new ServiceUnavailableException(
@@ -63,19 +66,19 @@ export class LateAbort {
    * A function without parameters is left alone. It probably ignores its signal, so its result is
    * valid. But it may be a wrapper that passes the signal on, so we must not abort it either.
    */
-  include<R>(fn: Work<R>): LockedFunction<R> {
+  makeAbortable<R>(fn: AbortableFunction<R>): LockedFunction<R> {
     // Any other value is passed on, so that the lock rejects it.
     if (typeof fn !== "function" || fn.length === 0) return fn;
     const { signal } = this.#controller;
-    return async (ofLock, ...others) => {
-      const either = joinLocks(ofLock, signal);
+    return async (lockSignal, ...otherArgs) => {
+      const combined = combineLockSignals(lockSignal, signal);
       try {
-        const result = await fn(either.signal, ...others);
-        const mayHaveStopped = fn.hasReadSignal?.() ?? true;
-        if (mayHaveStopped) signal.throwIfAborted();
+        const result = await fn(combined.signal, ...otherArgs);
+        const mayHaveStoppedEarly = fn.hasReadSignal?.() ?? true;
+        if (mayHaveStoppedEarly) signal.throwIfAborted();
         return result;
       } finally {
-        either.end();
+        combined.stopListening();
       }
     };
   }
