@@ -1,11 +1,14 @@
 /**
- * Tells the functions that still run under a lock to stop, some time after the application has closed.
+ * Aborts the functions that are still running under a lock some time after the application has
+ * closed.
  *
  * We can't abort them in our own shutdown hook, because a later hook, such as BullMQ's, may be
- * waiting for them to finish. NestJS doesn't tell a module when the last hook has returned.
+ * waiting for them to finish. NestJS doesn't tell a module when the last hook has returned, so we
+ * use a timer.
  *
- * After a signal such as SIGTERM, NestJS ends the process itself once that hook has returned. An
- * abort could then only fail a job that a hook is waiting for, so it happens only on request.
+ * If a signal such as SIGTERM caused the shutdown, NestJS ends the process after the last hook. An
+ * abort could then only fail a job that a hook is waiting for. So after such a signal, the timer
+ * starts only if the user has set `abortAfterMs`.
  */
 
 import { clearTimeout, setTimeout } from "node:timers";
@@ -15,17 +18,20 @@ import type { LockedFunction } from "@dreamer/utils/lock/redis-mutex";
 
 import { combineLockSignals } from "./signals.ts";
 
-/** The delay after a plain `app.close()`, if the user has set none. */
+/** The default of `abortAfterMs` when `app.close()`, rather than a signal, caused the shutdown. */
 const DEFAULT_ABORT_AFTER_MS = 30_000;
 /** The longest delay that `setTimeout` supports. With a longer one, it fires immediately. */
 const MAX_TIMEOUT_MS = 2 ** 31 - 1;
 
-/** A function that runs under a lock, and may be able to tell whether it has used its signal. */
+/**
+ * A function that runs under a lock. `@WithLock()` adds `hasReadSignal()`, which tells whether the
+ * decorated method has read its abort signal.
+ */
 export type AbortableFunction<R> = LockedFunction<R> & {
   hasReadSignal?: () => boolean;
 };
 
-/** Aborts the signals of the functions that run under one registered lock. */
+/** After a shutdown, aborts the signals of the functions that run under one registered lock. */
 export class ShutdownAbortTimer {
   readonly #controller = new AbortController();
   readonly #afterMs: number | undefined;
@@ -36,9 +42,11 @@ export class ShutdownAbortTimer {
   }
 
   /**
-   * Starts the timer, unless it is already running.
+   * Starts the timer, unless it was already started or the delay is too long for `setTimeout`, as
+   * `Infinity` is.
    *
-   * @param willExit Whether NestJS will end the process after its last hook.
+   * @param willExit Whether NestJS will end the process after its last shutdown hook. If it will,
+   * the default delay is `Infinity`.
    */
   startIfEnabled(willExit: boolean): void {
     const afterMs = this.#afterMs ??
@@ -53,21 +61,22 @@ export class ShutdownAbortTimer {
     this.#timer ??= setTimeout(abort, afterMs).unref();
   }
 
-  /** Stops the timer. */
   cancel(): void {
     clearTimeout(this.#timer);
   }
 
   /**
-   * Wraps `fn` so that its signal also aborts when the timer fires. Its lock is still renewed, but
-   * the call then rejects, because `fn` may have returned before its work was done. If `fn` reports
-   * that it has never read its signal, it can't have stopped early, so its result stays valid.
+   * Wraps `fn` so that its signal also aborts when the timer fires. After that abort, the lock is
+   * still renewed, but the call rejects when `fn` returns, because `fn` may have stopped before its
+   * work was done. If `fn` reports that it has never read its signal, it can't have stopped early,
+   * so the call succeeds.
    *
-   * A function without parameters is left alone. It probably ignores its signal, so its result is
-   * valid. But it may be a wrapper that passes the signal on, so we must not abort it either.
+   * If `fn` declares no parameters, it is returned unchanged. Such a function probably ignores its
+   * signal and finishes its work, so its call should succeed. But it may pass the signal on through
+   * rest parameters, and an abort would then make unfinished work look like a success.
    */
   makeAbortable<R>(fn: AbortableFunction<R>): LockedFunction<R> {
-    // Any other value is passed on, so that the lock rejects it.
+    // If `fn` is not a function, leave it unwrapped too, so that `withLock()` reports the mistake.
     if (typeof fn !== "function" || fn.length === 0) return fn;
     const { signal } = this.#controller;
     return async (lockSignal, ...otherArgs) => {

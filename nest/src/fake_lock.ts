@@ -8,9 +8,10 @@ import { DEFAULT_LOCK_NAME } from "./inject.ts";
 const fakeLocks = new Map<string, RedisMutex>();
 
 /**
- * Replaces the lock `name` in unit tests that create their objects with `new`, or mock the lock with
- * `useMocker()`. From then on, their {@linkcode WithLock} methods run under the returned lock.
- * Without it, those methods reject, because NestJS has not injected a working lock.
+ * Replaces the lock `name` in unit tests that create their objects with `new`, or mock the lock
+ * with `useMocker()`. From then on, the {@linkcode WithLock} methods of those objects run under the
+ * returned lock. Without this call, those methods reject, because NestJS has not injected a working
+ * lock.
  *
  * The lock is in memory, and behaves like a real one. Each call creates a new lock on which nothing
  * is held.
@@ -51,7 +52,7 @@ export function useFakeLock(name: string = DEFAULT_LOCK_NAME): RedisMutex {
   return lock;
 }
 
-/** The lock that replaces the lock `name`, if there is one. */
+/** Returns the lock that `useFakeLock(name)` created last, if a test has called it. */
 export function findFakeLock(name: string): RedisMutex | undefined {
   return fakeLocks.get(name);
 }

@@ -1,4 +1,4 @@
-/** An exception filter that tells callers that their lock is taken, in any transport. */
+/** An exception filter that tells a client that the lock for its request is taken. */
 
 import { Catch, Logger } from "@nestjs/common";
 import {
@@ -28,7 +28,7 @@ interface NodeResponse {
 
 /** The common members of the responses of Express and Fastify. */
 interface FrameworkResponse extends NodeResponse {
-  /** Fastify's middleware gets Node's plain response, which lacks these three methods. */
+  /** In Fastify's middleware, the response is Node's own, without `status`, `header` and `send`. */
   status?(code: number): this;
   header(name: string, value: string): this;
   send(body: object): unknown;
@@ -36,10 +36,13 @@ interface FrameworkResponse extends NodeResponse {
   raw?: NodeResponse;
 }
 
-/** The client of a gateway, which is a Socket.IO socket or a WebSocket. */
+/** A client of a NestJS WebSocket gateway: either a Socket.IO socket or a plain WebSocket. */
 interface GatewayClient {
   emit(event: string, data: object): unknown;
-  /** This is a number only for a WebSocket, whose `emit()` doesn't send anything. */
+  /**
+   * This is a number only for a plain WebSocket. We have to use `send()` for such a client, because
+   * its `emit()` sends nothing over the network.
+   */
   readyState?: unknown;
   send(text: string): unknown;
 }
@@ -58,8 +61,8 @@ interface GatewayClient {
  * | WebSockets | an `exception` event with the same fields, and a `cause` |
  *
  * In a microservice, the filter also logs a warning, because the sender of an event gets no reply.
- * It does so for requests too, except over gRPC, because NestJS doesn't tell a filter which of the
- * two it is handling.
+ * NestJS doesn't tell a filter whether it is handling an event or a request, so the warning is
+ * logged for requests too, except over gRPC.
  *
  * NestJS does not apply global filters to WebSocket gateways, so add `UseFilters()` to each
  * gateway.
@@ -118,8 +121,8 @@ export class LockNotAcquiredFilter {
     },
   ): unknown {
     const type = host.getType();
-    // A RedisMutex's message names the resources, which may be confidential. The default message of
-    // other locks ends with a hint that is meant for the developer.
+    // Don't send the message of a RedisMutex's `LockedError` to the client, because it names the
+    // resources, which may be confidential.
     const genericMessage = "Operation in progress, please try again later";
     const message =
       error instanceof LockedError || error.message.startsWith(genericMessage)
@@ -134,7 +137,7 @@ export class LockNotAcquiredFilter {
     const code = STATUS_TEXTS[this.#status].toUpperCase();
     const payload = { status: "error", message, code, retryAfterMs };
     if (type === "graphql") {
-      // The drivers pass on the extensions of any error.
+      // GraphQL servers send the `extensions` of any thrown error to the client.
       const extensions = { code, retryAfterMs };
       throw Object.assign(new Error(message), { extensions });
     }
@@ -158,7 +161,7 @@ export class LockNotAcquiredFilter {
         cause,
       });
     }
-    // If this returns nothing, NestJS handles the error of any other type.
+    // For any other transport, return nothing, so that NestJS handles the error itself.
   }
 
   #sendHttpResponse(
@@ -186,7 +189,7 @@ export class LockNotAcquiredFilter {
       "Retry-After",
       retryAfterSeconds,
     );
-    // The route may have set another content type, with which Fastify refuses to send an object.
+    // The route may have set another content type. Fastify would then refuse to send an object.
     if (response.getHeader?.("Content-Type") !== undefined) {
       reply.header("Content-Type", JSON_CONTENT_TYPE);
     }
@@ -195,13 +198,13 @@ export class LockNotAcquiredFilter {
 }
 Catch(LockNotAcquiredError)(LockNotAcquiredFilter);
 
-/** Whether the context of a call is gRPC's `Metadata`. */
+/** Whether `context` is gRPC's `Metadata` object, which shows that a call came over gRPC. */
 function isGrpcMetadata(context: unknown): boolean {
   return typeof (context as { getMap?: unknown } | undefined)?.getMap ===
     "function";
 }
 
-/** Sends an exception to the client of a gateway, as NestJS does. */
+/** Sends an `exception` event to a WebSocket client, in the same format as NestJS does. */
 function sendExceptionEvent(client: GatewayClient, data: object): void {
   const event = "exception";
   if (typeof client.readyState === "number") {

@@ -36,7 +36,10 @@ export function getLockToken(name: string = DEFAULT_LOCK_NAME): string {
   return toLockToken(name);
 }
 
-/** Returns a lock's token for internal use. Unlike `getLockToken()`, it doesn't record the name. */
+/**
+ * Returns a lock's injection token. Unlike `getLockToken()`, it doesn't exempt the lock from the
+ * check for locks that are injected but not registered.
+ */
 export function toLockToken(name: string): string {
   return `@trellisorg/distributed-lock:${name}DistributedLock:token`;
 }

@@ -1,4 +1,4 @@
-/** Reports by name any lock that is injected but not registered. */
+/** Produces a clear error at start-up if a lock is injected but was never registered. */
 
 import { type DynamicModule, Scope } from "@nestjs/common";
 
@@ -18,21 +18,22 @@ interface InjectedLock {
 
 /** The names of all locks that were registered in this process. */
 const registeredNames = new Set<string>();
-/** The names that were passed to `getLockToken()`. The application may provide these itself. */
+/**
+ * The names that were passed to `getLockToken()`. These locks are never reported as missing,
+ * because the application may have used the token to provide the lock itself.
+ */
 const requestedNames = new Set<string>();
 const injectedLocks = new Map<string, InjectedLock>();
 
-/** Remembers that the lock `name` was registered. */
 export function recordRegisteredLock(name: string): void {
   registeredNames.add(name);
 }
 
-/** Keeps the lock `name` from being reported as missing, because the application may provide it. */
+/** Records a call of `getLockToken(name)`, so that this lock is never reported as missing. */
 export function recordTokenRequest(name: string): void {
   requestedNames.add(name);
 }
 
-/** Remembers that `site` injects the lock `name` through `token`. */
 export function recordInjectionSite(
   name: string,
   token: string,
@@ -44,13 +45,12 @@ export function recordInjectionSite(
   } else injectedLock.sites.push(site);
 }
 
-/** The message for a lock that is not registered. */
 export function formatUnknownLockMessage(name: string): string {
   const names = [...registeredNames].sort().join(", ");
   return `no lock named "${name}" is registered; the registered locks are ${names}`;
 }
 
-/** The empty class that NestJS requires for {@linkcode missingLocksModule}. */
+/** NestJS requires a class for every module. This one is for {@linkcode missingLocksModule}. */
 class MissingLocks {}
 
 /**
@@ -60,13 +60,15 @@ class MissingLocks {}
 export const missingLocksModule: DynamicModule = {
   module: MissingLocks,
   global: true,
-  // NestJS reads this when an application starts, after all decorators have run.
+  // This is a getter because the list is only complete after all decorators have run. NestJS reads
+  // it when an application starts.
   get providers() {
     return findMissingLocks().map(([name, { token, sites }]) => ({
       provide: token,
-      // A transient provider is created for each consumer, so it never fails if there is none.
+      // NestJS creates a transient provider once for each class that injects it. So an application
+      // in which no class injects the missing lock still starts.
       scope: Scope.TRANSIENT,
-      // With this token NestJS injects the object that is being created.
+      // For the token INQUIRER, NestJS passes the object that needs the lock.
       inject: [{ token: "INQUIRER", optional: true }],
       useFactory: (consumer?: object) => {
         const consumerSites = sites.filter(([target]) =>
@@ -101,7 +103,7 @@ function classOf(target: object): CallableFunction {
     : target.constructor;
 }
 
-/** Whether the site has `@Optional()`, so that `undefined` may be injected. */
+/** Whether the parameter or property has `@Optional()`, so that `undefined` may be injected. */
 function isOptionalSite([target, key, index]: InjectionSite): boolean {
   const readMetadataList = (key: string, owner: object) =>
     reflectMetadata.getMetadata(key, owner) as unknown[] | undefined;

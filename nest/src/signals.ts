@@ -1,18 +1,18 @@
 /**
- * Combines two abort signals, such as that of a shutdown and that of a caller.
+ * Combines two abort signals, such as the signal for a shutdown and a caller's own signal.
  *
- * We can't use `AbortSignal.any()`, because it refuses polyfills.
+ * We can't use `AbortSignal.any()`, because it throws if a signal comes from a polyfill.
  */
 
-/** A combined signal, which follows its sources until `stopListening()` is called. */
+/** A signal that aborts when one of two others does. Call `stopListening()` when you are done. */
 export interface CombinedSignal {
   readonly signal: AbortSignal;
   stopListening(): void;
 }
 
 /**
- * A signal's only listener, and the controllers that it aborts. Calls share one listener because
- * Node warns if a signal has more than ten.
+ * Our one abort listener on a signal that many calls share, and the controllers of those calls.
+ * With a listener for each call, Node would warn as soon as the signal had more than ten.
  */
 interface SharedListener {
   readonly controllers: Set<AbortController>;
@@ -21,12 +21,16 @@ interface SharedListener {
 
 const sharedListeners = new WeakMap<AbortSignal, SharedListener>();
 
-/** Returns a signal that aborts when either `ownSignal` or `sharedSignal` does. */
+/**
+ * Returns a signal that aborts when either `ownSignal` or `sharedSignal` does. `ownSignal` must
+ * belong to one call, because its listener is never removed. `sharedSignal` may outlive the call.
+ */
 export function combineSignals(
   ownSignal: AbortSignal,
   sharedSignal: AbortSignal | undefined,
 ): CombinedSignal {
-  // An invalid or aborted signal is passed on, so that the lock rejects it immediately.
+  // If `sharedSignal` is invalid or already aborted, return it unchanged, so that the lock rejects
+  // the call immediately. If it is missing, there is nothing to combine.
   if (
     typeof sharedSignal?.addEventListener !== "function" || sharedSignal.aborted
   ) {
@@ -50,8 +54,11 @@ export function combineSignals(
 }
 
 /**
- * Joins the signals of two locks. Like them, the result checks the lease whenever it is read,
- * because after the event loop was blocked, a read may come before the timer that aborts it.
+ * Like `combineSignals()`, but for use when at least one of the signals belongs to a lock.
+ *
+ * If the event loop was blocked, a lease may have expired before its timer could abort the lock's
+ * signal. A lock's signal therefore checks the lease whenever it is read. Reading the combined
+ * signal reads both sources, so that it triggers the same check.
  */
 export function combineLockSignals(
   ownSignal: AbortSignal,

@@ -1,11 +1,14 @@
-/** Works out from a cron job's pattern which of its runs is due. */
+/** Works out which scheduled run (a tick) of a cron job is due, from the job's pattern. */
 
-/** How many seconds late a call may be. A finished run is remembered for the same time. */
+/**
+ * How late the scheduler may call a job for the call to still count for its scheduled time.
+ * `KEEP_MS` in `once_per_tick.ts` makes the server remember a finished run for the same time.
+ */
 const MAX_LATENESS_SECONDS = 600;
 
 /**
- * Returns the scheduled time, in milliseconds, of the tick for which `@nestjs/schedule` is calling
- * a job at `now`.
+ * Returns the scheduled time, in milliseconds, of the run for which `@nestjs/schedule` is calling a
+ * job at `now`.
  *
  * Each host calls the job when its own clock reaches that time, or a little later if it is busy.
  * All hosts therefore compute the same time, however much their clocks differ. A call may be up to
@@ -16,8 +19,9 @@ const MAX_LATENESS_SECONDS = 600;
  * @param cronTime The pattern or date that was passed to `Cron()`.
  * @param now This host's current time, in milliseconds.
  * @param zone The pattern's time zone, if it isn't this host's.
- * @param previousTickAt The result for the previous call on this host. A new call never counts as a late
- * call for that tick, because the scheduler has moved it, for daylight saving time or `setTime()`.
+ * @param previousTickAt The result for the previous call on this host. The search for a late run
+ * stops there, because the scheduler has already made that call. If no later time matches the
+ * pattern, the scheduler has moved the new call, for daylight saving time or `setTime()`.
  */
 export function latestTickAt(
   cronTime: unknown,
@@ -41,7 +45,7 @@ export function latestTickAt(
   for (let time = nowSeconds; time >= earliestTime; time--) {
     if (matchesSecondAndMinute(time)) return time * 1_000;
   }
-  // No recent tick matches the pattern, so we match only its seconds.
+  // No recent time matches both the seconds and the minutes, so match only the seconds.
   for (let time = nowSeconds; time > nowSeconds - 60; time--) {
     if (matchesCronField(secondsField, time % 60)) return time * 1_000;
   }
@@ -56,7 +60,8 @@ export interface TimeZoneOptions {
 }
 
 /**
- * Splits a pattern into fields. The first is always the seconds, even if the pattern omits them.
+ * Splits a cron pattern into fields. The first two are always the seconds and the minutes, even if
+ * the pattern omits the seconds or is a shortcut such as `@daily`.
  */
 function parseCronFields(pattern: string): string[] {
   const fields = pattern.trim().toLowerCase().split(/\s+/);
@@ -67,15 +72,16 @@ function parseCronFields(pattern: string): string[] {
 }
 
 /**
- * Returns the offset of `zone` from UTC in minutes, or `undefined` if it is unknown. The result may
- * be off by whole hours.
+ * Returns the offset of a time zone from UTC in minutes, or `undefined` if it is unknown. The
+ * result may be off by whole hours, which doesn't affect the minutes of a cron pattern.
  */
 function findUtcOffsetMinutes(
   { timeZone, utcOffset }: TimeZoneOptions,
   now: number,
 ): number | undefined {
   if (utcOffset !== undefined) {
-    // Older versions of the scheduler also accept hours and strings.
+    // Older versions of the scheduler also accept a number of hours or a string. So we only trust a
+    // multiple of 15, which must be a number of minutes.
     const isMinutes = typeof utcOffset === "number" && utcOffset % 15 === 0;
     return isMinutes ? utcOffset : undefined;
   }
@@ -84,12 +90,12 @@ function findUtcOffsetMinutes(
       .toLocaleString("en", { timeZone, minute: "numeric" });
     return Number(minute) - new Date(now).getUTCMinutes();
   } catch {
-    // Only the scheduler understands this zone, for example "UTC+3".
+    // The scheduler accepts some zones that toLocaleString() doesn't, such as "UTC+3".
     return undefined;
   }
 }
 
-/** Whether the field of a pattern, such as `*` or `0,30-45/5`, contains `value`. */
+/** Whether one field of a cron pattern, such as `*` or `0,30-45/5`, includes `value`. */
 function matchesCronField(field: string, value: number): boolean {
   return field.replaceAll("*", "0-59").split(",").some((range) => {
     const [bounds, step] = range.split("/");
