@@ -24,7 +24,7 @@ export const EXIT = {
 } as const;
 
 /** An error that makes lock-cli print the message and exit with `exitCode`. */
-export class Failure extends Error {
+export class CliError extends Error {
   readonly exitCode: number;
 
   constructor(exitCode: number, message: string) {
@@ -33,13 +33,13 @@ export class Failure extends Error {
   }
 }
 
-/** Throws the `Failure` for an invalid command line. */
-export function failUsage(message: string): never {
-  throw new Failure(EXIT.usage, message);
+/** Throws the `CliError` for an invalid command line. */
+export function throwUsageError(message: string): never {
+  throw new CliError(EXIT.usage, message);
 }
 
 /** The result of a system call, or `undefined` if the call fails. */
-export function attempt<T>(call: () => T): T | undefined {
+export function tryOrUndefined<T>(call: () => T): T | undefined {
   try {
     return call();
   } catch {

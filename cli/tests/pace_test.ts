@@ -5,7 +5,7 @@ import { startProxy } from "../../tests/support/network/proxy.ts";
 import { startRedis } from "../../tests/support/redis/server.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
-import { createPacer } from "../src/commands/pace.ts";
+import { createPauseCalculator } from "../src/commands/pace.ts";
 import { lockCli } from "./support/cli.ts";
 
 test("watch pauses for longer than usual on a server with many keys", async () => {
@@ -34,7 +34,7 @@ test("watch pauses for longer than usual on a server with many keys", async () =
 
 /** Returns the pauses after scans of these durations. */
 async function pausesAfter(scansMs: number[], roundTripMs = 0) {
-  const pauseAfter = createPacer(() => Promise.resolve(roundTripMs));
+  const pauseAfter = createPauseCalculator(() => Promise.resolve(roundTripMs));
   const pauses: number[] = [];
   for (const ms of scansMs) pauses.push(await pauseAfter(ms));
   return pauses;

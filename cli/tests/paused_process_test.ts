@@ -11,13 +11,19 @@ import { FakeClock } from "../../tests/support/time/fake_clock.ts";
 import { stall } from "../../tests/support/time/stall.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
-import type { Command } from "../src/child/command.ts";
-import { handleSuspension, UNCERTAIN_MS } from "../src/child/suspension.ts";
-import { storeAndRelease } from "../src/commands/keep.ts";
-import { lossOf, release } from "../src/lock/hold.ts";
+import type { RunningCommand } from "../src/child/command.ts";
+import {
+  listenForSuspension,
+  UNCERTAIN_POLL_MS,
+} from "../src/child/suspension.ts";
+import { storeReleaseAndFindLoss } from "../src/commands/keep.ts";
+import {
+  releaseAndFindLoss,
+  waitAndFindLoss,
+} from "../src/lock/acquire_release.ts";
 import { watchLease } from "../src/lock/lease_watch.ts";
 import process from "../src/system/process.ts";
-import { after } from "../src/system/timers.ts";
+import { sleep } from "../src/system/timers.ts";
 
 const SLEEPS = [
   { what: "within the lease", leftMs: 10_000, failures: 0 },
@@ -64,7 +70,7 @@ test("after a sleep beyond the lease, a release without a reply is a loss", asyn
   const lock = await acquireLock(on, "k");
   on.release = on.inquire = () => new Promise<never>(() => {});
   clock.suspend(60_000);
-  assertEquals((await release(lock, 1))?.reason, "unreachable");
+  assertEquals((await releaseAndFindLoss(lock, 1))?.reason, "unreachable");
 });
 
 test("after a sleep beyond the lease, `once` reports a failed release as a loss", async () => {
@@ -74,7 +80,7 @@ test("after a sleep beyond the lease, `once` reports a failed release as a loss"
   on.release = on.inquire = (): Promise<never> =>
     Promise.reject(new LockBackendError("k", "no network"));
   clock.suspend(60_000);
-  const loss = await storeAndRelease(lock, () => Promise.resolve());
+  const loss = await storeReleaseAndFindLoss(lock, () => Promise.resolve());
   assertEquals(loss?.reason, "unreachable");
 });
 
@@ -84,15 +90,15 @@ test("after Ctrl-Z and a sleep, the command doesn't continue before the server h
   const lock = await acquireLock(on, "k");
   on.inquire = () => new Promise(() => {});
   let isResumed = false;
-  const suspension = handleSuspension(lock, "stop");
-  suspension.attach({
+  const suspension = listenForSuspension(lock, "stop");
+  suspension.setCommand({
     suspend: () => Promise.resolve(clock.suspend(3_600_000)),
     resume: () => void (isResumed = true),
-  } as Command);
+  } as RunningCommand);
   process.emit("SIGTSTP", "SIGTSTP");
-  await after(4 * UNCERTAIN_MS);
+  await sleep(4 * UNCERTAIN_POLL_MS);
   await clock.advance(60_000);
-  suspension.end();
+  suspension.stopListening();
   assertFalse(isResumed);
 });
 
@@ -104,11 +110,11 @@ test("a reply that arrived while lock-cli was suspended is not a timeout", async
       setTimeout(() => reject(loss), 0);
     }, 0)
   );
-  assertEquals(await lossOf(reply, 500), loss);
+  assertEquals(await waitAndFindLoss(reply, 500), loss);
 });
 
 test("after a suspension, a request without a reply still times out", async () => {
-  const waiting = lossOf(new Promise(() => {}), 10);
+  const waiting = waitAndFindLoss(new Promise(() => {}), 10);
   stall(200);
   assertEquals(await waiting, undefined);
 });

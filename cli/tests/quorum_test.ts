@@ -10,8 +10,8 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { test } from "../../tests/support/test.ts";
-import { stateOf } from "../src/commands/inspect.ts";
-import { acquireOnce } from "../src/lock/once.ts";
+import { fetchLockState } from "../src/commands/inspect.ts";
+import { acquireUnlessAlreadyRun } from "../src/lock/once.ts";
 
 const JOB = { key: "k", keepMs: 60_000 };
 const NAMES = ["first", "second", "third"];
@@ -35,7 +35,11 @@ for (const waitMs of [0, 1]) {
     async () => {
       const on = await split();
       const start = () =>
-        acquireOnce(on, { ...JOB, waitMs }, () => acquireLock(on, "k"));
+        acquireUnlessAlreadyRun(
+          on,
+          { ...JOB, waitMs },
+          () => acquireLock(on, "k"),
+        );
       const lock = await start();
       await assertRejects(start, LockNotAcquiredError);
       assertEquals(await lock.release(), true);
@@ -54,7 +58,7 @@ test("once doesn't mistake a reservation for a waiter for another host's run", a
       inspect!.call(member, key).finally(() => member.release(reservation));
   }
   const on = redlock(members);
-  const lock = await acquireOnce(
+  const lock = await acquireUnlessAlreadyRun(
     on,
     { ...JOB, waitMs: 0 },
     () => acquireLock(on, "k"),
@@ -63,8 +67,12 @@ test("once doesn't mistake a reservation for a waiter for another host's run", a
 });
 
 test("show inspects a quorum's lock again while its state is unknown", async () => {
-  const servers = { on: await split(), names: NAMES, connectionError() {} };
-  assertEquals((await stateOf(servers, "k")).held, false);
+  const servers = {
+    backend: await split(),
+    names: NAMES,
+    connectionError() {},
+  };
+  assertEquals((await fetchLockState(servers, "k")).held, false);
 });
 
 test(
@@ -76,8 +84,8 @@ test(
     Object.assign(third, { inspect: away, release: away, tryAcquire: away });
     await acquireLock(second, "k[1]*", { label: "web-3" });
     const on = redlock(members);
-    const servers = { on, names: NAMES, connectionError() {} };
-    const { held, label, id } = await stateOf(servers, "k[1]*");
+    const servers = { backend: on, names: NAMES, connectionError() {} };
+    const { held, label, id } = await fetchLockState(servers, "k[1]*");
     assertEquals([held, label], [true, "web-3"]);
     assertEquals(await forceRelease(on, "k[1]*", { id: "another" }), false);
     assertEquals(await forceRelease(on, "k[1]*", { id }), true);

@@ -6,7 +6,11 @@ import { freeCommand } from "../../src/addons/page/browser/command.ts";
 import { useRedis } from "../../tests/support/servers.ts";
 import { test } from "../../tests/support/test.ts";
 import { which } from "../../tools/system/find.mjs";
-import { plain, quoteToPaste, toLine } from "../src/terminal/text.ts";
+import {
+  escapeForTerminal,
+  formatCommandLine,
+  quoteKeyForShell,
+} from "../src/terminal/text.ts";
 import { callShared, launch } from "./support/cli.ts";
 import { MARKER, TEXTS } from "./support/texts.ts";
 
@@ -47,8 +51,8 @@ for (const [shell, options] of Object.entries(SHELLS)) {
 
   testInShell("reads a word that lock-cli suggests as its text", async () => {
     const texts = [...ALL, ""];
-    assertEquals(await wordsIn(toLine(texts)), texts);
-    assertEquals(await wordsIn(texts.map(quoteToPaste).join(" ")), texts);
+    assertEquals(await wordsIn(formatCommandLine(texts)), texts);
+    assertEquals(await wordsIn(texts.map(quoteKeyForShell).join(" ")), texts);
   });
 
   testInShell("reads the key in the status page's command", async () => {
@@ -64,13 +68,13 @@ for (const [shell, options] of Object.entries(SHELLS)) {
 test("a suggested word can't control a terminal, and breaks its line only at its end", () => {
   const show = (
     key: string,
-  ) => [toLine([key]), quoteToPaste(key), freeCommand(key)!];
+  ) => [formatCommandLine([key]), quoteKeyForShell(key), freeCommand(key)!];
   for (const line of [...KEYS, ...WITH_DASH].flatMap(show)) {
-    assertEquals(plain(line), line);
+    assertEquals(escapeForTerminal(line), line);
   }
   for (const line of WITH_LAST_BREAK.flatMap(show)) {
     const start = line.replace(/'\n+'$/, "");
-    assertEquals(plain(start), start);
+    assertEquals(escapeForTerminal(start), start);
   }
 });
 

@@ -6,8 +6,8 @@ import { useRedis } from "../../tests/support/servers.ts";
 import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
 import { which } from "../../tools/system/find.mjs";
-import { completionFor } from "../src/arguments/completion.ts";
-import { plain } from "../src/terminal/text.ts";
+import { findCompletionScript } from "../src/arguments/completion.ts";
+import { escapeForTerminal } from "../src/terminal/text.ts";
 import { callShared, scratchFile } from "./support/cli.ts";
 import { openTerminal, terminalMissing, word } from "./support/terminal.ts";
 import { MARKER, TEXTS } from "./support/texts.ts";
@@ -34,10 +34,10 @@ async function typeInto(
   writeFileSync(
     script,
     `${SHELLS[shell].setUp}
-${completionFor(shell)}
+${findCompletionScript(shell)}
 lock-cli() {
   if [ "$1" = free ]; then shift; (IFS='|'; printf '%s\\n' "$*") >> ${calls}; return; fi
-  for key in ${keys.map(plain).map(word).join(" ")}; do
+  for key in ${keys.map(escapeForTerminal).map(word).join(" ")}; do
     case "$key" in ${
       shell === "zsh" ? "${~5}" : "$5"
     }) printf '%s\\n' "$key" ;; esac
@@ -53,7 +53,10 @@ PS1='ready> '`,
   const read = () => readFileSync(calls, "utf8").split("\n").slice(0, -1);
   for (const [i, input] of inputs.entries()) {
     terminal.type(`lock-cli free ${input}\n`);
-    await until(`${shell} runs ${plain(input)}`, () => read().length > i);
+    await until(
+      `${shell} runs ${escapeForTerminal(input)}`,
+      () => read().length > i,
+    );
   }
   assertEquals(existsSync(MARKER), false);
   return read();

@@ -4,9 +4,9 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 
 import {
-  isStopped,
+  isSuspended,
   listProcesses,
-  send,
+  trySendSignal,
 } from "../../cli/src/system/processes.ts";
 import { spawnScript } from "../support/processes/process.ts";
 import { test } from "../support/test.ts";
@@ -15,7 +15,7 @@ import { until } from "../support/time/until.ts";
 const freezer = new URL("../support/programs/freezer.ts", import.meta.url);
 
 function descendantsOf(pid: number): number[] {
-  return listProcesses().filter(({ parent }) => parent === pid)
+  return listProcesses().filter(({ parentPid }) => parentPid === pid)
     .flatMap((child) => [child.pid, ...descendantsOf(child.pid)]);
 }
 
@@ -31,12 +31,12 @@ test("servers start despite PG… variables, and are resumed if the test that fr
   try {
     await until(
       "the servers are suspended",
-      () => pids.filter(isStopped).length > 2,
+      () => pids.filter(isSuspended).length > 2,
     );
     script.kill("SIGKILL");
-    await until("no process is suspended", () => !pids.some(isStopped));
+    await until("no process is suspended", () => !pids.some(isSuspended));
   } finally {
-    for (const pid of pids) send(pid, "SIGKILL");
+    for (const pid of pids) trySendSignal(pid, "SIGKILL");
     rmSync(TMPDIR, { recursive: true, maxRetries: 20 });
   }
 });

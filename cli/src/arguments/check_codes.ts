@@ -1,6 +1,6 @@
 /** The values of `check --ignore`. */
-import { failUsage } from "../failure.ts";
-import { isTypo, redact } from "../terminal/text.ts";
+import { throwUsageError } from "../failure.ts";
+import { isTypoOf, sanitizeArgument } from "../terminal/text.ts";
 
 /** The codes of `checkSetup()`. A test checks that they match docs/check.md. */
 export const CHECK_CODES: readonly string[] = [
@@ -28,12 +28,16 @@ export const CHECK_CODES: readonly string[] = [
 ];
 
 /** Returns `codes`, or fails with a usage error if one of them is unknown. */
-export function readCodes(codes: readonly string[] = []): readonly string[] {
-  const wrong = codes.find((code) => !CHECK_CODES.includes(code));
-  if (wrong === undefined) return codes;
-  const similar = CHECK_CODES.find((code) => isTypo(wrong, code));
+export function requireKnownCodes(
+  codes: readonly string[] = [],
+): readonly string[] {
+  const unknownCode = codes.find((code) => !CHECK_CODES.includes(code));
+  if (unknownCode === undefined) return codes;
+  const similar = CHECK_CODES.find((code) => isTypoOf(unknownCode, code));
   const advice = similar
     ? `did you mean ${similar}?`
     : `the codes are ${CHECK_CODES.join(", ")}`;
-  return failUsage(`--ignore: unknown code "${redact(wrong)}"; ${advice}`);
+  return throwUsageError(
+    `--ignore: unknown code "${sanitizeArgument(unknownCode)}"; ${advice}`,
+  );
 }

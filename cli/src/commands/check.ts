@@ -1,91 +1,98 @@
-/** The subcommand `check`, which prints what the library's `checkSetup()` finds on the servers. */
+/** The subcommand `runCheck`, which prints what the library's `checkSetup()` finds on the servers. */
 import type { Finding } from "@dreamer/utils/lock/check";
 
-import { EXIT, Failure } from "../failure.ts";
+import { CliError, EXIT } from "../failure.ts";
 import type { Servers } from "../servers/connected.ts";
 import process from "../system/process.ts";
-import { canRedraw, report } from "../terminal/report.ts";
+import { canRedraw, printMessage } from "../terminal/report.ts";
 import { print, stdout } from "../terminal/streams.ts";
-import { jsonLine } from "../terminal/text.ts";
+import { formatJsonLine } from "../terminal/text.ts";
 
-type Marked = Finding & { readonly isIgnored: boolean };
+type ReportedFinding = Finding & { readonly isIgnored: boolean };
 
 const INDENT = " ".repeat(9);
-const WIDEST = 80;
+const MAX_COLUMNS = 80;
 const COLORS = { danger: 31, warning: 33, unknown: 36, ok: 32 };
-const ABOUT_CLIENTS =
+const CLIENT_ADVICE =
   "To check your client's settings too, call checkSetup() in your application.";
 
-const UNREACHABLE: Finding = {
+const UNREACHABLE_FINDING: Finding = {
   code: "connection",
   level: "danger",
   message: "lock-cli could not connect, so nothing else was checked.",
   remedy: "Start the server, or correct its URL.",
 };
 
-const FOR_CLUSTER =
+const CLUSTER_ADVICE =
   "Call checkSetup() with the Cluster client of your application.";
 
 /** Prints the findings and the verdict. Returns the exit code, which `ignored` codes don't affect. */
-export async function check(
+export async function runCheck(
   connecting: Promise<Servers>,
-  ignored: readonly string[],
+  ignoredCodes: readonly string[],
   json: boolean,
 ): Promise<number> {
-  const findings = (await findAll(connecting, json))
-    .map((it) => ({ ...it, isIgnored: ignored.includes(it.code) }));
+  const findings = (await collectFindings(connecting, json))
+    .map((it) => ({ ...it, isIgnored: ignoredCodes.includes(it.code) }));
   const dangers = findings.filter(({ level }) => level === "danger");
-  if (json) print(jsonLine({ isSafe: dangers.length === 0, findings }));
+  if (json) print(formatJsonLine({ isSafe: dangers.length === 0, findings }));
   else {
-    const shown = findings.filter(({ level }) => level !== "ok").map(toText);
-    const isCluster = dangers.some(({ remedy }) => remedy === FOR_CLUSTER);
-    const advice = isCluster ? FOR_CLUSTER : ABOUT_CLIENTS;
-    print(shown.join("") + wrap(verdictOf(findings)) + wrap(advice));
+    const paragraphs = findings.filter(({ level }) => level !== "ok").map(
+      formatFinding,
+    );
+    const isCluster = dangers.some(({ remedy }) => remedy === CLUSTER_ADVICE);
+    const advice = isCluster ? CLUSTER_ADVICE : CLIENT_ADVICE;
+    print(
+      paragraphs.join("") + wrapLines(formatConclusion(findings)) +
+        wrapLines(advice),
+    );
   }
   return dangers.every(({ isIgnored }) => isIgnored) ? 0 : EXIT.notSafe;
 }
 
-async function findAll(connecting: Promise<Servers>, json: boolean) {
+async function collectFindings(connecting: Promise<Servers>, json: boolean) {
   try {
-    const { on } = await connecting;
+    const { backend } = await connecting;
     // This is imported here so that the other subcommands don't have to load it.
     const { checkSetup } = await import("@dreamer/utils/lock/check");
-    const { findings } = await checkSetup(on);
+    const { findings } = await checkSetup(backend);
     // Our client is not the application's.
     return findings.filter(({ code }) => !code.startsWith("client-")).map(
-      withOwnAdvice,
+      replaceClusterAdvice,
     );
   } catch (error) {
-    if (!(error instanceof Failure)) throw error;
+    if (!(error instanceof CliError)) throw error;
     const { exitCode, message } = error;
     if (exitCode !== EXIT.unavailable) throw error;
     // The reason goes to stderr, because a finding never contains an address.
-    report(message, { event: "unreachable", message }, json);
-    return [UNREACHABLE];
+    printMessage(message, { event: "unreachable", message }, json);
+    return [UNREACHABLE_FINDING];
   }
 }
 
 /** Replaces the library's advice to use a Cluster client, because lock-cli has none. */
-function withOwnAdvice(finding: Finding): Finding {
+function replaceClusterAdvice(finding: Finding): Finding {
   if (!finding.remedy.includes("Cluster client")) return finding;
   const message = finding.message.replace(
     /, and the client .*/,
     ", which lock-cli doesn't support.",
   );
-  return { ...finding, message, remedy: FOR_CLUSTER };
+  return { ...finding, message, remedy: CLUSTER_ADVICE };
 }
 
-function toText({ code, level, message, remedy, isIgnored }: Marked): string {
+function formatFinding(
+  { code, level, message, remedy, isIgnored }: ReportedFinding,
+): string {
   const hasColor = stdout.isTTY && canRedraw() && !process.env.NO_COLOR;
   const label = hasColor ? `\x1b[1;${COLORS[level]}m${level}\x1b[0m` : level;
   const title = label + INDENT.slice(level.length) + code;
-  const body = wrap(message, INDENT) + wrap(remedy, INDENT);
+  const body = wrapLines(message, INDENT) + wrapLines(remedy, INDENT);
   return `${title}${isIgnored ? " (ignored)" : ""}\n${body}\n`;
 }
 
 /** Says "Safe" only if every check ran and none found a danger, not even an ignored one. */
-function verdictOf(findings: readonly Marked[]): string {
-  const summary = summaryOf(findings);
+function formatConclusion(findings: readonly ReportedFinding[]): string {
+  const summary = formatFindingCounts(findings);
   const dangers = findings.filter(({ level }) => level === "danger");
   if (dangers.some(({ isIgnored }) => !isIgnored)) {
     return `Not safe: ${summary}.`;
@@ -93,25 +100,31 @@ function verdictOf(findings: readonly Marked[]): string {
   const found = dangers.length > 0
     ? "No other danger found"
     : "No danger found";
-  const gap = gapIn(findings);
-  if (gap !== undefined) return `${found}, but ${gap}: ${summary}.`;
+  const missingChecks = describeMissingChecks(findings);
+  if (missingChecks !== undefined) {
+    return `${found}, but ${missingChecks}: ${summary}.`;
+  }
   return `${dangers.length > 0 ? found : "Safe"}: ${summary}.`;
 }
 
 /** Counts the findings, as in "1 danger, 2 warnings, 5 ok". */
-function summaryOf(findings: readonly Marked[]): string {
+function formatFindingCounts(findings: readonly ReportedFinding[]): string {
   const counts = { danger: 0, warning: 0, unknown: 0, ignored: 0, ok: 0 };
   for (const { level, isIgnored } of findings) {
     counts[isIgnored && level !== "ok" ? "ignored" : level]++;
   }
   return Object.entries(counts).filter(([, count]) => count > 0)
     .map(([name, count]) =>
-      /danger|warning/.test(name) ? counted(count, name) : `${count} ${name}`
+      /danger|warning/.test(name)
+        ? formatCount(count, name)
+        : `${count} ${name}`
     ).join(", ");
 }
 
 /** Names the largest part of the check that is missing, if any is. */
-function gapIn(findings: readonly Finding[]): string | undefined {
+function describeMissingChecks(
+  findings: readonly Finding[],
+): string | undefined {
   const unreached = findings
     .filter(({ code, level }) =>
       code === "connection" && /danger|warning/.test(level)
@@ -123,16 +136,16 @@ function gapIn(findings: readonly Finding[]): string | undefined {
     return `${unreached.join(" and ")} could not be checked`;
   }
   const unknown = findings.filter(({ level }) => level === "unknown").length;
-  if (unknown > 0) return `${counted(unknown, "check")} could not run`;
+  if (unknown > 0) return `${formatCount(unknown, "check")} could not run`;
 }
 
-function counted(count: number, noun: string): string {
+function formatCount(count: number, noun: string): string {
   return `${count} ${noun}${count === 1 ? "" : "s"}`;
 }
 
 /** Breaks `text` between words, into lines that fit the terminal. */
-function wrap(text: string, indent = ""): string {
-  const columns = Math.min(stdout.columns || WIDEST, WIDEST);
+function wrapLines(text: string, indent = ""): string {
+  const columns = Math.min(stdout.columns || MAX_COLUMNS, MAX_COLUMNS);
   const lines: string[] = [];
   // A number stays with the word that it counts.
   for (const word of text.split(/(?<!\d) /)) {

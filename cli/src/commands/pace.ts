@@ -5,25 +5,27 @@ export const DEFAULT_PAUSE_MS = 1_000;
 /** A pause lasts this many times as long as a scan. */
 const PAUSE_FACTOR = 10;
 /** Even a small server needs a few round trips. They show its distance, and not its load. */
-const FREE_ROUND_TRIPS = 5;
+const UNCOUNTED_ROUND_TRIPS = 5;
 /** Only the fastest of this many recent scans counts, because a stall can slow down any of them. */
 const RECENT_SCANS = 3;
 /** The longest pause until there have been that many scans. */
-const FIRST_PAUSE_MS = 5_000;
+const MAX_EARLY_PAUSE_MS = 5_000;
 
 /**
  * Returns a function that takes the duration of each scan, and returns the pause after it.
  *
- * @param measureRoundTrip Returns how long a small request takes. It is called after a slow scan.
+ * @param measureRoundTripMs Returns how long a small request takes. It is called after a slow scan.
  */
-export function createPacer(
-  measureRoundTrip: () => Promise<number>,
+export function createPauseCalculator(
+  measureRoundTripMs: () => Promise<number>,
 ): (scanMs: number) => Promise<number> {
-  let recentPausesMs = [FIRST_PAUSE_MS];
+  let recentPausesMs = [MAX_EARLY_PAUSE_MS];
   return async (scanMs) => {
     const isSlow = PAUSE_FACTOR * scanMs > DEFAULT_PAUSE_MS;
-    const travelMs = isSlow ? FREE_ROUND_TRIPS * await measureRoundTrip() : 0;
-    const pauseMs = PAUSE_FACTOR * (scanMs - travelMs);
+    const networkMs = isSlow
+      ? UNCOUNTED_ROUND_TRIPS * await measureRoundTripMs()
+      : 0;
+    const pauseMs = PAUSE_FACTOR * (scanMs - networkMs);
     recentPausesMs = [...recentPausesMs, pauseMs].slice(-RECENT_SCANS);
     return Math.max(DEFAULT_PAUSE_MS, Math.min(...recentPausesMs));
   };

@@ -1,28 +1,29 @@
 /** Finds the settings in a URL that ask for TLS or for a database, but that no client would read. */
-import { failUsage } from "../failure.ts";
-import { plain } from "../terminal/text.ts";
+import { throwUsageError } from "../failure.ts";
+import { escapeForTerminal } from "../terminal/text.ts";
 
 /** The parameters that turn TLS on or off. */
 export const TLS_SWITCH = /^(?:tls|ssl|ssl[-_.]?mode)$/i;
 /** Any parameter that concerns TLS, in the spelling of any client. */
-const ABOUT_TLS = /ssl|tls|^secure$|^encrypt$/i;
+const TLS_RELATED_NAME = /ssl|tls|^secure$|^encrypt$/i;
 /** The values with which a parameter doesn't ask for TLS. */
-const NO_TLS = /^(?:|0|false|no|none|off|disabled?|allow|prefer|preferred)$/i;
+const TLS_OFF_VALUE =
+  /^(?:|0|false|no|none|off|disabled?|allow|prefer|preferred)$/i;
 
 /** The parameters that name a database, in the spelling of any client. */
-const NAMES_DATABASE =
+const DATABASE_PARAMETER =
   /^(?:default)?(?:db|database)[-_]?(?:name|index|num|number)?$/i;
 
 /** Text in a URL that looks like a parameter. */
-interface Written {
+interface ParameterCandidate {
   readonly name: string;
   readonly value: string;
   /** Whether it is outside the query, or has no `&` before it, so that it isn't a parameter. */
-  readonly isStray: boolean;
+  readonly isMisplaced: boolean;
 }
 
 /** Returns the value of a parameter. If it is repeated, the last one counts, as it does in `pg`. */
-export function lastOf(
+export function lastValueOf(
   parameters: URLSearchParams,
   name: string,
 ): string | undefined {
@@ -34,24 +35,33 @@ export function lastOf(
  * on, because that protects the password.
  */
 export function requiresTls([name, value]: [string, string]): boolean {
-  return TLS_SWITCH.test(name) && !NO_TLS.test(value);
+  return TLS_SWITCH.test(name) && !TLS_OFF_VALUE.test(value);
 }
 
 /** Lists everything after the host that its author may have meant as a parameter. */
-function writtenIn({ pathname, search, hash }: URL): Written[] {
-  const read = (text: string): Written => {
+function listParameterCandidates(
+  { pathname, search, hash }: URL,
+): ParameterCandidate[] {
+  const parseParameter = (text: string): ParameterCandidate => {
     // A name without a value, as in `?ssl`, is a switch that is on.
     const [name, value = "true"] = text.split(/=|%3D/i);
-    return { name, value, isStray: false };
+    return { name, value, isMisplaced: false };
   };
-  const readStray = (text: string) => ({ ...read(text), isStray: true });
-  const strays = (text: string) =>
-    text.split(/[?&;#]|%20/).slice(1).map(readStray);
+  const parseMisplacedParameter = (text: string) => ({
+    ...parseParameter(text),
+    isMisplaced: true,
+  });
+  const listMisplacedParameters = (text: string) =>
+    text.split(/[?&;#]|%20/).slice(1).map(parseMisplacedParameter);
   const inQuery = search.slice(1).split("&").flatMap((text) => {
     const [first, ...rest] = text.split(/[?;]/);
-    return [read(first), ...rest.map(readStray)];
+    return [parseParameter(first), ...rest.map(parseMisplacedParameter)];
   });
-  return [...strays(pathname), ...inQuery, ...strays(hash)];
+  return [
+    ...listMisplacedParameters(pathname),
+    ...inQuery,
+    ...listMisplacedParameters(hash),
+  ];
 }
 
 /**
@@ -60,14 +70,15 @@ function writtenIn({ pathname, search, hash }: URL): Written[] {
  *
  * @param isHarmless Whether a parameter with this name may stand in a URL without TLS.
  */
-export function refuseUnreadTls(
+export function checkNoIgnoredTlsSetting(
   url: URL,
   isHarmless: (name: string) => boolean = () => false,
 ): void {
-  for (const { name, value, isStray } of writtenIn(url)) {
-    const asksForTls = ABOUT_TLS.test(name) && !NO_TLS.test(value);
-    if (!asksForTls || (!isStray && isHarmless(name))) continue;
-    failUsage(
+  for (const { name, value, isMisplaced } of listParameterCandidates(url)) {
+    const asksForTls = TLS_RELATED_NAME.test(name) &&
+      !TLS_OFF_VALUE.test(value);
+    if (!asksForTls || (!isMisplaced && isHarmless(name))) continue;
+    throwUsageError(
       "the URL has a TLS setting that is unknown, overridden, or has no & before it; " +
         "write sslmode=require to use TLS, or remove that setting",
     );
@@ -79,25 +90,26 @@ export function refuseUnreadTls(
  * application's client ignores it too, so following it would give the two separate locks.
  *
  * @param database The number of a Redis database, or the name of a PostgreSQL database.
- * @param spell Returns how this kind of URL names a database.
+ * @param formatDatabase Returns how this kind of URL names a database.
  */
-export function warningAbout(
+export function findIgnoredDatabaseWarning(
   url: URL,
   database: string | number,
-  spell: (database: string) => string = (other) => `/${other} as the path`,
+  formatDatabase: (database: string) => string = (other) =>
+    `/${other} as the path`,
 ): string | undefined {
-  const isOther = (value: string) =>
+  const isOtherDatabase = (value: string) =>
     typeof database === "number"
       ? /^\d{1,5}$/.test(value) && Number(value) !== database
       : /^[\w-]+$/.test(value) && value !== database;
-  const ignored = writtenIn(url).find(({ name, value }) =>
-    NAMES_DATABASE.test(name) && isOther(value)
+  const ignored = listParameterCandidates(url).find(({ name, value }) =>
+    DATABASE_PARAMETER.test(name) && isOtherDatabase(value)
   );
   if (ignored === undefined) return undefined;
   const { name, value } = ignored;
   const actual = database === ""
     ? "the default database"
-    : plain(`database ${database}`);
+    : escapeForTerminal(`database ${database}`);
   return `the URL's parameter ${name} is ignored, so this is ${actual}; ` +
-    `to use database ${value}, write ${spell(value)} on every host`;
+    `to use database ${value}, write ${formatDatabase(value)} on every host`;
 }

@@ -1,17 +1,17 @@
 /** Removes a password from the command line, which other users can see in the process list. */
 import { closeSync, openSync, readFileSync, writeSync } from "node:fs";
 
-import { failUsage } from "../failure.ts";
-import { statusOf } from "../system/processes.ts";
+import { throwUsageError } from "../failure.ts";
+import { readStatFields } from "../system/processes.ts";
 import process from "../system/process.ts";
 
 /** The index of `arg_start` in `/proc/self/stat`, counted after the name of the process. */
 const ARG_START = 45;
 
 /** Hides lock-cli's command line from other users if one of the `urls` in it has a password. */
-export function hidePasswordsOrThrow(urls: readonly string[]): void {
-  if (urls.some(hasPassword) && !hideArguments("lock-cli")) {
-    failUsage(
+export function hidePasswordsFromPsOrThrow(urls: readonly string[]): void {
+  if (urls.some(hasPassword) && !tryHideCommandLine("lock-cli")) {
+    throwUsageError(
       "other users can see a password on the command line; put the URL in " +
         "LOCK_SERVER, or in another variable and pass --server env:NAME",
     );
@@ -25,12 +25,12 @@ export function hidePasswordsOrThrow(urls: readonly string[]): void {
  * Node and Deno overwrite the arguments when they set a title. Bun doesn't, so this function writes
  * to the process's own memory, which Linux allows.
  */
-function hideArguments(title: string): boolean {
+function tryHideCommandLine(title: string): boolean {
   process.title = title;
   if (process.platform !== "linux") return !("Bun" in globalThis);
   try {
-    if (isHidden()) return true;
-    const [start, end] = statusOf("self")!.slice(ARG_START).map(Number);
+    if (isPasswordHidden()) return true;
+    const [start, end] = readStatFields("self")!.slice(ARG_START).map(Number);
     const bytes = new Uint8Array(end - start);
     bytes.set(new TextEncoder().encode(title).subarray(0, end - start - 1));
     const memory = openSync("/proc/self/mem", "r+");
@@ -39,13 +39,13 @@ function hideArguments(title: string): boolean {
     } finally {
       closeSync(memory);
     }
-    return isHidden();
+    return isPasswordHidden();
   } catch {
     return false;
   }
 }
 
-function isHidden(): boolean {
+function isPasswordHidden(): boolean {
   return !hasPassword(readFileSync("/proc/self/cmdline", "utf8"));
 }
 

@@ -10,31 +10,34 @@ import {
 import { basename } from "node:path";
 import { isatty } from "node:tty";
 
-import { attempt } from "../failure.ts";
+import { tryOrUndefined } from "../failure.ts";
 import process from "./process.ts";
 
-export const windows = process.platform === "win32";
+export const isWindows = process.platform === "win32";
 /** Whether processes can be read from `/proc`, in the format of Linux. */
 const hasProc = process.platform === "linux" && existsSync("/proc/self/stat");
 
 /** The result of sending a signal. `denied` means that the process belongs to another user. */
-export type Delivery = "sent" | "gone" | "denied";
+export type SignalResult = "sent" | "gone" | "denied";
 
 /** A running process. */
-export interface Process {
+export interface ProcessInfo {
   readonly pid: number;
-  readonly parent: number;
+  readonly parentPid: number;
   readonly group: number;
   /** The session, or the process group if the session is unknown. */
   readonly session: number;
   /** The start time, in no particular format. It distinguishes processes that had the same pid. */
-  readonly start: string;
+  readonly startTime: string;
   /** The value of the variable that was passed to `listProcesses()`, if it could be read. */
-  readonly mark: string | undefined;
+  readonly marker: string | undefined;
 }
 
 /** Sends a signal. Signal 0 only checks whether that is possible. */
-export function send(pid: number, signal: NodeJS.Signals | 0): Delivery {
+export function trySendSignal(
+  pid: number,
+  signal: NodeJS.Signals | 0,
+): SignalResult {
   try {
     process.kill(pid, signal);
     return "sent";
@@ -51,176 +54,189 @@ export function send(pid: number, signal: NodeJS.Signals | 0): Delivery {
  * @param variable The environment variable to read as `mark`, in processes that are no older than
  * lock-cli.
  */
-export function listProcesses(variable?: string): Process[] {
-  if (windows) return [];
+export function listProcesses(variable?: string): ProcessInfo[] {
+  if (isWindows) return [];
   return hasProc
-    ? fromProc(variable)
-    : fromPs(ps(["-A", "-o", "pid=,ppid=,pgid=,stat=,lstart="]));
+    ? listProcessesInProc(variable)
+    : parsePsOutput(runPs(["-A", "-o", "pid=,ppid=,pgid=,stat=,lstart="]));
 }
 
-function fromProc(variable: string | undefined): Process[] {
-  const since = Number(statusOf("self")?.[START_TIME] ?? 0);
-  return pidsInProc().flatMap((pid) => {
-    const status = statusOf(pid);
-    if (status === undefined || hasEnded(status)) return [];
-    const [parent, group, session] = status.slice(1, 4).map(Number);
-    const start = status[START_TIME];
-    const mayHaveIt = variable !== undefined && Number(start) >= since;
-    const mark = mayHaveIt ? valueIn(pid, variable) : undefined;
-    return [{ pid, parent, group, session, start, mark }];
+function listProcessesInProc(variable: string | undefined): ProcessInfo[] {
+  const ownStartTime = Number(readStatFields("self")?.[START_TIME_INDEX] ?? 0);
+  return listPidsInProc().flatMap((pid) => {
+    const stat = readStatFields(pid);
+    if (stat === undefined || hasProcessExited(stat)) return [];
+    const [parentPid, group, session] = stat.slice(1, 4).map(Number);
+    const startTime = stat[START_TIME_INDEX];
+    const mayHaveVariable = variable !== undefined &&
+      Number(startTime) >= ownStartTime;
+    const marker = mayHaveVariable
+      ? readProcessVariable(pid, variable)
+      : undefined;
+    return [{ pid, parentPid, group, session, startTime, marker }];
   });
 }
 
-function pidsInProc(): number[] {
+function listPidsInProc(): number[] {
   return readdirSync("/proc").filter((name) => /^\d+$/.test(name)).map(Number);
 }
 
 /**
- * Returns a cheap check for whether a process other than `known` may have started since this call,
+ * Returns a cheap check for whether a process other than `knownPid` may have started since this call,
  * and may still be running.
  */
-export function watchForNew(): (known: number | undefined) => boolean {
+export function createNewProcessDetector(): (
+  knownPid: number | undefined,
+) => boolean {
   if (!hasProc) return () => true;
-  const old = new Set(pidsInProc());
-  return (known) => pidsInProc().some((pid) => !old.has(pid) && pid !== known);
+  const oldPids = new Set(listPidsInProc());
+  return (knownPid) =>
+    listPidsInProc().some((pid) => !oldPids.has(pid) && pid !== knownPid);
 }
 
 /**
  * Sorts processes into the order in which to signal them. If a child died before its shell, the
  * shell would start its next command. Sorting by pid isn't enough, because pids wrap around.
  */
-export function parentsFirst(all: readonly Process[]): Process[] {
-  const left = new Map(all.map((one) => [one.pid, one]));
-  const take = (pid: number): Process[] => {
-    const one = left.get(pid);
-    left.delete(pid);
-    return one === undefined ? [] : [...take(one.parent), one];
+export function sortParentsFirst(
+  processes: readonly ProcessInfo[],
+): ProcessInfo[] {
+  const unsorted = new Map(processes.map((it) => [it.pid, it]));
+  const takeWithAncestors = (pid: number): ProcessInfo[] => {
+    const it = unsorted.get(pid);
+    unsorted.delete(pid);
+    return it === undefined ? [] : [...takeWithAncestors(it.parentPid), it];
   };
-  return all.flatMap(({ pid }) => take(pid));
+  return processes.flatMap(({ pid }) => takeWithAncestors(pid));
 }
 
 /** Whether a process that was listed is still running. */
-export function isRunning({ pid, start }: Process): boolean {
-  const status = statusOf(pid);
-  if (status === undefined) return !hasProc && send(pid, 0) !== "gone";
-  return status[START_TIME] === start && !hasEnded(status);
+export function isStillRunning({ pid, startTime }: ProcessInfo): boolean {
+  const stat = readStatFields(pid);
+  if (stat === undefined) return !hasProc && trySendSignal(pid, 0) !== "gone";
+  return stat[START_TIME_INDEX] === startTime && !hasProcessExited(stat);
 }
 
 /**
- * Whether the process with this `statusOf()` has exited. The state only describes the main thread,
+ * Whether the process with this `readStatFields()` has exited. The state only describes the main thread,
  * and other threads may outlive that.
  */
-export function hasEnded(status: readonly string[]): boolean {
-  return /[ZX]/.test(status[0]) && Number(status[THREADS]) <= 1;
+export function hasProcessExited(stat: readonly string[]): boolean {
+  return /[ZX]/.test(stat[0]) && Number(stat[THREAD_COUNT_INDEX]) <= 1;
 }
 
 /** Parses the output of ps(1), for systems without `/proc`. */
-export function fromPs(list: string): Process[] {
-  return list.split("\n").flatMap((line) => {
-    const [pid, parent, group, state = "Z", ...start] = line.trim().split(
-      /\s+/,
-    );
+export function parsePsOutput(output: string): ProcessInfo[] {
+  return output.split("\n").flatMap((line) => {
+    const [pid, parentPid, group, state = "Z", ...startTime] = line.trim()
+      .split(
+        /\s+/,
+      );
     if (state.startsWith("Z")) return [];
     return [{
       pid: Number(pid),
-      parent: Number(parent),
+      parentPid: Number(parentPid),
       group: Number(group),
       session: Number(group),
-      start: start.join(" "),
-      mark: undefined,
+      startTime: startTime.join(" "),
+      marker: undefined,
     }];
   });
 }
 
 /** Reads a variable from the environment that a process was started with. */
-function valueIn(pid: number, variable: string): string | undefined {
-  const variables = readProc(pid, "environ")?.split("\0");
+function readProcessVariable(
+  pid: number,
+  variable: string,
+): string | undefined {
+  const variables = tryReadProcFile(pid, "environ")?.split("\0");
   const prefix = `${variable}=`;
-  return variables?.find((one) => one.startsWith(prefix))?.slice(prefix.length);
+  return variables?.find((it) => it.startsWith(prefix))?.slice(prefix.length);
 }
 
 /**
  * Reads a file of a process in `/proc`. Returns `undefined` if the process has exited or belongs to
  * another user, or if the system isn't Linux.
  */
-export function readProc(
+export function tryReadProcFile(
   pid: number | "self",
   name: string,
 ): string | undefined {
-  return attempt(() => readFileSync(`/proc/${pid}/${name}`, "utf8"));
+  return tryOrUndefined(() => readFileSync(`/proc/${pid}/${name}`, "utf8"));
 }
 
-function ps(args: readonly string[]): string {
+function runPs(args: readonly string[]): string {
   return spawnSync("ps", args, { encoding: "utf8" }).stdout ?? "";
 }
 
-/** The indexes of the flags, the number of threads and the start time in `statusOf()`. */
-const FLAGS = 6;
-const THREADS = 17;
-const START_TIME = 19;
+/** The indexes of the flags, the number of threads and the start time in `readStatFields()`. */
+const FLAGS_INDEX = 6;
+const THREAD_COUNT_INDEX = 17;
+const START_TIME_INDEX = 19;
 /** The flag `PF_FORKNOEXEC`. */
-const BEFORE_EXEC = 0x40;
+const BEFORE_EXEC_FLAG = 0x40;
 
 /**
- * Reads the fields of `/proc/PID/stat` that follow the name. They start with the state, parent,
+ * Reads the fields of `/proc/PID/text` that follow the name. They start with the state, parent,
  * group, session, terminal and foreground group. Returns `undefined` outside Linux.
  */
-export function statusOf(pid: number | "self"): string[] | undefined {
-  const stat = readProc(pid, "stat");
-  return stat?.slice(stat.lastIndexOf(")") + 2).split(" ");
+export function readStatFields(pid: number | "self"): string[] | undefined {
+  const text = tryReadProcFile(pid, "stat");
+  return text?.slice(text.lastIndexOf(")") + 2).split(" ");
 }
 
 /** The name of a process's program, or of its script if the script has a `#!` line. */
-export function programOf(pid: number): string | undefined {
-  const name = readProc(pid, "comm")?.trim();
+export function findProgramName(pid: number): string | undefined {
+  const name = tryReadProcFile(pid, "comm")?.trim();
   if (name !== undefined) return name;
-  if (windows) return undefined;
-  return basename(ps(["-o", "comm=", "-p", `${pid}`]).trim()) || undefined;
+  if (isWindows) return undefined;
+  return basename(runPs(["-o", "comm=", "-p", `${pid}`]).trim()) || undefined;
 }
 
 /** Whether the process is stopped, for example by Ctrl-Z. */
-export function isStopped(pid: number): boolean {
-  const read = (pid: number) =>
-    statusOf(pid) ?? [ps(["-o", "stat=", "-p", `${pid}`]).trim().charAt(0)];
-  const readChildren = () =>
-    listProcesses().filter(({ parent }) => parent === pid)
-      .map((child) => read(child.pid));
-  return countsAsStopped(read(pid), readChildren);
+export function isSuspended(pid: number): boolean {
+  const readStat = (pid: number) =>
+    readStatFields(pid) ??
+      [runPs(["-o", "stat=", "-p", `${pid}`]).trim().charAt(0)];
+  const readChildStats = () =>
+    listProcesses().filter(({ parentPid }) => parentPid === pid)
+      .map((child) => readStat(child.pid));
+  return countsAsSuspended(readStat(pid), readChildStats);
 }
 
 /**
- * Whether a process is stopped, given the `statusOf()` of the process and of its children.
+ * Whether a process is stopped, given the `readStatFields()` of the process and of its children.
  *
  * A shell that is inside vfork() doesn't stop itself, but waits for its stopped child in state D.
  * Any process can be in that state briefly, including a lock-cli that has stopped its command and
  * is about to stop itself. The difference is that the shell's child hasn't called exec() yet.
  */
-export function countsAsStopped(
+export function countsAsSuspended(
   [state]: readonly string[],
-  readChildren: () => readonly string[][],
+  readChildStats: () => readonly string[][],
 ): boolean {
   if (state !== "D") return /T/i.test(state);
-  return readChildren().some((child) =>
+  return readChildStats().some((child) =>
     /T/i.test(child[0]) &&
-    (Number(child[FLAGS] ?? BEFORE_EXEC) & BEFORE_EXEC) !== 0
+    (Number(child[FLAGS_INDEX] ?? BEFORE_EXEC_FLAG) & BEFORE_EXEC_FLAG) !== 0
   );
 }
 
 /** The process group of this program. */
-export function ownGroup(): number {
-  const group = statusOf("self")?.[2] ??
-    ps(["-o", "pgid=", "-p", `${process.pid}`]);
+export function readOwnProcessGroup(): number {
+  const group = readStatFields("self")?.[2] ??
+    runPs(["-o", "pgid=", "-p", `${process.pid}`]);
   return Number(group);
 }
 
 /** Whether this program is in the foreground job of the terminal. */
 export function isInForeground(): boolean {
-  if (windows) return true;
-  const status = statusOf("self");
-  if (status === undefined) {
-    return ps(["-o", "stat=", "-p", `${process.pid}`]).includes("+");
+  if (isWindows) return true;
+  const stat = readStatFields("self");
+  if (stat === undefined) {
+    return runPs(["-o", "stat=", "-p", `${process.pid}`]).includes("+");
   }
-  const [, , group, , terminal, foreground] = status;
+  const [, , group, , terminal, foreground] = stat;
   // Without a terminal there are no jobs in the background.
   return terminal === "0" || group === foreground;
 }
@@ -230,18 +246,18 @@ export function isInForeground(): boolean {
  * redirected, because its Ctrl-C and Ctrl-Z reach every process in our group.
  */
 export function hasTerminal(): boolean {
-  return windows ? isatty(0) : isControlled() ||
+  return isWindows ? isatty(0) : hasControllingTerminal() ||
     [0, 1, 2].some((fd) => isatty(fd));
 }
 
 /** Whether Ctrl-C reaches this program. It does not after setsid(1). */
 export function receivesCtrlC(): boolean {
-  return (windows || isControlled()) && isInForeground();
+  return (isWindows || hasControllingTerminal()) && isInForeground();
 }
 
 /** Whether the session has a controlling terminal. Streams can be terminals without one. */
-function isControlled(): boolean {
-  const fd = attempt(() => openSync("/dev/tty", "r"));
+function hasControllingTerminal(): boolean {
+  const fd = tryOrUndefined(() => openSync("/dev/tty", "r"));
   if (fd !== undefined) closeSync(fd);
   return fd !== undefined;
 }

@@ -1,16 +1,16 @@
 /** Timers that still work after the process has been suspended. */
 
 /** The longest delay that a timer supports. With a longer one, it fires immediately. */
-export const LONGEST_TIMER_MS = 2 ** 31 - 1;
+export const MAX_TIMER_MS = 2 ** 31 - 1;
 /** If a timer fires more than this late, the process was probably suspended. */
-const LATE_MS = 100;
+const SUSPENSION_THRESHOLD_MS = 100;
 /** How much longer to wait after a suspension, for buffered replies and any that follow them. */
-const AFTER_LATE_MS = 2_000;
+const EXTRA_WAIT_MS = 2_000;
 
 /** Resolves after `ms`, or never if `ms` is `Infinity`. */
-export function after(ms: number): Promise<void> {
+export function sleep(ms: number): Promise<void> {
   return new Promise((done) => {
-    if (ms < Infinity) setTimeout(done, Math.min(ms, LONGEST_TIMER_MS));
+    if (ms < Infinity) setTimeout(done, Math.min(ms, MAX_TIMER_MS));
   });
 }
 
@@ -19,16 +19,17 @@ export function after(ms: number): Promise<void> {
  * once more, because a resumed process runs its timers before it reads the replies that have
  * arrived.
  */
-export function awaitAtMost<T>(
+export function waitAtMost<T>(
   ms: number,
   promise: Promise<T>,
 ): Promise<T | undefined> {
   const dueAt = performance.now() + ms;
   return new Promise((resolve, reject) => {
-    const giveUp = () => resolve(undefined);
+    const resolveAsTimedOut = () => resolve(undefined);
     let timer = setTimeout(() => {
-      if (performance.now() - dueAt <= LATE_MS) giveUp();
-      else timer = setTimeout(giveUp, Math.min(ms, AFTER_LATE_MS));
+      if (performance.now() - dueAt <= SUSPENSION_THRESHOLD_MS) {
+        resolveAsTimedOut();
+      } else timer = setTimeout(resolveAsTimedOut, Math.min(ms, EXTRA_WAIT_MS));
     }, ms);
     promise.then(resolve, reject).finally(() => clearTimeout(timer));
   });

@@ -20,10 +20,10 @@ const { Deno: deno } = globalThis as {
 };
 const isBun = "Bun" in globalThis;
 /** The pause before retrying a write, if another program has made the pipe non-blocking. */
-const RETRY_MS = 10;
+const RETRY_PAUSE_MS = 10;
 
 /** A stream that writes to a file descriptor without changing its blocking mode. */
-class Plain extends Writable {
+class DescriptorStream extends Writable {
   readonly #fd: 1 | 2;
   readonly isTTY: boolean;
 
@@ -35,7 +35,7 @@ class Plain extends Writable {
 
   /** The width of the terminal, or 0 if the stream isn't one. */
   get columns(): number {
-    return this.isTTY ? process[nameOf(this.#fd)].columns : 0;
+    return this.isTTY ? process[streamNameOf(this.#fd)].columns : 0;
   }
 
   override _write(
@@ -44,23 +44,23 @@ class Plain extends Writable {
     done: (error?: Error | null) => void,
   ): void {
     if (bytes.length === 0) return done();
-    writeSome(this.#fd, bytes).then(
+    writeSomeBytes(this.#fd, bytes).then(
       (count) => this._write(bytes.subarray(count), encoding, done),
       (error) => {
         if (error.code !== "EAGAIN") return done(error);
-        setTimeout(() => this._write(bytes, encoding, done), RETRY_MS);
+        setTimeout(() => this._write(bytes, encoding, done), RETRY_PAUSE_MS);
       },
     );
   }
 }
 
-function nameOf(fd: 1 | 2): "stdout" | "stderr" {
+function streamNameOf(fd: 1 | 2): "stdout" | "stderr" {
   return fd === 1 ? "stdout" : "stderr";
 }
 
 /** Resolves with how many of `bytes` were written. */
-function writeSome(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
-  // Under Deno, `open()` uses this function only for stderr.
+function writeSomeBytes(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
+  // Under Deno, `setUpOutputStream()` uses this function only for stderr.
   if (deno !== undefined) return deno.stderr.write(bytes);
   return new Promise((resolve, reject) =>
     write(fd, bytes, (error, count) => error ? reject(error) : resolve(count))
@@ -72,13 +72,13 @@ export type Output =
   & Pick<Writable, "write" | "on" | "emit">
   & Partial<Pick<WriteStream, "isTTY" | "columns" | "rows">>;
 
-function open(fd: 1 | 2): Output {
+function setUpOutputStream(fd: 1 | 2): Output {
   // Nothing is written to stdout while a lock is renewed, so it may block.
   if (fd === 1 && (deno !== undefined || isatty(fd))) return process.stdout;
-  const stream = new Plain(fd);
+  const stream = new DescriptorStream(fd);
   if (!stream.isTTY && !isBun && deno === undefined) {
     // Node's internals also read these properties, which would make the pipe non-blocking.
-    Object.defineProperty(process, nameOf(fd), {
+    Object.defineProperty(process, streamNameOf(fd), {
       value: stream,
       configurable: true,
     });
@@ -86,8 +86,8 @@ function open(fd: 1 | 2): Output {
   return stream;
 }
 
-export const stdout: Output = open(1);
-export const stderr: Output = open(2);
+export const stdout: Output = setUpOutputStream(1);
+export const stderr: Output = setUpOutputStream(2);
 
 /** The first error of `print()`. After an error, Deno's stdout never calls a callback again. */
 let printError: NodeJS.ErrnoException | undefined;
@@ -117,16 +117,18 @@ export function flush(stream: Output): Promise<unknown> {
 }
 
 /** Returns the error code if output was lost. A pipe that its reader has closed doesn't count. */
-export function outputError(): string | undefined {
-  const why = printError?.code ?? printError?.name;
-  return why === "EPIPE" ? undefined : why;
+export function findStdoutErrorCode(): string | undefined {
+  const code = printError?.code ?? printError?.name;
+  return code === "EPIPE" ? undefined : code;
 }
 
 /**
  * Loads a module that depends on the `debug` package. That package reads `process.stderr` to detect
  * color support, and would print passwords if `DEBUG=*` is set for the command.
  */
-export async function loadQuietly<T>(load: () => Promise<T>): Promise<T> {
+export async function withDebugOutputDisabled<T>(
+  load: () => Promise<T>,
+): Promise<T> {
   const { env } = process;
   const { DEBUG, DEBUG_COLORS } = env;
   delete env.DEBUG;

@@ -4,7 +4,7 @@
 import process from "node:process";
 
 import { lines, say } from "../../../tests/support/processes/child.ts";
-import { SIGNALS } from "../../src/child/command.ts";
+import { FORWARDED_SIGNALS } from "../../src/child/command.ts";
 import { main } from "../../src/main.ts";
 import {
   type Output,
@@ -35,7 +35,7 @@ for await (const { args, env } of lines<Call>()) {
   const stderr = capture(stderrOfCli);
   const code = await main(args);
   const outcome: Outcome = { code, stdout: stdout(), stderr: stderr() };
-  for (const signal of SIGNALS) process.removeAllListeners(signal);
+  for (const signal of FORWARDED_SIGNALS) process.removeAllListeners(signal);
   for (const name of Object.keys(env)) {
     if (before[name] === undefined) delete process.env[name];
     else process.env[name] = before[name];

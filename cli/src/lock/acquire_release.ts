@@ -11,27 +11,34 @@ import {
   releaseAll,
 } from "@dreamer/utils/lock";
 
-import { codeOf } from "../child/command.ts";
-import { EXIT, Failure } from "../failure.ts";
-import { acquireOnce, RunByAnother, RunByProgram } from "./once.ts";
+import { exitCodeForSignal } from "../child/command.ts";
+import { CliError, EXIT } from "../failure.ts";
 import {
-  BECAUSE,
+  acquireUnlessAlreadyRun,
+  AlreadyRunByLibraryError,
+  AlreadyRunError,
+} from "./once.ts";
+import {
+  formatHolderName,
+  formatHolderWithStartTime,
   hasNoExpiry,
-  nameOf,
-  NO_EXPIRY,
+  LOSS_EXPLANATIONS,
+  NO_EXPIRY_TEXT,
   type Reporter,
-  showHolderSince,
   type Verbosity,
 } from "../terminal/report.ts";
 import type { Address } from "../servers/addresses.ts";
-import { cleanUp, type Servers } from "../servers/connected.ts";
-import { connectTo } from "../servers/servers.ts";
-import { reasonOf, unavailable } from "../servers/unavailable.ts";
-import { userName } from "../servers/user_name.ts";
-import { Interruption, type Signals } from "../child/signals.ts";
-import { plain, showDuration } from "../terminal/text.ts";
-import { awaitAtMost } from "../system/timers.ts";
-import { findHeld, Waiting } from "./waiting.ts";
+import { cleanUpBeforeExit, type Servers } from "../servers/connected.ts";
+import { connectToServers } from "../servers/connect.ts";
+import {
+  describeServerError,
+  unavailableError,
+} from "../servers/unavailable.ts";
+import { findUserName } from "../servers/user_name.ts";
+import { InterruptedError, type SignalListener } from "../child/signals.ts";
+import { escapeForTerminal, formatDuration } from "../terminal/text.ts";
+import { waitAtMost } from "../system/timers.ts";
+import { fetchFirstHeldLock, WaitProgress } from "./wait_progress.ts";
 
 /** The lock to acquire, and its options. */
 export interface LockRequest extends Verbosity {
@@ -57,90 +64,106 @@ export interface LockRequest extends Verbosity {
 }
 
 /** An acquired lock, and its context. */
-export interface Acquired {
+export interface AcquiredLock {
   readonly lock: DistributedLock;
   readonly servers: Servers;
   readonly waitedMs: number;
   /** Returns why the server refused the last extension, or `undefined` if it didn't. */
-  whyRefused(): string | undefined;
+  extensionRefusalReason(): string | undefined;
 }
 
 /** How long to wait for a release. */
-const RELEASE_MS = 2_000;
+const RELEASE_TIMEOUT_MS = 2_000;
 /**
  * How long to wait for the holder's name, which a message shows. This is longer than a quorum waits
  * for a server that is down.
  */
-const LOOKUP_MS = 2_000;
+const LOOKUP_TIMEOUT_MS = 2_000;
 /** How long to wait until a cancelled request has left the queue. */
-const WITHDRAW_MS = 1_000;
+const WITHDRAW_TIMEOUT_MS = 1_000;
 /** Shorter waits are not reported. */
-const SHORT_MS = 1_000;
-export const LONGEST_LABEL = 200;
+const MIN_REPORTED_WAIT_MS = 1_000;
+export const MAX_LABEL_LENGTH = 200;
 
 /** Connects and acquires the lock. Returns the lock, or the exit code if that failed. */
-export async function connectAndAcquire(
+export async function acquireOrGetExitCode(
   request: LockRequest,
-  signals: Signals,
+  signals: SignalListener,
   reporter: Reporter,
-): Promise<Acquired | number> {
-  const waiting = new Waiting(request, reporter);
-  let failure: unknown;
-  const connecting = connectTo(request.addresses, request.cacert, (event) => {
-    if (event.type === "extended") failure = undefined;
-    if (event.type === "extend-failed") failure = event.error;
-    waiting.onEvent(event);
-  });
-  const servers = await Promise.race([connecting, signals.next()]);
+): Promise<AcquiredLock | number> {
+  const progress = new WaitProgress(request, reporter);
+  let extensionError: unknown;
+  const connecting = connectToServers(
+    request.addresses,
+    request.cacert,
+    (event) => {
+      if (event.type === "extended") extensionError = undefined;
+      if (event.type === "extend-failed") extensionError = event.error;
+      progress.handleLockEvent(event);
+    },
+  );
+  const servers = await Promise.race([connecting, signals.whenNextSignal()]);
   if (typeof servers === "string") {
     connecting.catch(() => {});
-    return codeOf(servers);
+    return exitCodeForSignal(servers);
   }
   const names = servers.names.join(", ");
   reporter.debug(`using ${names}`, { event: "connected", servers: names });
   let lock: DistributedLock;
   try {
-    waiting.start(servers);
+    progress.startReporting(servers);
     const { waitMs, keepMs, keys: [key] } = request;
-    const attempt = (waitMs: number, others: AbortSignal[] = []) => {
-      const signal = AbortSignal.any([signals.waiting, ...others]);
-      return acquire({ ...request, waitMs }, servers, signal);
+    const acquireWithin = (
+      waitMs: number,
+      otherSignals: AbortSignal[] = [],
+    ) => {
+      const signal = AbortSignal.any([signals.abortSignal, ...otherSignals]);
+      return acquireWithFullLease({ ...request, waitMs }, servers, signal);
     };
-    const job = { ...request, key, signal: signals.waiting };
+    const job = { ...request, key, signal: signals.abortSignal };
     lock = keepMs === undefined
-      ? await attempt(waitMs)
-      : await acquireOnce(servers.on, { ...job, keepMs }, attempt);
+      ? await acquireWithin(waitMs)
+      : await acquireUnlessAlreadyRun(
+        servers.backend,
+        { ...job, keepMs },
+        acquireWithin,
+      );
   } catch (error) {
-    waiting.end();
+    progress.stopReporting();
     // A signal stops the program immediately, even if the server is unresponsive.
-    const ended = await Promise.race([
-      reportFailure(error, request, servers, reporter, waiting.ms),
-      signals.next(),
+    const exitCodeOrSignal = await Promise.race([
+      handleAcquireError(error, request, servers, reporter, progress.elapsedMs),
+      signals.whenNextSignal(),
     ]);
-    return typeof ended === "string" ? codeOf(ended) : ended;
+    return typeof exitCodeOrSignal === "string"
+      ? exitCodeForSignal(exitCodeOrSignal)
+      : exitCodeOrSignal;
   }
-  waiting.end();
+  progress.stopReporting();
   const { keys } = request;
-  const waitedMs = waiting.ms;
+  const waitedMs = progress.elapsedMs;
   reporter.info(
-    `acquired ${quoted(keys)}` +
-      (waitedMs < SHORT_MS ? "" : ` after ${showDuration(waitedMs)}`),
-    { event: "acquired", keys, waitedMs, ...tokensOf(lock) },
+    `acquired ${formatKeys(keys)}` +
+      (waitedMs < MIN_REPORTED_WAIT_MS
+        ? ""
+        : ` after ${formatDuration(waitedMs)}`),
+    { event: "acquired", keys, waitedMs, ...toFencingTokenFields(lock) },
   );
-  const whyRefused = () =>
-    failure instanceof LockBackendError && failure.reply !== undefined
-      ? reasonOf(failure)
+  const extensionRefusalReason = () =>
+    extensionError instanceof LockBackendError &&
+      extensionError.reply !== undefined
+      ? describeServerError(extensionError)
       : undefined;
-  return { lock, servers, waitedMs, whyRefused };
+  return { lock, servers, waitedMs, extensionRefusalReason };
 }
 
 /** Acquires the lock with its full lease. */
-async function acquire(
+async function acquireWithFullLease(
   { keys, permits, isShared, ttlMs, waitMs, label, isRenewed }: LockRequest,
-  { on }: Servers,
+  { backend }: Servers,
   signal: AbortSignal,
 ): Promise<DistributedLock> {
-  const lock = await acquireLock(on, keys.length === 1 ? keys[0] : keys, {
+  const lock = await acquireLock(backend, keys.length === 1 ? keys[0] : keys, {
     permits,
     shared: isShared,
     ttlMs,
@@ -155,57 +178,65 @@ async function acquire(
     // A waiter may get a short lease at first.
     if (lock.remainingMs < ttlMs / 2) await lock.extend();
   } catch (error) {
-    await release(lock, LOOKUP_MS).catch(() => {});
+    await releaseAndFindLoss(lock, LOOKUP_TIMEOUT_MS).catch(() => {});
     throw error;
   }
   return lock;
 }
 
 /** Reports why the lock wasn't acquired. Returns the exit code. */
-async function reportFailure(
+async function handleAcquireError(
   error: unknown,
   request: LockRequest,
   servers: Servers,
   reporter: Reporter,
   waitedMs: number,
 ): Promise<number> {
-  if (error instanceof Interruption) {
+  if (error instanceof InterruptedError) {
     // The request has to leave the queue before the program ends.
-    await awaitAtMost(WITHDRAW_MS, cleanUp(servers));
-    return codeOf(error.signal);
+    await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
+    return exitCodeForSignal(error.signal);
   }
-  if (error instanceof RunByProgram) {
-    await awaitAtMost(WITHDRAW_MS, cleanUp(servers));
+  if (error instanceof AlreadyRunByLibraryError) {
+    await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
     const { keys, waitMs, conflictExitCode } = request;
     const exitCode = waitMs > 0 ? 0 : conflictExitCode;
     reporter.info(
-      `${quoted(keys)} has a stored result of once(); ` +
+      `${formatKeys(keys)} has a stored result of once(); ` +
         "to run the job again, use `lock-cli forget`",
       { event: "remembered", keys, exitCode },
     );
     return exitCode;
   }
-  if (error instanceof RunByAnother && request.waitMs > 0) {
-    await awaitAtMost(WITHDRAW_MS, cleanUp(servers));
+  if (error instanceof AlreadyRunError && request.waitMs > 0) {
+    await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
     const { exitCode } = error;
     const text =
-      `${quoted(request.keys)} was run by another host, and exited ` +
+      `${formatKeys(request.keys)} was run by another host, and exited ` +
       `with ${exitCode}`;
     const event = { event: "remembered", keys: request.keys, exitCode };
     if (exitCode === 0) reporter.info(text, event);
     else reporter.warn(text, event);
     return exitCode;
   }
-  if (error instanceof LockNotAcquiredError || error instanceof RunByAnother) {
-    const info = await awaitAtMost(LOOKUP_MS, findHeld(request.keys, servers));
+  if (
+    error instanceof LockNotAcquiredError || error instanceof AlreadyRunError
+  ) {
+    const info = await waitAtMost(
+      LOOKUP_TIMEOUT_MS,
+      fetchFirstHeldLock(request.keys, servers),
+    );
     // This has to fail, or `once` would skip the command forever without anyone noticing.
     if (request.keepMs !== undefined && info && hasNoExpiry(info)) {
-      throw new Failure(EXIT.unavailable, `"${plain(info.key)}" ${NO_EXPIRY}`);
+      throw new CliError(
+        EXIT.unavailable,
+        `"${escapeForTerminal(info.key)}" ${NO_EXPIRY_TEXT}`,
+      );
     }
-    reportTaken(error, info, request, reporter, waitedMs);
+    reportLockTaken(error, info, request, reporter, waitedMs);
     // After a timeout, the request still has to leave the queue.
     if (request.waitMs > 0 || request.isStandby) {
-      await awaitAtMost(WITHDRAW_MS, cleanUp(servers));
+      await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
     }
     return request.conflictExitCode;
   }
@@ -216,21 +247,21 @@ async function reportFailure(
     return EXIT.lost;
   }
   if (error instanceof LockBackendError) {
-    const failure = unavailable(servers, error);
+    const cliError = unavailableError(servers, error);
     // The server may have granted the lock, and we would exit before the library releases it.
-    await releaseAll(servers.on, { force: true });
+    await releaseAll(servers.backend, { force: true });
     // If the server is unresponsive, that release may have failed too. This only matters for
-    // `acquire`, because the other subcommands use short leases.
+    // `acquireWithFullLease`, because the other subcommands use short leases.
     if (!request.isRenewed && error.reply === undefined) {
-      failure.message += "; the lock may have been granted: see lock-cli show";
+      cliError.message += "; the lock may have been granted: see lock-cli show";
     }
-    throw failure;
+    throw cliError;
   }
   throw error;
 }
 
 /** Describes the caller's position in the queue, or the queue's length if it didn't wait. */
-function showQueue(
+function formatQueueSuffix(
   position: number | undefined,
   info: LockInfo | undefined,
 ): string {
@@ -239,8 +270,8 @@ function showQueue(
 }
 
 /** Reports who holds the lock, unless the caller expects it to be taken. */
-function reportTaken(
-  error: LockNotAcquiredError | RunByAnother,
+function reportLockTaken(
+  error: LockNotAcquiredError | AlreadyRunError,
   info: LockInfo | undefined,
   { keys, keepMs, quiet }: LockRequest,
   reporter: Reporter,
@@ -248,16 +279,18 @@ function reportTaken(
 ): void {
   const { key = keys[0], label, heldMs, remainingMs } = info ?? {};
   const isOnce = keepMs !== undefined;
-  const hasFinished = error instanceof RunByAnother;
-  const reached = hasFinished ? undefined : error.place;
-  const place = reached ?? positionOf(info);
+  const hasFinished = error instanceof AlreadyRunError;
+  const reachedPosition = hasFinished ? undefined : error.place;
+  const place = reachedPosition ?? nextQueuePosition(info);
   const warning = isOnce && info
-    ? skipWarningOf(info, keepMs, hasFinished)
+    ? findSkippedRunWarning(info, keepMs, hasFinished)
     : undefined;
   const text = warning ??
-    `"${plain(key)}" is taken: held by ${showHolderSince(info)}` +
-      showQueue(reached, info) +
-      (hasNoExpiry(info) ? `; it ${NO_EXPIRY}` : "");
+    `"${escapeForTerminal(key)}" is taken: held by ${
+        formatHolderWithStartTime(info)
+      }` +
+      formatQueueSuffix(reachedPosition, info) +
+      (hasNoExpiry(info) ? `; it ${NO_EXPIRY_TEXT}` : "");
   const event = {
     event: "taken",
     key,
@@ -277,15 +310,17 @@ function reportTaken(
  * Returns a warning if `once` is probably skipping the next run of its job, rather than a run that
  * another host started at about the same time.
  */
-function skipWarningOf(
+function findSkippedRunWarning(
   info: LockInfo,
   keepMs: number,
   hasFinished: boolean,
 ): string | undefined {
   const { key, heldMs = 0 } = info;
   if (heldMs <= (hasFinished ? keepMs / 2 : keepMs)) return undefined;
-  const start = `skipping "${plain(key)}": ${nameOf(info)}`;
-  const time = showDuration(heldMs);
+  const start = `skipping "${escapeForTerminal(key)}": ${
+    formatHolderName(info)
+  }`;
+  const time = formatDuration(heldMs);
   return hasFinished
     ? `${start} ran it ${time} ago, and --keep has not expired`
     : `${start} is still running after ${time}, which is longer than --keep; ` +
@@ -293,43 +328,45 @@ function skipWarningOf(
 }
 
 /** The position that this caller would have had in the queue. */
-function positionOf(info: LockInfo | undefined): number | undefined {
+function nextQueuePosition(info: LockInfo | undefined): number | undefined {
   return info?.waiting === undefined ? undefined : info.waiting + 1;
 }
 
-function tokensOf({ keys, fencingToken, fencingTokens }: DistributedLock) {
+function toFencingTokenFields(
+  { keys, fencingToken, fencingTokens }: DistributedLock,
+) {
   return keys.length === 1
     ? { fencingToken }
     : { fencingTokens: Object.fromEntries(fencingTokens) };
 }
 
 /** Builds the default label, for example `root@web-3 pid 4711: deploy.sh`. */
-export function labelFor(pid: number, program?: string): string {
-  const user = userName();
+export function createDefaultLabel(pid: number, program?: string): string {
+  const user = findUserName();
   const label = `${user === undefined ? "" : `${user}@`}${hostname()} ` +
     `pid ${pid}${program === undefined ? "" : `: ${program}`}`;
-  return label.slice(0, LONGEST_LABEL);
+  return label.slice(0, MAX_LABEL_LENGTH);
 }
 
 /** Releases the lock, waiting for at most `limitMs`. Returns the error if the lock was lost. */
-export async function release(
+export async function releaseAndFindLoss(
   lock: DistributedLock,
-  limitMs: number = RELEASE_MS,
+  limitMs: number = RELEASE_TIMEOUT_MS,
 ): Promise<LockLostError | undefined> {
   // If the machine has slept, only the server's reply shows whether the lock was still held.
   let isUncertain = !lock.isAcquired() && !lock.signal.aborted;
   const released = lock[Symbol.asyncDispose]().then(() => isUncertain = false);
-  return await lossOf(released, limitMs) ??
+  return await waitAndFindLoss(released, limitMs) ??
     (isUncertain ? new LockLostError(lock.key, "unreachable") : undefined);
 }
 
 /** Waits for `end` for at most `limitMs`. Returns its error if that says the lock was lost. */
-export async function lossOf(
-  end: Promise<unknown>,
-  limitMs: number = RELEASE_MS,
+export async function waitAndFindLoss(
+  request: Promise<unknown>,
+  limitMs: number = RELEASE_TIMEOUT_MS,
 ): Promise<LockLostError | undefined> {
   try {
-    await awaitAtMost(limitMs, end);
+    await waitAtMost(limitMs, request);
   } catch (error) {
     if (error instanceof LockLostError) return error;
     // The server can't be reached, so the lock expires by itself.
@@ -339,24 +376,24 @@ export async function lossOf(
 }
 
 /** Extends the lock if it is uncertain, for example after the clock was set, to learn its state. */
-export async function confirmIfUncertain(lock: DistributedLock): Promise<void> {
+export async function extendIfUncertain(lock: DistributedLock): Promise<void> {
   if (!lock.isAcquired() && !lock.signal.aborted) await lock.extend();
 }
 
 /** How long to wait for the release of a lost lock. It is short, because the server may be down. */
-export const LAST_RELEASE_MS = 250;
+export const SHORT_RELEASE_TIMEOUT_MS = 250;
 
-/** Prints a warning if the server still hasn't confirmed an earlier `release()`. */
-export async function reportUnreleased(
+/** Prints a warning if the server still hasn't confirmed an earlier `releaseAndFindLoss()`. */
+export async function retryReleaseOrWarn(
   lock: DistributedLock,
   reporter: Reporter,
 ): Promise<void> {
   // This only sends a request if the first release has failed.
   const released = lock.release().then(() => true, () => false);
-  if (await awaitAtMost(LAST_RELEASE_MS, released)) return;
+  if (await waitAtMost(SHORT_RELEASE_TIMEOUT_MS, released)) return;
   const { keys } = lock;
   reporter.warn(
-    `${quoted(keys)} may stay taken until it expires: ` +
+    `${formatKeys(keys)} may stay taken until it expires: ` +
       "the server has not confirmed its release",
     { event: "release-failed", keys },
   );
@@ -371,14 +408,16 @@ export async function reportLossAndRelease(
   const reason = (signal.reason as LockLostError | undefined)?.reason ??
     "unreachable";
   reporter.warn(
-    `${quoted(keys)} was lost before it could be used, ${BECAUSE[reason]}`,
+    `${formatKeys(keys)} was lost before it could be used, ${
+      LOSS_EXPLANATIONS[reason]
+    }`,
     { event: "lost", keys, reason },
   );
   // Its other keys may still be held.
-  await release(lock, LAST_RELEASE_MS);
+  await releaseAndFindLoss(lock, SHORT_RELEASE_TIMEOUT_MS);
 }
 
 /** The keys for a message, in quotes. */
-export function quoted(keys: readonly string[]): string {
-  return keys.map((key) => `"${plain(key)}"`).join(", ");
+export function formatKeys(keys: readonly string[]): string {
+  return keys.map((key) => `"${escapeForTerminal(key)}"`).join(", ");
 }

@@ -1,0 +1,140 @@
+/** Tells a stray word from one more key, and suggests the command line that was probably meant. */
+import { throwUsageError } from "../failure.ts";
+import {
+  formatCommandLine,
+  sanitizeArgument,
+  tryParseDurationMs,
+} from "../terminal/text.ts";
+import { type Subcommand, takesCommand } from "./subcommands.ts";
+
+/** A subcommand and its arguments, split at the `--` that precedes a command. */
+export interface Invocation {
+  readonly name: string;
+  readonly subcommand: Subcommand;
+  /** The arguments that are meant for lock-cli itself. */
+  readonly ownArgs: readonly string[];
+  /** The options and operands in `ownArgs`, as `parseArgs()` reports them. */
+  readonly tokens: readonly Token[];
+  /** The arguments after `--`, if there is one and the subcommand runs a command. */
+  readonly afterSeparator: readonly string[] | undefined;
+}
+
+interface Token {
+  readonly kind: "option" | "positional" | "option-terminator";
+  readonly index: number;
+  readonly name?: string;
+  readonly value?: string | undefined;
+}
+
+/**
+ * Fails unless several `keys` are the same up to their first colon, and stand on one side of `-c`.
+ * A colon alone would prove too little, because arguments such as `host:5432`, `app:v2` and URLs
+ * have one too.
+ */
+export function checkNoStrayArguments(
+  invocation: Invocation,
+  keys: readonly string[],
+): void {
+  const prefix = keys[0].slice(0, keys[0].indexOf(":") + 1);
+  const hasPrefix = prefix !== "" && keys.every((it) => it.startsWith(prefix));
+  if (hasPrefix && !areKeysAroundShellLine(invocation)) return;
+  const quotedKeys = keys.map((key) => `"${sanitizeArgument(key)}"`).join(", ");
+  const problem = hasPrefix
+    ? "are on both sides of -c"
+    : `don't share a prefix such as "lock:"`;
+  const advice = adviceForStrayArgument(invocation) ??
+    "remove the extra words, or quote the value that they belong to";
+  throwUsageError(
+    `${quotedKeys} ${problem}. ` +
+      `If they are all keys, put --key before each. Otherwise, ${advice}`,
+  );
+}
+
+/** Whether there are keys before and after `-c`, as in `run db:main -c ./task.sh db:seed`. */
+function areKeysAroundShellLine({ tokens }: Invocation): boolean {
+  const commandIndex = tokens.findIndex(({ name }) => name === "command");
+  return commandIndex >= 0 && tokens.slice(0, commandIndex).some(isKeyToken) &&
+    tokens.slice(commandIndex).some(isKeyToken);
+}
+
+/** Guesses how to correct a line that is refused anyway. Only the message depends on this guess. */
+export function adviceForStrayArgument(
+  invocation: Invocation,
+): string | undefined {
+  return adviceForTypographicDash(invocation) ??
+    adviceForMissingQuotes(invocation) ??
+    adviceForMissingSeparator(invocation);
+}
+
+/** Suggests a hyphen if an operand starts with a dash that an editor or a web page has put in. */
+export function adviceForTypographicDash(
+  { tokens }: Invocation,
+): string | undefined {
+  for (const { kind, value = "" } of tokens) {
+    if (kind === "option-terminator") return undefined;
+    if (kind === "positional" && /^[\u2010-\u2015\u2212]/.test(value)) {
+      return `replace the typographic dash in "${
+        sanitizeArgument(value)
+      }" with - or --`;
+    }
+  }
+}
+
+/** Suggests quotes if a word continues a value, as in `--wait 1 hour` or `KEY -c ./job.sh staging`. */
+function adviceForMissingQuotes(invocation: Invocation): string | undefined {
+  const { subcommand, ownArgs, tokens } = invocation;
+  for (const [index, { name = "", value }] of tokens.entries()) {
+    const next = tokens[index + 1];
+    if (next?.kind !== "positional") continue;
+    const isShellLine = name === "command" && next !== tokens.find(isKeyToken);
+    const isDuration = subcommand.options[name]?.placeholder === "TIME" &&
+      tryParseDurationMs(`${value} ${next.value}`) !== undefined;
+    if (!isShellLine && !isDuration) continue;
+    const start = next.index - 1;
+    const parts = isShellLine
+      ? ownArgs.slice(start)
+      : ownArgs.slice(start, start + 2);
+    const args = ownArgs.toSpliced(start, parts.length, parts.join(" "));
+    return `add quotes: ${formatCorrectedLine(invocation, args)}`;
+  }
+}
+
+/**
+ * Suggests `--` if a word can start the command, as in `run deploy ls -la`.
+ *
+ * In `run deploy sh -c LINE`, the `-c` is an option of `sh`, and `sh` is not a second key.
+ */
+function adviceForMissingSeparator(invocation: Invocation): string | undefined {
+  const { subcommand, ownArgs, tokens, afterSeparator } = invocation;
+  const commandStart = tokens.filter(isKeyToken).slice(1)
+    .find(({ kind }) => kind === "positional")?.index;
+  if (commandStart === undefined || !takesCommand(subcommand)) return undefined;
+  if (
+    tokens.some(({ name, index }) => name === "command" && index < commandStart)
+  ) {
+    return undefined;
+  }
+  // A word with a colon before `--` is more likely a key than a program.
+  if (afterSeparator && ownArgs[commandStart].includes(":")) return undefined;
+  // A single argument that contains spaces is a shell command, as it is for flock(1).
+  const isShellLine = !afterSeparator && ownArgs.length === commandStart + 1 &&
+    /\s/.test(ownArgs[commandStart]);
+  const args = ownArgs.toSpliced(commandStart, 0, isShellLine ? "-c" : "--");
+  return `put -- or -c before the command: ${
+    formatCorrectedLine(invocation, args)
+  }`;
+}
+
+function isKeyToken({ kind, name }: Token): boolean {
+  return kind === "positional" || name === "key";
+}
+
+/** Shows a corrected line. It leaves out the arguments after `--`, which may contain secrets. */
+function formatCorrectedLine(
+  { name, afterSeparator }: Invocation,
+  args: readonly string[],
+): string {
+  return `lock-cli ${name} ${formatCommandLine(args)}${
+    afterSeparator ? " -- …" : ""
+  }`;
+}

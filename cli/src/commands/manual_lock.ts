@@ -1,0 +1,158 @@
+/**
+ * The subcommands `runAcquire`, `runExtend` and `release`, for scripts that hold a lock across several
+ * steps. The lock stays held after lock-cli exits.
+ */
+import { Buffer } from "node:buffer";
+
+import type { Hold, Verdict } from "@dreamer/utils/lock";
+
+import { exitCodeForSignal } from "../child/command.ts";
+import { CliError, EXIT, throwUsageError } from "../failure.ts";
+import {
+  acquireOrGetExitCode,
+  extendIfUncertain,
+  formatKeys,
+  type LockRequest,
+  releaseAndFindLoss,
+  reportLossAndRelease,
+  waitAndFindLoss,
+} from "../lock/acquire_release.ts";
+import { sendLeaseChange } from "../lock/lease.ts";
+import { sendWithTimeout } from "../servers/unavailable.ts";
+import { printMessage, Reporter, type Verbosity } from "../terminal/report.ts";
+import { cleanUpBeforeExit, type Servers } from "../servers/connected.ts";
+import { SignalListener } from "../child/signals.ts";
+import { print } from "../terminal/streams.ts";
+import { formatJsonLine } from "../terminal/text.ts";
+
+/** The length of the random part at the start of an owner. */
+const RANDOM_DIGIT_COUNT = 32;
+
+/** Encodes an owner as a single shell word, because its label may contain spaces and quotes. */
+function encodeToken(owner: string): string {
+  const rest = Buffer.from(owner.slice(RANDOM_DIGIT_COUNT)).toString(
+    "base64url",
+  );
+  return owner.slice(0, RANDOM_DIGIT_COUNT) + rest;
+}
+
+function decodeTokenOrThrow(input: string): string {
+  // A token that was saved in a file may still have its line ending.
+  const token = input.trim();
+  // The digits are random. On Redis, 32 zeros would stand for all holders of the lock.
+  if (!/^(?!0{32})[0-9a-f]{32}[\w-]+$/.test(token)) {
+    throwUsageError("invalid token; pass the whole token that acquire printed");
+  }
+  const rest = Buffer.from(token.slice(RANDOM_DIGIT_COUNT), "base64url")
+    .toString();
+  return token.slice(0, RANDOM_DIGIT_COUNT) + rest;
+}
+
+/** Acquires a lock, and prints its token for `runExtend` and `release`. */
+export async function runAcquire(request: LockRequest): Promise<number> {
+  const signals = new SignalListener();
+  const reporter = new Reporter(request);
+  const acquired = await acquireOrGetExitCode(request, signals, reporter);
+  if (typeof acquired === "number") return acquired;
+  await reporter.waitForFlush();
+  const { lock, servers } = acquired;
+  if (signals.firstSignal !== undefined) {
+    await releaseAndFindLoss(lock);
+    await cleanUpBeforeExit(servers);
+    return exitCodeForSignal(signals.firstSignal);
+  }
+  await waitAndFindLoss(extendIfUncertain(lock));
+  if (!lock.isAcquired()) {
+    await reportLossAndRelease(lock, reporter);
+    return EXIT.lost;
+  }
+  const { key, fencingToken, remainingMs } = lock;
+  const expiresAtMs = Date.now() + Math.floor(remainingMs);
+  // Hand the lock over, so that it isn't released when lock-cli exits.
+  const { owner } = lock.handOver();
+  const token = encodeToken(owner);
+  const printError = await print(
+    request.json
+      ? formatJsonLine({ key, token, fencingToken, expiresAtMs })
+      : `${token}\n`,
+  );
+  if (!printError) {
+    await servers.waitForMinority?.();
+    return 0;
+  }
+  // Without the token, nobody could release it.
+  await releaseAndCleanUp(servers, { key, owner });
+  throw new CliError(
+    EXIT.writeFailed,
+    `cannot print the token (${printError.code ?? printError.name}), ` +
+      `so ${formatKeys([key])} was released`,
+  );
+}
+
+/** Makes a lock last `ttlMs` from now. */
+export async function runExtend(
+  servers: Servers,
+  key: string,
+  token: string,
+  ttlMs: number,
+  { json }: Pick<Verbosity, "json">,
+): Promise<number> {
+  const owner = decodeTokenOrThrow(token);
+  const sentAtMs = Date.now();
+  const { verdict, leftMs } = await sendWithTimeout(
+    servers,
+    () => sendLeaseChange(servers.backend, { key, owner, ttlMs }),
+  );
+  await servers.waitForMinority?.();
+  const expiresAtMs = sentAtMs + Math.min(ttlMs, leftMs);
+  reportVerdict(verdict, key, json, { expiresAtMs });
+  return isSuccess(verdict) ? 0 : EXIT.lost;
+}
+
+/** Releases a lock. */
+export async function runRelease(
+  servers: Servers,
+  key: string,
+  token: string,
+  { json }: Pick<Verbosity, "json">,
+): Promise<number> {
+  const owner = decodeTokenOrThrow(token);
+  const verdict = await releaseAndCleanUp(servers, { key, owner });
+  reportVerdict(verdict, key, json, { released: true });
+  return isSuccess(verdict) ? 0 : EXIT.lost;
+}
+
+async function releaseAndCleanUp(
+  servers: Servers,
+  hold: Hold,
+): Promise<Verdict> {
+  const verdict = await sendWithTimeout(
+    servers,
+    () => servers.backend.release(hold),
+  );
+  await cleanUpBeforeExit(servers);
+  return verdict;
+}
+
+function isSuccess(verdict: Verdict): boolean {
+  // `unclear` means that the client sent the request twice, and the first one may have succeeded.
+  return verdict === "done" || verdict === "unclear";
+}
+
+function reportVerdict(
+  verdict: Verdict,
+  key: string,
+  json: boolean,
+  jsonFields: Record<string, unknown>,
+): void {
+  if (isSuccess(verdict)) {
+    if (json) print(formatJsonLine({ key, ...jsonFields }));
+    return;
+  }
+  const reason = verdict === "taken" ? "taken" : "expired";
+  const explanation = verdict === "taken"
+    ? "someone else holds the lock"
+    : "the lock has expired or was released";
+  const text = `${formatKeys([key])} is not held by that token: ${explanation}`;
+  printMessage(text, { event: "lost", keys: [key], reason }, json);
+}
