@@ -1,6 +1,6 @@
-/** The exit codes of lock-cli, and how it reports or ignores failures. */
+/** The exit codes of lock-cli, the error that carries one, and a helper that ignores errors. */
 
-/** Exit codes, from sysexits.h where it has one. */
+/** Exit codes, which follow sysexits.h where it defines a suitable one. */
 export const EXIT = {
   /** Nobody holds the lock, or `forget` found no result. */
   notHeld: 1,
@@ -19,7 +19,7 @@ export const EXIT = {
   /** The command can't be run (126), or does not exist (127), as in a shell. */
   notExecutable: 126,
   notFound: 127,
-  /** The signal's number is added to this code. */
+  /** After a signal, the exit code is this number plus the number of the signal. */
   signalled: 128,
 } as const;
 
@@ -38,7 +38,7 @@ export function throwUsageError(message: string): never {
   throw new CliError(EXIT.usage, message);
 }
 
-/** The result of a system call, or `undefined` if the call fails. */
+/** Returns the result of `call`, or `undefined` if it throws. */
 export function tryOrUndefined<T>(call: () => T): T | undefined {
   try {
     return call();

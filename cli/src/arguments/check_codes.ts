@@ -1,8 +1,8 @@
-/** The values of `check --ignore`. */
+/** Lists and validates the finding codes that `check --ignore` accepts. */
 import { throwUsageError } from "../failure.ts";
 import { isTypoOf, sanitizeArgument } from "../terminal/text.ts";
 
-/** The codes of `checkSetup()`. A test checks that they match docs/check.md. */
+/** The codes of the findings of `checkSetup()`. A test checks that they match docs/check.md. */
 export const CHECK_CODES: readonly string[] = [
   "connection",
   "local-backend",
@@ -27,7 +27,7 @@ export const CHECK_CODES: readonly string[] = [
   "client-version",
 ];
 
-/** Returns `codes`, or fails with a usage error if one of them is unknown. */
+/** Returns `codes`, or throws a usage error if one of them is unknown. */
 export function requireKnownCodes(
   codes: readonly string[] = [],
 ): readonly string[] {

@@ -1,4 +1,7 @@
-/** Tells a stray word from one more key, and suggests the command line that was probably meant. */
+/**
+ * Detects arguments that would be taken for keys by mistake, such as `hour` in `--wait 1 hour`, and
+ * suggests the command line that the user probably meant.
+ */
 import { throwUsageError } from "../failure.ts";
 import {
   formatCommandLine,
@@ -27,9 +30,10 @@ interface Token {
 }
 
 /**
- * Fails unless several `keys` are the same up to their first colon, and stand on one side of `-c`.
- * A colon alone would prove too little, because arguments such as `host:5432`, `app:v2` and URLs
- * have one too.
+ * Throws a usage error if one of several `keys` may be an argument that wasn't meant as a key. All
+ * keys must be the same up to their first colon, and be either all before `-c` or all after it. It
+ * isn't enough that each has a colon, because arguments such as `host:5432`, `app:v2` and URLs have
+ * one too.
  */
 export function checkNoStrayArguments(
   invocation: Invocation,
@@ -57,7 +61,10 @@ function areKeysAroundShellLine({ tokens }: Invocation): boolean {
     tokens.slice(commandIndex).some(isKeyToken);
 }
 
-/** Guesses how to correct a line that is refused anyway. Only the message depends on this guess. */
+/**
+ * Guesses how to correct a command line that has already been found invalid. A wrong guess affects
+ * only the error message.
+ */
 export function adviceForStrayArgument(
   invocation: Invocation,
 ): string | undefined {
@@ -66,7 +73,10 @@ export function adviceForStrayArgument(
     adviceForMissingSeparator(invocation);
 }
 
-/** Suggests a hyphen if an operand starts with a dash that an editor or a web page has put in. */
+/**
+ * Suggests a hyphen if an operand starts with a typographic dash. Editors and web pages often put
+ * such a dash in place of `-` or `--`.
+ */
 export function adviceForTypographicDash(
   { tokens }: Invocation,
 ): string | undefined {
@@ -80,7 +90,10 @@ export function adviceForTypographicDash(
   }
 }
 
-/** Suggests quotes if a word continues a value, as in `--wait 1 hour` or `KEY -c ./job.sh staging`. */
+/**
+ * Suggests quotes if an operand seems to be the rest of an option's value, as in `--wait 1 hour` or
+ * `KEY -c ./job.sh staging`.
+ */
 function adviceForMissingQuotes(invocation: Invocation): string | undefined {
   const { subcommand, ownArgs, tokens } = invocation;
   for (const [index, { name = "", value }] of tokens.entries()) {
@@ -100,9 +113,9 @@ function adviceForMissingQuotes(invocation: Invocation): string | undefined {
 }
 
 /**
- * Suggests `--` if a word can start the command, as in `run deploy ls -la`.
- *
- * In `run deploy sh -c LINE`, the `-c` is an option of `sh`, and `sh` is not a second key.
+ * Suggests `--` or `-c` if an operand after the first key may be the start of the command, as in
+ * `run deploy ls -la`. That includes `run deploy sh -c LINE`, where `sh` is not a second key, and
+ * the `-c` belongs to `sh`.
  */
 function adviceForMissingSeparator(invocation: Invocation): string | undefined {
   const { subcommand, ownArgs, tokens, afterSeparator } = invocation;
@@ -114,9 +127,10 @@ function adviceForMissingSeparator(invocation: Invocation): string | undefined {
   ) {
     return undefined;
   }
-  // A word with a colon before `--` is more likely a key than a program.
+  // If the line already has a `--`, an operand with a colon is more likely a key than a program.
   if (afterSeparator && ownArgs[commandStart].includes(":")) return undefined;
-  // A single argument that contains spaces is a shell command, as it is for flock(1).
+  // If the command is one argument that contains spaces, it is a shell line. It then needs `-c`, as
+  // it does for flock(1).
   const isShellLine = !afterSeparator && ownArgs.length === commandStart + 1 &&
     /\s/.test(ownArgs[commandStart]);
   const args = ownArgs.toSpliced(commandStart, 0, isShellLine ? "-c" : "--");
@@ -129,7 +143,10 @@ function isKeyToken({ kind, name }: Token): boolean {
   return kind === "positional" || name === "key";
 }
 
-/** Shows a corrected line. It leaves out the arguments after `--`, which may contain secrets. */
+/**
+ * Formats a corrected command line for an error message. It leaves out the arguments after `--`,
+ * which may contain secrets.
+ */
 function formatCorrectedLine(
   { name, afterSeparator }: Invocation,
   args: readonly string[],

@@ -1,13 +1,14 @@
 /**
  * Finds all processes of a command, and sends signals to them.
  *
- * A process can leave the command's process group (timeout(1) does), leave its session
- * (setsid(1) does), or outlive its parent. To find it anyway, lock-cli sets an environment
- * variable that every descendant inherits. On systems that hide the environment of other
- * processes, such as macOS, lock-cli has to rely on parents and process groups.
+ * A process can leave the command's process group (timeout(1) does), leave its session (setsid(1)
+ * does), or outlive its parent. To find it anyway, lock-cli puts a unique "job marker" in the
+ * environment variable `LOCK_JOB`, which every descendant inherits. On systems that hide the
+ * environment of other processes, such as macOS, lock-cli has to rely on parents and process
+ * groups.
  *
- * An orphan can't be found on macOS, or if it has cleared `LOCK_JOB`, overwritten its title, ended
- * its main thread or keeps forking.
+ * A process whose parent has exited can't be found on macOS. It also can't be found if it has
+ * cleared `LOCK_JOB`, has overwritten its title, has ended its main thread, or keeps forking.
  */
 import { randomUUID } from "node:crypto";
 
@@ -21,12 +22,16 @@ import {
   trySendSignal,
 } from "../system/processes.ts";
 
-/** The environment variable that marks the command's processes. Each run has its own value. */
+/**
+ * The environment variable that identifies the command's processes. Each lock-cli process gives it
+ * a unique value.
+ */
 export const MARKER_VARIABLE = "LOCK_JOB";
 
 /**
- * Generates a value for `MARKER_VARIABLE`, in the form `PID-UUID:`. It is appended to the mark of an outer
- * lock-cli, if there is one, so that the outer one can find the processes too.
+ * Generates the value of `LOCK_JOB` for the command, in the form `PID-UUID:`. If another lock-cli
+ * has started this one, the new value is appended to that of the outer lock-cli, so that both can
+ * find the command's processes.
  */
 export function generateJobMarker(): string {
   const [outerMarker = ""] =
@@ -34,24 +39,27 @@ export function generateJobMarker(): string {
   return `${outerMarker}${process.pid}-${randomUUID()}:`;
 }
 
-/** The signals that a nested lock-cli forwards to its own command. */
+/**
+ * If the command has started another lock-cli, that one forwards these signals to its own command.
+ * We skip those processes, or they would get each signal twice.
+ */
 const FORWARDED_BY_NESTED_CLI = /^SIG(INT|QUIT|TERM|HUP|USR1|USR2|TSTP)$/;
 
 /** How many times `suspendAll()` searches for new processes. */
 const MAX_FREEZE_ROUNDS = 10;
 
-/** All processes of a command. */
+/** The command's process and its descendants. */
 export class ProcessTree {
   readonly #commandPid: number;
   readonly #leadsGroup: boolean;
   readonly #marker: string;
-  /** The processes that were found last; `undefined` before the first search. */
+  /** The processes that the last search found, or `undefined` before the first search. */
   #lastFound: readonly ProcessInfo[] | undefined;
 
   /**
    * @param commandPid The pid of the command, which has just been started.
    * @param leadsGroup Whether the command leads a process group and a session.
-   * @param marker The value of `MARKER_VARIABLE` in the command's environment.
+   * @param marker The value of `LOCK_JOB` in the command's environment.
    */
   constructor(commandPid: number, leadsGroup: boolean, marker: string) {
     this.#commandPid = commandPid;
@@ -60,17 +68,18 @@ export class ProcessTree {
   }
 
   /**
-   * Sends a signal to all processes.
+   * Searches for the command's processes, and sends them a signal.
    *
-   * @param hasReceived Whether a process has already received the signal, and is skipped.
+   * @param hasReceived Returns true for a process to skip, because it already has the signal.
    * @returns `denied` if all processes belong to other users.
    */
   searchAndSignal(
     signal: NodeJS.Signals,
     hasReceived: (it: ProcessInfo) => boolean = () => false,
   ): SignalResult {
-    // The lease may expire while we list processes, so the known ones are stopped first. If we
-    // killed them now, we could no longer find their children through them.
+    // The search takes time, during which the lease may expire. So before a SIGKILL, we suspend the
+    // processes that we already know. We can't kill them yet, because the search finds children
+    // through their parents.
     if (signal === "SIGKILL") this.signalLastFound("SIGSTOP");
     const processes = this.searchProcesses();
     const isLeftToNestedCli = (it: ProcessInfo) =>
@@ -85,7 +94,7 @@ export class ProcessTree {
   /** Sends SIGSTOP to all processes, including any that they start in the meantime. */
   suspendAll(): void {
     const stopped = new Set<number>();
-    // The rounds are limited, because other users' processes keep running and may keep forking.
+    // Limit the rounds, because we can't suspend other users' processes, which may keep forking.
     for (let round = 0; round < MAX_FREEZE_ROUNDS; round++) {
       const newProcesses = this.searchProcesses().filter(({ pid }) =>
         !stopped.has(pid)
@@ -96,19 +105,25 @@ export class ProcessTree {
     }
   }
 
-  /** Whether a process belongs to the command of a nested lock-cli that is still in `processes`. */
+  /**
+   * Whether a process was started through another lock-cli that runs inside our command, and that
+   * is still among `processes`.
+   */
   #isUnderNestedCli(
     { marker }: ProcessInfo,
     processes: readonly ProcessInfo[],
   ): boolean {
     if (marker === undefined) return false;
-    // A nested lock-cli starts a new mark if its environment was cleared, for example by sudo.
+    // A different `LOCK_JOB` comes from a nested lock-cli too. It couldn't append to our value,
+    // because its environment had been cleared, for example by sudo.
     if (!marker.startsWith(this.#marker)) return true;
     const nestedPids = this.#parseNestedCliPids(marker);
     return processes.some(({ pid }) => nestedPids.includes(pid));
   }
 
-  /** Finds the nested lock-cli processes that are running a command. */
+  /**
+   * Finds the lock-cli processes that our command has started, and that run commands of their own.
+   */
   searchForNestedClis(): ProcessInfo[] {
     const processes = this.searchProcesses();
     const nestedPids = processes.flatMap(({ marker }) =>
@@ -117,7 +132,10 @@ export class ProcessTree {
     return processes.filter(({ pid }) => nestedPids.includes(pid));
   }
 
-  /** The pids of the nested lock-cli processes that have appended to our mark. */
+  /**
+   * Reads the pids of nested lock-cli processes from a value of `LOCK_JOB`. Each of them has
+   * appended `PID-UUID:` to our own value.
+   */
   #parseNestedCliPids(marker = ""): number[] {
     if (!marker.startsWith(this.#marker)) return [];
     return marker.slice(this.#marker.length).split(":").map((it) =>
@@ -133,7 +151,10 @@ export class ProcessTree {
     );
   }
 
-  /** Checks for remaining processes. Returns `denied` if they all belong to other users. */
+  /**
+   * Checks whether any process of the command is still running. Returns `sent` if one is, `denied`
+   * if they all belong to other users, and `gone` if none is left.
+   */
   probeWithSignalZero(): SignalResult {
     if (this.signalLastFound(0) === "sent") return "sent";
     this.searchProcesses();
@@ -144,7 +165,8 @@ export class ProcessTree {
     signal: NodeJS.Signals | 0,
     processes: readonly ProcessInfo[],
   ): SignalResult {
-    // The whole group gets one signal, so that no member can fork between two signals.
+    // Signal the command's process group as a whole. If we signaled its processes one at a time,
+    // one of them could fork in between, and the child would miss the signal.
     const isInGroup = ({ group }: ProcessInfo) =>
       this.#leadsGroup && group === this.#commandPid;
     const targets = [
@@ -156,7 +178,7 @@ export class ProcessTree {
     return results.includes("denied") ? "denied" : "gone";
   }
 
-  /** Searches for all processes of the command that are still running. */
+  /** Searches for the command's running processes, and remembers them for `signalLastFound()`. */
   searchProcesses(): readonly ProcessInfo[] {
     const processes = listProcesses(MARKER_VARIABLE);
     // If processes can't be listed, for example on Windows, only the command itself is known.
@@ -180,7 +202,8 @@ export class ProcessTree {
 
   get #commandProcess(): ProcessInfo {
     const pid = this.#commandPid;
-    // The command may share our group, which `readOwnProcessGroup()` reports as 0 if it can't be listed.
+    // If the command doesn't lead a process group, it shares ours. When processes can't be listed,
+    // `readOwnProcessGroup()` returns 0, so we use the same number here.
     const group = this.#leadsGroup ? pid : 0;
     return {
       pid,

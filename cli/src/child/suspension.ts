@@ -1,6 +1,6 @@
 /**
- * Handles Ctrl-Z and `kill -TSTP` by stopping the command first, and then lock-cli. If only
- * lock-cli stopped, the lock would expire while the command kept running.
+ * Handles Ctrl-Z and `kill -TSTP` by suspending the command first, and then lock-cli. If only
+ * lock-cli were suspended, the lock would expire while the command kept running.
  */
 
 import type { DistributedLock } from "@dreamer/utils/lock";
@@ -11,17 +11,20 @@ import process from "../system/process.ts";
 import { hasTerminal, isWindows } from "../system/processes.ts";
 import { sleep } from "../system/timers.ts";
 
-/** How often to check a lock whose state is uncertain. */
+/**
+ * How often to check whether the server has confirmed a lock whose lease may have expired, for
+ * example while the machine slept.
+ */
 export const UNCERTAIN_POLL_MS = 25;
 
 /**
- * The signals that suspend a job. SIGTTIN and SIGTTOU do so if it uses the terminal from the
- * background.
+ * The signals that suspend a process. The terminal sends SIGTTIN or SIGTTOU when a background
+ * process tries to use it.
  */
 const SUSPEND_SIGNALS = (["SIGTSTP", "SIGTTIN", "SIGTTOU"] as const)
   .filter((signal) => !isWindows && !ignoredSignals.has(signal));
 
-/** Handles the `SUSPEND_SIGNALS` signals until `stopListening()` is called. */
+/** Suspends the command and lock-cli on each of `SUSPEND_SIGNALS`, until `stopListening()`. */
 export function listenForSuspension(
   lock: DistributedLock,
   onLost: "stop" | "ignore",
@@ -36,23 +39,24 @@ export function listenForSuspension(
     if (command === undefined || isSuspending) return;
     isSuspending = true;
     await command.suspend();
-    // The command must not continue until we know whether the lock is still held. Signals
-    // from before the stop may also still arrive, and must not cause another stop.
+    // lock-cli has been resumed, but the command must stay suspended until we know whether the lock
+    // is still held. We wait at least once, because signals that were sent before the suspension
+    // may still arrive, and must not suspend us again.
     do {
       await sleep(UNCERTAIN_POLL_MS);
     } while (lock.remainingMs === 0 && !lock.signal.aborted);
-    // If the lock was lost, the command is being terminated instead.
+    // If the lock was lost, `stopCommandOnLoss()` terminates the command, so we don't resume it.
     if (!lock.signal.aborted || onLost === "ignore") command.resume();
     isSuspending = false;
   }
 
   const listener = (signal: string) => {
-    // Without a terminal, we ignore SIGTTIN and SIGTTOU, because nobody would continue us.
+    // Without a terminal, we ignore SIGTTIN and SIGTTOU, because no shell would resume us.
     if (signal === "SIGTSTP" || isAtTerminal) void suspendThenResume();
   };
   for (const signal of SUSPEND_SIGNALS) process.on(signal, listener);
   return {
-    /** Call this once the command is running. It handles a signal that arrived in the meantime. */
+    /** Call this once the command has started. If a signal arrived earlier, this suspends it. */
     setCommand(started: RunningCommand): void {
       command = started;
       if (wasRequested) void suspendThenResume();

@@ -1,4 +1,4 @@
-/** The subcommand `runCheck`, which prints what the library's `checkSetup()` finds on the servers. */
+/** The subcommand `check`, which prints what the library's `checkSetup()` finds on the servers. */
 import type { Finding } from "@dreamer/utils/lock/check";
 
 import { CliError, EXIT } from "../failure.ts";
@@ -26,7 +26,10 @@ const UNREACHABLE_FINDING: Finding = {
 const CLUSTER_ADVICE =
   "Call checkSetup() with the Cluster client of your application.";
 
-/** Prints the findings and the verdict. Returns the exit code, which `ignored` codes don't affect. */
+/**
+ * Prints the findings and a conclusion. Returns the exit code, which is 1 if there is a danger
+ * whose code isn't in `ignoredCodes`.
+ */
 export async function runCheck(
   connecting: Promise<Servers>,
   ignoredCodes: readonly string[],
@@ -56,7 +59,8 @@ async function collectFindings(connecting: Promise<Servers>, json: boolean) {
     // This is imported here so that the other subcommands don't have to load it.
     const { checkSetup } = await import("@dreamer/utils/lock/check");
     const { findings } = await checkSetup(backend);
-    // Our client is not the application's.
+    // Leave out findings about the database client, because they describe lock-cli's client and not
+    // the application's.
     return findings.filter(({ code }) => !code.startsWith("client-")).map(
       replaceClusterAdvice,
     );
@@ -64,13 +68,14 @@ async function collectFindings(connecting: Promise<Servers>, json: boolean) {
     if (!(error instanceof CliError)) throw error;
     const { exitCode, message } = error;
     if (exitCode !== EXIT.unavailable) throw error;
-    // The reason goes to stderr, because a finding never contains an address.
+    // Print the reason to stderr instead of putting it in the finding. It names the server, and
+    // findings never contain an address.
     printMessage(message, { event: "unreachable", message }, json);
     return [UNREACHABLE_FINDING];
   }
 }
 
-/** Replaces the library's advice to use a Cluster client, because lock-cli has none. */
+/** Replaces the library's advice to use a Redis Cluster client, which lock-cli doesn't have. */
 function replaceClusterAdvice(finding: Finding): Finding {
   if (!finding.remedy.includes("Cluster client")) return finding;
   const message = finding.message.replace(
@@ -90,7 +95,10 @@ function formatFinding(
   return `${title}${isIgnored ? " (ignored)" : ""}\n${body}\n`;
 }
 
-/** Says "Safe" only if every check ran and none found a danger, not even an ignored one. */
+/**
+ * Formats the conclusion below the findings. It says "Safe" only if every check ran and none found
+ * a danger, not even an ignored one.
+ */
 function formatConclusion(findings: readonly ReportedFinding[]): string {
   const summary = formatFindingCounts(findings);
   const dangers = findings.filter(({ level }) => level === "danger");
@@ -121,7 +129,10 @@ function formatFindingCounts(findings: readonly ReportedFinding[]): string {
     ).join(", ");
 }
 
-/** Names the largest part of the check that is missing, if any is. */
+/**
+ * Says which servers couldn't be reached, or else how many checks couldn't run. Returns `undefined`
+ * if every check ran.
+ */
 function describeMissingChecks(
   findings: readonly Finding[],
 ): string | undefined {
@@ -147,7 +158,7 @@ function formatCount(count: number, noun: string): string {
 function wrapLines(text: string, indent = ""): string {
   const columns = Math.min(stdout.columns || MAX_COLUMNS, MAX_COLUMNS);
   const lines: string[] = [];
-  // A number stays with the word that it counts.
+  // Never break the line after a number, so that "2 warnings" stays together.
   for (const word of text.split(/(?<!\d) /)) {
     const longer = `${lines.at(-1)} ${word}`;
     if (lines.length > 0 && longer.length < columns) {

@@ -1,4 +1,4 @@
-/** The subcommand `runForget`, which removes a result that the library's `once()` has stored. */
+/** The subcommand `forget`, which removes a result that the library's `once()` has stored. */
 import { forgetResult } from "@dreamer/utils/lock";
 
 import { EXIT } from "../failure.ts";
@@ -15,8 +15,9 @@ export async function runForget(
   { json }: Pick<ViewOptions, "json">,
 ): Promise<number> {
   const { held, resultMs } = await fetchLockState(servers, key);
-  // Without this check, we would erase the exit code that `lock-cli once` stores in the same place
-  // for other hosts. A quorum has no results, so it never gets past the check.
+  // Call `forgetResult()` only if the library's `once()` has stored a result. Otherwise, it would
+  // erase the exit code that `lock-cli once` stores in the same place for other hosts. A quorum
+  // stores no results, so there `resultMs` is always `undefined`.
   const forgotten = resultMs !== undefined &&
     await sendWithTimeout(servers, () => forgetResult(servers.backend, key));
   const advice = held ? "; to release its lock, use `lock-cli free`" : "";

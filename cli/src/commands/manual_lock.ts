@@ -1,5 +1,5 @@
 /**
- * The subcommands `runAcquire`, `runExtend` and `release`, for scripts that hold a lock across several
+ * The subcommands `acquire`, `extend` and `release`, for scripts that hold a lock across several
  * steps. The lock stays held after lock-cli exits.
  */
 import { Buffer } from "node:buffer";
@@ -25,10 +25,13 @@ import { SignalListener } from "../child/signals.ts";
 import { print } from "../terminal/streams.ts";
 import { formatJsonLine } from "../terminal/text.ts";
 
-/** The length of the random part at the start of an owner. */
+/** How many random hexadecimal digits a lock's owner string starts with. */
 const RANDOM_DIGIT_COUNT = 32;
 
-/** Encodes an owner as a single shell word, because its label may contain spaces and quotes. */
+/**
+ * Encodes a lock's owner string as the token that `acquire` prints. The owner includes the label,
+ * which may contain spaces and quotes, but the token is safe to use as a shell argument.
+ */
 function encodeToken(owner: string): string {
   const rest = Buffer.from(owner.slice(RANDOM_DIGIT_COUNT)).toString(
     "base64url",
@@ -39,7 +42,8 @@ function encodeToken(owner: string): string {
 function decodeTokenOrThrow(input: string): string {
   // A token that was saved in a file may still have its line ending.
   const token = input.trim();
-  // The digits are random. On Redis, 32 zeros would stand for all holders of the lock.
+  // Reject a token that starts with 32 zeros instead of random digits. On Redis, that owner would
+  // stand for all holders of the lock.
   if (!/^(?!0{32})[0-9a-f]{32}[\w-]+$/.test(token)) {
     throwUsageError("invalid token; pass the whole token that acquire printed");
   }
@@ -48,7 +52,7 @@ function decodeTokenOrThrow(input: string): string {
   return token.slice(0, RANDOM_DIGIT_COUNT) + rest;
 }
 
-/** Acquires a lock, and prints its token for `runExtend` and `release`. */
+/** Acquires a lock, and prints its token for `extend` and `release`. Returns the exit code. */
 export async function runAcquire(request: LockRequest): Promise<number> {
   const signals = new SignalListener();
   const reporter = new Reporter(request);
@@ -80,7 +84,7 @@ export async function runAcquire(request: LockRequest): Promise<number> {
     await servers.waitForMinority?.();
     return 0;
   }
-  // Without the token, nobody could release it.
+  // The token couldn't be printed, so release the lock now, because nobody else could.
   await releaseAndCleanUp(servers, { key, owner });
   throw new CliError(
     EXIT.writeFailed,
@@ -89,7 +93,7 @@ export async function runAcquire(request: LockRequest): Promise<number> {
   );
 }
 
-/** Makes a lock last `ttlMs` from now. */
+/** Makes the lock of `token` expire `ttlMs` from now. Returns the exit code. */
 export async function runExtend(
   servers: Servers,
   key: string,
@@ -109,7 +113,7 @@ export async function runExtend(
   return isSuccess(verdict) ? 0 : EXIT.lost;
 }
 
-/** Releases a lock. */
+/** Releases the lock of `token`. Returns the exit code. */
 export async function runRelease(
   servers: Servers,
   key: string,
@@ -139,6 +143,7 @@ function isSuccess(verdict: Verdict): boolean {
   return verdict === "done" || verdict === "unclear";
 }
 
+/** Prints an error if the token no longer held the lock. Success is only printed with `--json`. */
 function reportVerdict(
   verdict: Verdict,
   key: string,

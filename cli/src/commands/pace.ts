@@ -1,14 +1,20 @@
-/** Decides how long `watch` pauses after a scan, which reads every key on the server. */
+/** Decides how long `watch` pauses between scans, because each reads every key on the server. */
 
-/** The shortest pause, unless the user has chosen one. */
+/** The shortest pause, unless the user passes `--every`. */
 export const DEFAULT_PAUSE_MS = 1_000;
 /** A pause lasts this many times as long as a scan. */
 const PAUSE_FACTOR = 10;
-/** Even a small server needs a few round trips. They show its distance, and not its load. */
+/**
+ * How many round trips to subtract from the duration of a scan. Even a scan of a small server needs
+ * a few, and their time measures the network's latency instead of the load that the scan causes.
+ */
 const UNCOUNTED_ROUND_TRIPS = 5;
-/** Only the fastest of this many recent scans counts, because a stall can slow down any of them. */
+/**
+ * The pause depends on the fastest of this many recent scans, because a brief stall of the server
+ * can make any single scan slow.
+ */
 const RECENT_SCANS = 3;
-/** The longest pause until there have been that many scans. */
+/** The longest pause until `RECENT_SCANS` scans have been measured. */
 const MAX_EARLY_PAUSE_MS = 5_000;
 
 /**

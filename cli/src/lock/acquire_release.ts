@@ -1,4 +1,4 @@
-/** Acquires and releases the lock of one call, and reports why if either fails. */
+/** Acquires and releases the lock of `run`, `once` or `acquire`, and reports any failure. */
 import { hostname } from "node:os";
 
 import {
@@ -50,9 +50,14 @@ export interface LockRequest extends Verbosity {
   /** Whether the lock is shared with other `--shared` holders. */
   readonly isShared: boolean;
   readonly waitMs: number;
-  /** Whether `once` outwaits the lease of an unfinished run, although `waitMs` is 0. */
+  /**
+   * Whether `once` may wait although `waitMs` is 0. If another host is still running the command,
+   * it waits for about one lease, so that it can take over if that host has crashed.
+   */
   readonly isStandby?: boolean | undefined;
-  /** The least time for which `once` holds the lock. */
+  /**
+   * The value of `--keep`: the minimum time for which `once` holds the lock. Only `once` sets it.
+   */
   readonly keepMs?: number | undefined;
   readonly ttlMs: number;
   /** The holder's name, which other processes see. */
@@ -63,7 +68,7 @@ export interface LockRequest extends Verbosity {
   readonly isRenewed: boolean;
 }
 
-/** An acquired lock, and its context. */
+/** An acquired lock, with its servers and the time that we waited for it. */
 export interface AcquiredLock {
   readonly lock: DistributedLock;
   readonly servers: Servers;
@@ -75,17 +80,22 @@ export interface AcquiredLock {
 /** How long to wait for a release. */
 const RELEASE_TIMEOUT_MS = 2_000;
 /**
- * How long to wait for the holder's name, which a message shows. This is longer than a quorum waits
- * for a server that is down.
+ * How long to wait when we look up the holder's name for a message. This is longer than a quorum
+ * waits for a server that is down.
  */
 const LOOKUP_TIMEOUT_MS = 2_000;
-/** How long to wait until a cancelled request has left the queue. */
+/** How long to wait until the server has removed our cancelled request from the lock's queue. */
 const WITHDRAW_TIMEOUT_MS = 1_000;
-/** Shorter waits are not reported. */
+/** The message about an acquired lock mentions the wait only if it took at least this long. */
 const MIN_REPORTED_WAIT_MS = 1_000;
 export const MAX_LABEL_LENGTH = 200;
 
-/** Connects and acquires the lock. Returns the lock, or the exit code if that failed. */
+/**
+ * Connects to the servers and acquires the lock. If the lock is taken or lost, another host has run
+ * the job, or a signal arrives, returns the exit code instead.
+ *
+ * @throws {CliError} The server is unavailable, or the key of `once` never expires.
+ */
 export async function acquireOrGetExitCode(
   request: LockRequest,
   signals: SignalListener,
@@ -130,7 +140,8 @@ export async function acquireOrGetExitCode(
       );
   } catch (error) {
     progress.stopReporting();
-    // A signal stops the program immediately, even if the server is unresponsive.
+    // Handling the error may contact the server. A signal must stop the program immediately, even
+    // if the server is unresponsive.
     const exitCodeOrSignal = await Promise.race([
       handleAcquireError(error, request, servers, reporter, progress.elapsedMs),
       signals.whenNextSignal(),
@@ -157,7 +168,7 @@ export async function acquireOrGetExitCode(
   return { lock, servers, waitedMs, extensionRefusalReason };
 }
 
-/** Acquires the lock with its full lease. */
+/** Acquires the lock, and extends it if less than half of `ttlMs` is left. */
 async function acquireWithFullLease(
   { keys, permits, isShared, ttlMs, waitMs, label, isRenewed }: LockRequest,
   { backend }: Servers,
@@ -175,7 +186,8 @@ async function acquireWithFullLease(
     signal,
   });
   try {
-    // A waiter may get a short lease at first.
+    // If we had to wait in the queue, the server may have granted the lock with a short first
+    // lease.
     if (lock.remainingMs < ttlMs / 2) await lock.extend();
   } catch (error) {
     await releaseAndFindLoss(lock, LOOKUP_TIMEOUT_MS).catch(() => {});
@@ -184,7 +196,10 @@ async function acquireWithFullLease(
   return lock;
 }
 
-/** Reports why the lock wasn't acquired. Returns the exit code. */
+/**
+ * Reports why the lock wasn't acquired, and cleans up on the server. Returns the exit code, or
+ * throws if the cause is a server failure or unknown.
+ */
 async function handleAcquireError(
   error: unknown,
   request: LockRequest,
@@ -193,7 +208,7 @@ async function handleAcquireError(
   waitedMs: number,
 ): Promise<number> {
   if (error instanceof InterruptedError) {
-    // The request has to leave the queue before the program ends.
+    // Our request has to leave the lock's queue before the program exits.
     await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
     return exitCodeForSignal(error.signal);
   }
@@ -226,7 +241,8 @@ async function handleAcquireError(
       LOOKUP_TIMEOUT_MS,
       fetchFirstHeldLock(request.keys, servers),
     );
-    // This has to fail, or `once` would skip the command forever without anyone noticing.
+    // A key without an expiry never becomes free. `once` has to fail here, or it would skip the
+    // command forever without anyone noticing.
     if (request.keepMs !== undefined && info && hasNoExpiry(info)) {
       throw new CliError(
         EXIT.unavailable,
@@ -234,7 +250,7 @@ async function handleAcquireError(
       );
     }
     reportLockTaken(error, info, request, reporter, waitedMs);
-    // After a timeout, the request still has to leave the queue.
+    // If we waited and timed out, our request has to leave the lock's queue before we exit.
     if (request.waitMs > 0 || request.isStandby) {
       await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
     }
@@ -248,10 +264,12 @@ async function handleAcquireError(
   }
   if (error instanceof LockBackendError) {
     const cliError = unavailableError(servers, error);
-    // The server may have granted the lock, and we would exit before the library releases it.
+    // The server may have granted the lock although the request failed. The library would release
+    // it in the background, but lock-cli exits too soon for that, so we wait for the release here.
     await releaseAll(servers.backend, { force: true });
-    // If the server is unresponsive, that release may have failed too. This only matters for
-    // `acquireWithFullLease`, because the other subcommands use short leases.
+    // If the server is unresponsive, `releaseAll()` may have failed too, and the lock stays taken
+    // until it expires. We warn only for `lock-cli acquire`, because `run` and `once` use short
+    // leases.
     if (!request.isRenewed && error.reply === undefined) {
       cliError.message += "; the lock may have been granted: see lock-cli show";
     }
@@ -260,7 +278,7 @@ async function handleAcquireError(
   throw error;
 }
 
-/** Describes the caller's position in the queue, or the queue's length if it didn't wait. */
+/** Formats our position in the lock's queue, or the length of the queue if we didn't wait in it. */
 function formatQueueSuffix(
   position: number | undefined,
   info: LockInfo | undefined,
@@ -269,7 +287,10 @@ function formatQueueSuffix(
   return info?.waiting ? `; ${info.waiting} waiting` : "";
 }
 
-/** Reports who holds the lock, unless the caller expects it to be taken. */
+/**
+ * Reports who holds the lock. If the user expects a taken lock, as with `once` or `--quiet`, this
+ * is only a progress message instead of a warning.
+ */
 function reportLockTaken(
   error: LockNotAcquiredError | AlreadyRunError,
   info: LockInfo | undefined,
@@ -300,15 +321,16 @@ function reportLockTaken(
     place,
     waitedMs,
   };
-  // A key without an expiry keeps every later run out too, so --quiet doesn't hide it.
+  // `--quiet` doesn't hide a key without an expiry, because that key will block every later run
+  // too.
   const isExpected = quiet ? !hasNoExpiry(info) : isOnce && !warning;
   if (isExpected) reporter.info(text, event);
   else reporter.warn(text, event);
 }
 
 /**
- * Returns a warning if `once` is probably skipping the next run of its job, rather than a run that
- * another host started at about the same time.
+ * Returns a warning if the lock has been held for so long that `once` is probably skipping a new
+ * scheduled run of its job. There is no warning if another host probably just started the same run.
  */
 function findSkippedRunWarning(
   info: LockInfo,
@@ -327,7 +349,7 @@ function findSkippedRunWarning(
       "check whether it hangs";
 }
 
-/** The position that this caller would have had in the queue. */
+/** Returns the position that we would have had if we had joined the lock's queue. */
 function nextQueuePosition(info: LockInfo | undefined): number | undefined {
   return info?.waiting === undefined ? undefined : info.waiting + 1;
 }
@@ -348,19 +370,26 @@ export function createDefaultLabel(pid: number, program?: string): string {
   return label.slice(0, MAX_LABEL_LENGTH);
 }
 
-/** Releases the lock, waiting for at most `limitMs`. Returns the error if the lock was lost. */
+/**
+ * Releases the lock, and waits for the reply for at most `limitMs`. Returns a `LockLostError` if
+ * the lock was lost, or may have been. Ignores other failures of the server.
+ */
 export async function releaseAndFindLoss(
   lock: DistributedLock,
   limitMs: number = RELEASE_TIMEOUT_MS,
 ): Promise<LockLostError | undefined> {
-  // If the machine has slept, only the server's reply shows whether the lock was still held.
+  // If the machine has slept, the lease may have expired without our knowledge. We then count the
+  // lock as lost unless the server confirms the release.
   let isUncertain = !lock.isAcquired() && !lock.signal.aborted;
   const released = lock[Symbol.asyncDispose]().then(() => isUncertain = false);
   return await waitAndFindLoss(released, limitMs) ??
     (isUncertain ? new LockLostError(lock.key, "unreachable") : undefined);
 }
 
-/** Waits for `end` for at most `limitMs`. Returns its error if that says the lock was lost. */
+/**
+ * Waits for `request` for at most `limitMs`. If it rejects with a `LockLostError`, returns that
+ * error. Returns `undefined` after a success, a timeout or a failure of the server.
+ */
 export async function waitAndFindLoss(
   request: Promise<unknown>,
   limitMs: number = RELEASE_TIMEOUT_MS,
@@ -369,21 +398,30 @@ export async function waitAndFindLoss(
     await waitAtMost(limitMs, request);
   } catch (error) {
     if (error instanceof LockLostError) return error;
-    // The server can't be reached, so the lock expires by itself.
+    // We can ignore a failure of the server, because the lock will expire by itself.
     if (!(error instanceof LockBackendError)) throw error;
   }
   return undefined;
 }
 
-/** Extends the lock if it is uncertain, for example after the clock was set, to learn its state. */
+/**
+ * Finds out whether the lock is still held if its lease may have expired, for example because the
+ * clock was set. It sends an extension, which throws if the lock is lost.
+ */
 export async function extendIfUncertain(lock: DistributedLock): Promise<void> {
   if (!lock.isAcquired() && !lock.signal.aborted) await lock.extend();
 }
 
-/** How long to wait for the release of a lost lock. It is short, because the server may be down. */
+/**
+ * How long to wait for the release of a lost lock, or for a second attempt to release a lock. It is
+ * short, because the server may be down.
+ */
 export const SHORT_RELEASE_TIMEOUT_MS = 250;
 
-/** Prints a warning if the server still hasn't confirmed an earlier `releaseAndFindLoss()`. */
+/**
+ * Call this after `releaseAndFindLoss()`. It retries the release if that failed, and prints a
+ * warning if the server still doesn't confirm it.
+ */
 export async function retryReleaseOrWarn(
   lock: DistributedLock,
   reporter: Reporter,
@@ -413,11 +451,11 @@ export async function reportLossAndRelease(
     }`,
     { event: "lost", keys, reason },
   );
-  // Its other keys may still be held.
+  // If the lock has several keys and only one was lost, the others still have to be released.
   await releaseAndFindLoss(lock, SHORT_RELEASE_TIMEOUT_MS);
 }
 
-/** The keys for a message, in quotes. */
+/** Formats keys for a message, for example `"lock:a", "lock:b"`. */
 export function formatKeys(keys: readonly string[]): string {
   return keys.map((key) => `"${escapeForTerminal(key)}"`).join(", ");
 }

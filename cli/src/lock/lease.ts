@@ -6,17 +6,18 @@ import {
   type Standing,
 } from "@dreamer/utils/lock";
 
-/** The library's backends for a single server have this method, which isn't part of `Backend`. */
+/** The library's backends for a single server have `shorten()`, but the public type omits it. */
 interface BackendWithShorten extends Backend {
   shorten?: ((claim: Claim) => Promise<Standing>) | undefined;
 }
 
-/** Makes the lock of `claim` last for its `ttlMs` from now. */
+/** Makes the lock expire `claim.ttlMs` from now, which may be sooner or later than before. */
 export async function sendLeaseChange(
   backend: BackendWithShorten,
   claim: Claim,
 ): Promise<Standing> {
-  // Unlike a plain extension, a delayed duplicate of this request can't shorten a later lease.
+  // Prefer `shorten()`, whichever way the lease changes. If the client sends `extend()` twice, a
+  // delayed duplicate could cut short a lease that was set later. A duplicate of `shorten()` can't.
   if (backend.shorten !== undefined) return await backend.shorten(claim);
   const [reply] = await backend.extend([claim]);
   if (reply instanceof LockBackendError) throw reply;

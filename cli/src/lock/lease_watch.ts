@@ -1,4 +1,6 @@
-/** Decides when a command must be stopped so that it exits before its lease expires. */
+/**
+ * Decides when the command must be terminated, so that it exits before the lock's lease expires.
+ */
 import type {
   DistributedLock,
   LockLostError,
@@ -7,18 +9,27 @@ import type {
 
 import { UNCERTAIN_POLL_MS } from "../child/suspension.ts";
 
-/** How long before the lease expires SIGKILL is sent at the latest, because it may be delayed. */
+/** SIGKILL is sent at least this long before the lease expires, because it may be delayed. */
 export const KILL_MARGIN_MS = 500;
 /** If a timer fires more than this late, the process was probably suspended. */
 const SUSPENSION_THRESHOLD_MS = 100;
 /** How long to wait for the reply to a renewal after a suspension. */
 const RENEWAL_WAIT_MS = 500;
-/** How often to compare the clocks, which is the only way to notice that the machine has slept. */
+/**
+ * How often to compare the wall clock with the monotonic clock. That is the only way to notice that
+ * the machine has slept.
+ */
 const POLL_MS = 250;
 
-/** By how much the wall clock is ahead of the monotonic one. */
+/**
+ * Returns how far the wall clock is ahead of the monotonic clock, which stops while the machine
+ * sleeps.
+ */
 const wallClockOffsetMs = () => Date.now() - performance.now();
-/** This is measured at startup, because a sleep before the first check also shortens the lease. */
+/**
+ * The clocks' offset when lock-cli started. The first poll compares against it, because the machine
+ * may have slept, and used up part of the lease, before `watchLease()` was called.
+ */
 const OFFSET_AT_START_MS = wallClockOffsetMs();
 
 /**
@@ -32,10 +43,12 @@ export function watchLease(
 ): () => void {
   let timer: ReturnType<typeof setTimeout>;
   let hasStopped = false;
-  // The first check counts as late, because lock-cli may have been suspended before it.
+  // This value makes the first poll count as late, which gives a renewal time to finish. lock-cli
+  // may have been suspended before that poll.
   let pollDueAt = -Infinity;
   let previousOffsetMs = OFFSET_AT_START_MS;
-  // This is set if the renewal after a sleep fails, because the network may come back later.
+  // Set if the renewal after a sleep has failed. We retry, because the network may still be down
+  // just after the machine wakes up.
   let shouldRetryRenewal = false;
   const schedulePoll = (ms: number) => {
     previousOffsetMs = wallClockOffsetMs();
@@ -50,7 +63,8 @@ export function watchLease(
   const pollLease = () => {
     if (hasStopped) return;
     clearTimeout(timer);
-    // Reading it may abort the signal, which calls this function again.
+    // Reading `remainingMs` may abort the lock's signal, whose listener calls `pollLease()` again.
+    // That nested call may already have stopped the watch.
     const leftMs = lock.remainingMs;
     if (hasStopped) return;
     if (lock.signal.aborted) {
@@ -58,22 +72,24 @@ export function watchLease(
       stopWatching();
       return onLost(reason);
     }
-    // The lock is uncertain, and the library is checking with the server.
+    // The lease may have expired, and the library is asking the server whether we still hold the
+    // lock.
     if (leftMs === 0) return schedulePoll(UNCERTAIN_POLL_MS);
-    // If the machine sleeps or its clock is set, the lease shrinks, but the library's next renewal
-    // doesn't come any sooner.
+    // If the machine sleeps or its clock is set forward, less of the lease is left, but the library
+    // doesn't renew it any sooner. So we renew it ourselves.
     const hasSlept =
       wallClockOffsetMs() - previousOffsetMs > SUSPENSION_THRESHOLD_MS;
     if (hasSlept || shouldRetryRenewal) {
       shouldRetryRenewal = false;
       lock.extend().catch(() => shouldRetryRenewal = true);
     }
-    // That renewal gets time to finish, however little of the lease is left.
+    // After a sleep, give our renewal time to finish, even if less than `neededMs` is left.
     if (hasSlept) return schedulePoll(Math.min(RENEWAL_WAIT_MS, leftMs / 2));
     if (leftMs > neededMs) {
       return schedulePoll(Math.min(leftMs - neededMs, POLL_MS));
     }
-    // If this timer is late, the renewal's timer is late too, so we wait for the renewal.
+    // The lease is nearly over. If our timer fired late, the process was suspended and the
+    // library's renewal is late too, so we wait for that renewal if there is enough time.
     const isLate = performance.now() - pollDueAt > SUSPENSION_THRESHOLD_MS;
     if (isLate && leftMs > RENEWAL_WAIT_MS + KILL_MARGIN_MS) {
       return schedulePoll(RENEWAL_WAIT_MS);

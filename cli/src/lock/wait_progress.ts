@@ -22,20 +22,23 @@ import {
 
 /** How often to poll for the current holder. */
 const POLL_MS = 1_000;
-/** Shorter waits are not shown. */
+/** The status line appears only after a wait of this length. */
 const SHOW_AFTER_MS = 150;
-/** If no position is known after this time, we assume that there is no queue, as on a quorum. */
+/**
+ * If we have no position in the queue after this time, we assume that there is no queue, as on a
+ * quorum.
+ */
 const POSITION_TIMEOUT_MS = 5_000;
-/** How long a wait must last before a log gets a line about it. */
+/** How long a wait must last before we report it without a terminal, for example in a CI log. */
 const LOG_AFTER_MS = 10_000;
 const MIN_KEY_COLUMNS = 8;
 
 /** What the status line shows about a wait. */
 export interface WaitStatus {
   readonly key: string;
-  /** The holder is unknown if the server refuses locks or is unresponsive. */
+  /** The holder's name. It is unknown if the server refuses locks or is unresponsive. */
   readonly holder: string | undefined;
-  /** For how long the holder has held the lock. */
+  /** How long the holder has held the lock. */
   readonly heldMs?: number | undefined;
   /** The position in the queue, where 1 is next. It is unknown on a quorum. */
   readonly position?: number | undefined;
@@ -78,7 +81,7 @@ export function formatWaitingLine(wait: WaitStatus, columns: number): string {
     truncate(shortTail.trim(), columns);
 }
 
-/** Finds the first of `keys` whose lock is held. */
+/** Inspects `keys` in order, and returns the state of the first held lock. Ignores errors. */
 export async function fetchFirstHeldLock(
   keys: readonly string[],
   { backend }: Servers,
@@ -91,7 +94,7 @@ export async function fetchFirstHeldLock(
   return undefined;
 }
 
-/** The keys that a call wants, and whether it may wait for them. */
+/** The keys that lock-cli wants to acquire, and whether it may wait for them. */
 interface WaitRequest {
   readonly keys: readonly string[];
   readonly waitMs: number;
@@ -100,11 +103,12 @@ interface WaitRequest {
 }
 
 /**
- * Whether to report a long wait although nobody watches the terminal. Cron mails any output, so we
- * do that only in CI, or if the call may be waiting for the lock-cli that started it.
+ * Whether to report a long wait even if stderr isn't a terminal. Cron mails any output, so we do
+ * that only in CI, or if the lock-cli that started this one holds a key that we are waiting for.
  */
 function isWorthLogging({ keys, waitMs, json }: WaitRequest): boolean {
-  // A standby of `once` skips its run silently, and `--json` has its own events for a wait.
+  // Without `--wait`, `once` may wait for one lease, but has to skip the command silently. With
+  // `--json`, the wait is already reported as events.
   if (waitMs === 0 || json) return false;
   const { CI = "", LOCK_KEY: outerKey } = process.env;
   const isInCi = !["", "0", "false"].includes(CI.toLowerCase());
@@ -142,7 +146,7 @@ export class WaitProgress {
     this.#startedAt = performance.now();
     if (!this.#mayWait || this.#reporter.isQuiet) return;
     const refreshStatusLine = async () => {
-      // The job may be moved to the foreground at any time.
+      // Check this at each poll, because the user may move lock-cli to the foreground at any time.
       if (this.#reporter.isForegroundTerminal) {
         await this.#refreshHolderInfo(servers);
         if (this.#endedAt !== undefined) return;
@@ -176,13 +180,13 @@ export class WaitProgress {
     this.#reporter.clearStatusLine();
   }
 
-  /** Receives the library's events, which contain the position in the queue. */
+  /** Records our position in the queue from a `waiting` event of the library, and reports it. */
   handleLockEvent(event: LockEvent): void {
     if (event.type !== "waiting" || this.#endedAt !== undefined) return;
     const { key, place } = event;
     this.#position = place;
     this.#queuedKey = key;
-    // The redrawn line already shows the position.
+    // On a terminal, the status line already shows the position.
     if (this.#reporter.isForegroundTerminal && canRedraw()) return;
     this.#reporter.info(
       `waiting for "${escapeForTerminal(key)}", position ${place}`,
@@ -191,14 +195,15 @@ export class WaitProgress {
   }
 
   async #refreshHolderInfo(servers: Servers): Promise<void> {
-    // Start at the last key, because this call may already hold the earlier ones.
+    // If no event has told us which key we are waiting for, search the keys in reverse order. They
+    // are acquired in sorted order, so we may already hold the earlier ones ourselves.
     const keys = this.#queuedKey === undefined
       ? this.#keys.toSorted().reverse()
       : [this.#queuedKey];
     this.#holderInfo = await fetchFirstHeldLock(keys, servers);
   }
 
-  /** Names the holder in the log, unless a terminal already shows the wait. */
+  /** Prints one line that names the holder, unless a terminal already shows the wait. */
   async #logWaitUnlessShown(servers: Servers): Promise<void> {
     if (this.#reporter.isForegroundTerminal) return;
     await this.#refreshHolderInfo(servers);

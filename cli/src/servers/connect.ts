@@ -7,7 +7,7 @@ import type { Address, PostgresAddress, RedisAddress } from "./addresses.ts";
 import { readCaCertificates } from "./certificates.ts";
 import { connectToRedis } from "./redis.ts";
 
-/** Connects to one server, or to the quorum of several. */
+/** Connects to one server, or to several as a quorum. Throws a `CliError` if that fails. */
 export async function connectToServers(
   addresses: readonly Address[],
   cacert: string | undefined,

@@ -1,16 +1,19 @@
-/** Finds the settings in a URL that ask for TLS or for a database, but that no client would read. */
+/**
+ * Finds settings in a server URL that ask for TLS or name a database, but that would be silently
+ * ignored.
+ */
 import { throwUsageError } from "../failure.ts";
 import { escapeForTerminal } from "../terminal/text.ts";
 
 /** The parameters that turn TLS on or off. */
 export const TLS_SWITCH = /^(?:tls|ssl|ssl[-_.]?mode)$/i;
-/** Any parameter that concerns TLS, in the spelling of any client. */
+/** Matches the name of any parameter that concerns TLS, in the spelling of any database client. */
 const TLS_RELATED_NAME = /ssl|tls|^secure$|^encrypt$/i;
-/** The values with which a parameter doesn't ask for TLS. */
+/** Matches the values, such as `false` or `prefer`, with which a parameter doesn't require TLS. */
 const TLS_OFF_VALUE =
   /^(?:|0|false|no|none|off|disabled?|allow|prefer|preferred)$/i;
 
-/** The parameters that name a database, in the spelling of any client. */
+/** Matches the name of a parameter that selects a database, in the spelling of any client. */
 const DATABASE_PARAMETER =
   /^(?:default)?(?:db|database)[-_]?(?:name|index|num|number)?$/i;
 
@@ -18,7 +21,9 @@ const DATABASE_PARAMETER =
 interface ParameterCandidate {
   readonly name: string;
   readonly value: string;
-  /** Whether it is outside the query, or has no `&` before it, so that it isn't a parameter. */
+  /**
+   * Whether it isn't really a parameter, because it is outside the query or has no `&` before it.
+   */
   readonly isMisplaced: boolean;
 }
 
@@ -31,19 +36,19 @@ export function lastValueOf(
 }
 
 /**
- * Whether a URL parameter turns TLS on. Clients spell it in many ways. An unknown value counts as
- * on, because that protects the password.
+ * Whether a URL parameter turns TLS on. Database clients spell such parameters in many ways. We
+ * treat an unknown value as "on", so that the password is never sent unencrypted by mistake.
  */
 export function requiresTls([name, value]: [string, string]): boolean {
   return TLS_SWITCH.test(name) && !TLS_OFF_VALUE.test(value);
 }
 
-/** Lists everything after the host that its author may have meant as a parameter. */
+/** Lists everything after the URL's host that the user may have meant as a parameter. */
 function listParameterCandidates(
   { pathname, search, hash }: URL,
 ): ParameterCandidate[] {
   const parseParameter = (text: string): ParameterCandidate => {
-    // A name without a value, as in `?ssl`, is a switch that is on.
+    // A name without a value, as in `?ssl`, means `true`.
     const [name, value = "true"] = text.split(/=|%3D/i);
     return { name, value, isMisplaced: false };
   };
@@ -65,10 +70,11 @@ function listParameterCandidates(
 }
 
 /**
- * Refuses a URL that is about to connect without TLS, although one of its settings asks for TLS.
- * That setting may be misspelled, meant for another client, or hidden behind a second `?`.
+ * Call this for a URL that will connect without TLS. It throws a usage error if one of the URL's
+ * settings seems to ask for TLS. That setting may be misspelled, meant for another client, or
+ * placed after a second `?`.
  *
- * @param isHarmless Whether a parameter with this name may stand in a URL without TLS.
+ * @param isHarmless Whether a parameter with this name is allowed in a URL without TLS.
  */
 export function checkNoIgnoredTlsSetting(
   url: URL,
@@ -86,11 +92,12 @@ export function checkNoIgnoredTlsSetting(
 }
 
 /**
- * Returns a warning if a setting names another database than `database`, as `?database=3` does. The
- * application's client ignores it too, so following it would give the two separate locks.
+ * Returns a warning if the URL has an ignored setting, such as `?database=3`, that names a
+ * different database than the one we use. We don't obey the setting, because the application's
+ * client ignores it too, and lock-cli has to lock in the same database as the application.
  *
- * @param database The number of a Redis database, or the name of a PostgreSQL database.
- * @param formatDatabase Returns how this kind of URL names a database.
+ * @param database The number of the Redis database, or the name of the PostgreSQL database, in use.
+ * @param formatDatabase Returns the correct way to select a database in this kind of URL.
  */
 export function findIgnoredDatabaseWarning(
   url: URL,

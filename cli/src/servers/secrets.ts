@@ -8,7 +8,10 @@ import process from "../system/process.ts";
 /** The index of `arg_start` in `/proc/self/stat`, counted after the name of the process. */
 const ARG_START = 45;
 
-/** Hides lock-cli's command line from other users if one of the `urls` in it has a password. */
+/**
+ * Hides lock-cli's command line from other users if one of the `urls` on it has a password. Throws
+ * a usage error if it can't be hidden.
+ */
 export function hidePasswordsFromPsOrThrow(urls: readonly string[]): void {
   if (urls.some(hasPassword) && !tryHideCommandLine("lock-cli")) {
     throwUsageError(
@@ -19,11 +22,11 @@ export function hidePasswordsFromPsOrThrow(urls: readonly string[]): void {
 }
 
 /**
- * Replaces the process's arguments with `title`. Returns whether that worked, as far as we can
+ * Replaces the process's command line with `title`. Returns whether that worked, as far as we can
  * check.
  *
- * Node and Deno overwrite the arguments when they set a title. Bun doesn't, so this function writes
- * to the process's own memory, which Linux allows.
+ * In Node and Deno, setting `process.title` overwrites the command line. In Bun it doesn't, so we
+ * overwrite it through `/proc/self/mem`, which only Linux has.
  */
 function tryHideCommandLine(title: string): boolean {
   process.title = title;

@@ -6,8 +6,8 @@ import { tryOrUndefined } from "../failure.ts";
 import process from "../system/process.ts";
 
 /**
- * Returns the user's name. Bun's `userInfo()` reads $USER, which cron doesn't set and `su` doesn't
- * change, so we try /etc/passwd first.
+ * Returns the name of the user who runs lock-cli. We try /etc/passwd first, because Bun's
+ * `userInfo()` reads $USER, which cron doesn't set and `su` doesn't change.
  */
 export function findUserName(): string | undefined {
   const passwd = tryOrUndefined(() => readFileSync("/etc/passwd", "utf8")) ??
@@ -16,7 +16,7 @@ export function findUserName(): string | undefined {
     const [name, , uid] = line.split(":");
     if (uid === `${process.getuid?.()}`) return name;
   }
-  // A container's user may have no name.
+  // In a container, the user may have no name, and `userInfo()` may throw.
   const name = tryOrUndefined(() => userInfo().username) ?? "unknown";
   return name === "unknown" ? process.env.LOGNAME : name;
 }

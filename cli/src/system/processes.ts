@@ -17,7 +17,10 @@ export const isWindows = process.platform === "win32";
 /** Whether processes can be read from `/proc`, in the format of Linux. */
 const hasProc = process.platform === "linux" && existsSync("/proc/self/stat");
 
-/** The result of sending a signal. `denied` means that the process belongs to another user. */
+/**
+ * The result of sending a signal. `gone` means that the process doesn't exist, and `denied` that it
+ * belongs to another user.
+ */
 export type SignalResult = "sent" | "gone" | "denied";
 
 /** A running process. */
@@ -29,11 +32,11 @@ export interface ProcessInfo {
   readonly session: number;
   /** The start time, in no particular format. It distinguishes processes that had the same pid. */
   readonly startTime: string;
-  /** The value of the variable that was passed to `listProcesses()`, if it could be read. */
+  /** The value of the environment variable named in the call of `listProcesses()`, if readable. */
   readonly marker: string | undefined;
 }
 
-/** Sends a signal. Signal 0 only checks whether that is possible. */
+/** Sends a signal, and never throws. Signal 0 only checks whether the process could be signaled. */
 export function trySendSignal(
   pid: number,
   signal: NodeJS.Signals | 0,
@@ -51,8 +54,8 @@ export function trySendSignal(
 /**
  * Lists all running processes. The list is empty if the system has no way to list them.
  *
- * @param variable The environment variable to read as `mark`, in processes that are no older than
- * lock-cli.
+ * @param variable The environment variable whose value becomes each process's `marker`. It is not
+ * read for processes that are older than lock-cli.
  */
 export function listProcesses(variable?: string): ProcessInfo[] {
   if (isWindows) return [];
@@ -82,8 +85,8 @@ function listPidsInProc(): number[] {
 }
 
 /**
- * Returns a cheap check for whether a process other than `knownPid` may have started since this call,
- * and may still be running.
+ * Records which processes exist now, and returns a function that cheaply checks whether any new
+ * process is running, apart from `knownPid`. Without `/proc`, that function always returns true.
  */
 export function createNewProcessDetector(): (
   knownPid: number | undefined,
@@ -95,8 +98,9 @@ export function createNewProcessDetector(): (
 }
 
 /**
- * Sorts processes into the order in which to signal them. If a child died before its shell, the
- * shell would start its next command. Sorting by pid isn't enough, because pids wrap around.
+ * Sorts processes so that parents get a signal before their children. If a child died before its
+ * parent shell, the shell would start its next command. Sorting by pid isn't enough, because pids
+ * wrap around.
  */
 export function sortParentsFirst(
   processes: readonly ProcessInfo[],
@@ -118,8 +122,8 @@ export function isStillRunning({ pid, startTime }: ProcessInfo): boolean {
 }
 
 /**
- * Whether the process with this `readStatFields()` has exited. The state only describes the main thread,
- * and other threads may outlive that.
+ * Whether a process has exited, given its fields from `readStatFields()`. We also check the number
+ * of threads, because the state describes only the main thread, and other threads may outlive it.
  */
 export function hasProcessExited(stat: readonly string[]): boolean {
   return /[ZX]/.test(stat[0]) && Number(stat[THREAD_COUNT_INDEX]) <= 1;
@@ -169,23 +173,24 @@ function runPs(args: readonly string[]): string {
   return spawnSync("ps", args, { encoding: "utf8" }).stdout ?? "";
 }
 
-/** The indexes of the flags, the number of threads and the start time in `readStatFields()`. */
+/** The indexes of three fields in the result of `readStatFields()`. */
 const FLAGS_INDEX = 6;
 const THREAD_COUNT_INDEX = 17;
 const START_TIME_INDEX = 19;
-/** The flag `PF_FORKNOEXEC`. */
+/** The kernel's flag `PF_FORKNOEXEC`: the process was forked, and hasn't called exec() yet. */
 const BEFORE_EXEC_FLAG = 0x40;
 
 /**
- * Reads the fields of `/proc/PID/text` that follow the name. They start with the state, parent,
- * group, session, terminal and foreground group. Returns `undefined` outside Linux.
+ * Reads the fields of `/proc/PID/stat` that follow the process's name. The first six are the state,
+ * parent, group, session, terminal and foreground group. Returns `undefined` if the process doesn't
+ * exist, or outside Linux.
  */
 export function readStatFields(pid: number | "self"): string[] | undefined {
   const text = tryReadProcFile(pid, "stat");
   return text?.slice(text.lastIndexOf(")") + 2).split(" ");
 }
 
-/** The name of a process's program, or of its script if the script has a `#!` line. */
+/** Returns the name of a process's program, or of its script if the script has a `#!` line. */
 export function findProgramName(pid: number): string | undefined {
   const name = tryReadProcFile(pid, "comm")?.trim();
   if (name !== undefined) return name;
@@ -193,7 +198,7 @@ export function findProgramName(pid: number): string | undefined {
   return basename(runPs(["-o", "comm=", "-p", `${pid}`]).trim()) || undefined;
 }
 
-/** Whether the process is stopped, for example by Ctrl-Z. */
+/** Whether the process is suspended, for example by Ctrl-Z or SIGSTOP. */
 export function isSuspended(pid: number): boolean {
   const readStat = (pid: number) =>
     readStatFields(pid) ??
@@ -205,11 +210,14 @@ export function isSuspended(pid: number): boolean {
 }
 
 /**
- * Whether a process is stopped, given the `readStatFields()` of the process and of its children.
+ * Whether a process is suspended, given the fields from `readStatFields()` for it and its children.
  *
- * A shell that is inside vfork() doesn't stop itself, but waits for its stopped child in state D.
- * Any process can be in that state briefly, including a lock-cli that has stopped its command and
- * is about to stop itself. The difference is that the shell's child hasn't called exec() yet.
+ * A suspended process is normally in state T. But if the signal reaches a shell during vfork(),
+ * only its child is suspended, and the shell waits for that child in state D.
+ *
+ * State D with a suspended child isn't proof enough. A lock-cli can briefly look the same after it
+ * has suspended its command, and before it suspends itself. So we also require that the child
+ * hasn't called exec() yet.
  */
 export function countsAsSuspended(
   [state]: readonly string[],
@@ -222,14 +230,13 @@ export function countsAsSuspended(
   );
 }
 
-/** The process group of this program. */
 export function readOwnProcessGroup(): number {
   const group = readStatFields("self")?.[2] ??
     runPs(["-o", "pgid=", "-p", `${process.pid}`]);
   return Number(group);
 }
 
-/** Whether this program is in the foreground job of the terminal. */
+/** Whether lock-cli is in the foreground of its terminal. */
 export function isInForeground(): boolean {
   if (isWindows) return true;
   const stat = readStatFields("self");
@@ -237,7 +244,7 @@ export function isInForeground(): boolean {
     return runPs(["-o", "stat=", "-p", `${process.pid}`]).includes("+");
   }
   const [, , group, , terminal, foreground] = stat;
-  // Without a terminal there are no jobs in the background.
+  // A process without a terminal can't be in the background, so it counts as foreground.
   return terminal === "0" || group === foreground;
 }
 
@@ -250,12 +257,15 @@ export function hasTerminal(): boolean {
     [0, 1, 2].some((fd) => isatty(fd));
 }
 
-/** Whether Ctrl-C reaches this program. It does not after setsid(1). */
+/** Whether pressing Ctrl-C would send SIGINT to lock-cli. After setsid(1), it wouldn't. */
 export function receivesCtrlC(): boolean {
   return (isWindows || hasControllingTerminal()) && isInForeground();
 }
 
-/** Whether the session has a controlling terminal. Streams can be terminals without one. */
+/**
+ * Whether lock-cli's session has a controlling terminal. Even without one, stdin, stdout or stderr
+ * can be a terminal.
+ */
 function hasControllingTerminal(): boolean {
   const fd = tryOrUndefined(() => openSync("/dev/tty", "r"));
   if (fd !== undefined) closeSync(fd);

@@ -1,10 +1,15 @@
 /** Timers that still work after the process has been suspended. */
 
-/** The longest delay that a timer supports. With a longer one, it fires immediately. */
+/**
+ * The longest delay that `setTimeout()` supports. With a longer one, the timer fires immediately.
+ */
 export const MAX_TIMER_MS = 2 ** 31 - 1;
 /** If a timer fires more than this late, the process was probably suspended. */
 const SUSPENSION_THRESHOLD_MS = 100;
-/** How much longer to wait after a suspension, for buffered replies and any that follow them. */
+/**
+ * How much longer to wait after the process was suspended. This gives it time to read the replies
+ * that arrived meanwhile, and the replies to any requests that those trigger.
+ */
 const EXTRA_WAIT_MS = 2_000;
 
 /** Resolves after `ms`, or never if `ms` is `Infinity`. */
@@ -15,9 +20,10 @@ export function sleep(ms: number): Promise<void> {
 }
 
 /**
- * Settles like `promise`, or resolves with `undefined` after `ms`. A timer that fires late waits
- * once more, because a resumed process runs its timers before it reads the replies that have
- * arrived.
+ * Settles like `promise`, or resolves with `undefined` after `ms`.
+ *
+ * If the timer fires late, the process was probably suspended, and we wait a little longer. A
+ * resumed process runs its timers before it reads its sockets, so the reply may already be there.
  */
 export function waitAtMost<T>(
   ms: number,

@@ -1,6 +1,6 @@
 /**
- * Quotes text for a shell. The library's status page has a copy of this code, because it is no part
- * of the public API. `cli/tests/quoting_test.ts` tests both.
+ * Quotes text for a shell. The library's status page has a copy of this code, because lock-cli can
+ * import only the library's public API. `cli/tests/quoting_test.ts` tests both copies.
  */
 
 /**
@@ -9,11 +9,14 @@
  */
 const UNPRINTABLE = /[\p{Cc}\xa0\u2028\u2029\u202e]/u;
 
-/** Writes `text` as one word that sh, bash, zsh and fish all read as that text. */
+/**
+ * Quotes `text` so that sh, bash, zsh and fish all read it as one argument with exactly that text.
+ */
 export function quoteForShell(text: string): string {
-  // zsh expands a leading `=`, and fish a leading `%`.
+  // Simple text needs no quotes, unless it starts with `=`, which zsh expands, or `%`, which fish
+  // expands.
   if (/^(?![=%])[\w@%+=:,./-]+$/.test(text)) return text;
-  // A shell drops the line breaks at the end of a command's output, so printf can't write those.
+  // Quote trailing line breaks separately, because a shell would drop them from `$(printf …)`.
   const body = text.replace(/\n+$/, "");
   const quoted = UNPRINTABLE.test(body)
     ? toPrintfSubstitution(body)
@@ -21,7 +24,10 @@ export function quoteForShell(text: string): string {
   return quoted + singleQuote(text.slice(body.length)) || "''";
 }
 
-/** A backslash stays outside the quotes, because fish treats it as an escape inside them too. */
+/**
+ * Puts `text` in single quotes, but escapes its single quotes and backslashes outside them.
+ * Backslashes can't stay inside, because fish treats them as escapes there too.
+ */
 function singleQuote(text: string): string {
   return text.replace(
     /(['\\])|[^'\\]+/g,
@@ -29,7 +35,10 @@ function singleQuote(text: string): string {
   );
 }
 
-/** Lets printf write the text, because the shells have no escapes in common. */
+/**
+ * Returns `"$(printf '…')"` with octal escapes, which expands to `text`. We need printf, because
+ * the shells have no common syntax for escaping unprintable characters.
+ */
 function toPrintfSubstitution(text: string): string {
   const toOctalEscape = (byte: number) =>
     `\\${byte.toString(8).padStart(3, "0")}`;

@@ -1,12 +1,12 @@
 /**
  * Writes to stdout and stderr, avoiding two problems with the runtimes' own streams.
  *
- * Node and Bun make an inherited pipe non-blocking as soon as a program reads `process.stdout`
- * or `process.stderr`. This affects every process that shares the pipe, and most programs then
- * fail if the reader is slow.
+ * Node and Bun make an inherited pipe non-blocking as soon as a program reads `process.stdout` or
+ * `process.stderr`. This affects every process that shares the pipe, and most programs then fail if
+ * the pipe's reader is slow.
  *
- * The runtimes' streams also block after Ctrl-S, and Deno's block on a full pipe. While blocked,
- * lock-cli could neither renew the lock nor stop the command.
+ * The runtimes' streams also block the whole process after Ctrl-S, and in Deno also when a pipe is
+ * full. While blocked, lock-cli could neither renew the lock nor terminate the command.
  */
 import { write } from "node:fs";
 import { Writable } from "node:stream";
@@ -14,7 +14,9 @@ import { isatty, type WriteStream } from "node:tty";
 
 import process from "../system/process.ts";
 
-/** Under Deno, `node:fs` blocks in a write to stderr, and Deno's own API does not. */
+/**
+ * Under Deno, we write to stderr with Deno's own API, because `node:fs` would block the process.
+ */
 const { Deno: deno } = globalThis as {
   Deno?: { stderr: { write(bytes: Uint8Array): Promise<number> } };
 };
@@ -60,7 +62,7 @@ function streamNameOf(fd: 1 | 2): "stdout" | "stderr" {
 
 /** Resolves with how many of `bytes` were written. */
 function writeSomeBytes(fd: 1 | 2, bytes: Uint8Array): Promise<number> {
-  // Under Deno, `setUpOutputStream()` uses this function only for stderr.
+  // Under Deno, `fd` is always stderr here, because stdout uses the runtime's own stream.
   if (deno !== undefined) return deno.stderr.write(bytes);
   return new Promise((resolve, reject) =>
     write(fd, bytes, (error, count) => error ? reject(error) : resolve(count))
@@ -73,11 +75,13 @@ export type Output =
   & Partial<Pick<WriteStream, "isTTY" | "columns" | "rows">>;
 
 function setUpOutputStream(fd: 1 | 2): Output {
-  // Nothing is written to stdout while a lock is renewed, so it may block.
+  // Under Deno or on a terminal, we use the runtime's own stdout, although it can block. That is
+  // safe, because lock-cli writes nothing to stdout while it renews a lock.
   if (fd === 1 && (deno !== undefined || isatty(fd))) return process.stdout;
   const stream = new DescriptorStream(fd);
   if (!stream.isTTY && !isBun && deno === undefined) {
-    // Node's internals also read these properties, which would make the pipe non-blocking.
+    // Replace `process.stdout` or `process.stderr` with our stream. Node's internals read those
+    // properties too, and reading the originals would make the pipe non-blocking.
     Object.defineProperty(process, streamNameOf(fd), {
       value: stream,
       configurable: true,
@@ -89,7 +93,10 @@ function setUpOutputStream(fd: 1 | 2): Output {
 export const stdout: Output = setUpOutputStream(1);
 export const stderr: Output = setUpOutputStream(2);
 
-/** The first error of `print()`. After an error, Deno's stdout never calls a callback again. */
+/**
+ * The first error of `print()`. We write nothing to stdout after it, because Deno's stdout would
+ * never call the callback of another write.
+ */
 let printError: NodeJS.ErrnoException | undefined;
 
 /** Writes to stdout. Resolves with the error if that fails. */
@@ -116,15 +123,19 @@ export function flush(stream: Output): Promise<unknown> {
   return new Promise((done) => stream.write("", done));
 }
 
-/** Returns the error code if output was lost. A pipe that its reader has closed doesn't count. */
+/**
+ * Returns the code of the error that made `print()` fail, if any. It ignores `EPIPE`, which only
+ * means that the reader has closed the pipe.
+ */
 export function findStdoutErrorCode(): string | undefined {
   const code = printError?.code ?? printError?.name;
   return code === "EPIPE" ? undefined : code;
 }
 
 /**
- * Loads a module that depends on the `debug` package. That package reads `process.stderr` to detect
- * color support, and would print passwords if `DEBUG=*` is set for the command.
+ * Calls `load` without the environment variable `DEBUG`, to import a module that uses the `debug`
+ * package. If the user has set `DEBUG=*` for their command, that package would print passwords. We
+ * also set `DEBUG_COLORS`, or the package would read `process.stderr` to detect color support.
  */
 export async function withDebugOutputDisabled<T>(
   load: () => Promise<T>,

@@ -1,4 +1,4 @@
-/** Warns of values and results that look right but are not. */
+/** Prints warnings about invisible characters and rounded numbers, and those of the library. */
 
 import process from "../system/process.ts";
 import { printMessage } from "./report.ts";
@@ -7,8 +7,9 @@ import { printMessage } from "./report.ts";
 const PADDED = /^[\s\p{Cf}]|[\s\p{Cf}]$/u;
 
 /**
- * Points out invisible characters around pasted values, which make them differ from the clean ones.
- * We don't trim them, because a stored key may contain them too. The message never shows a value.
+ * Warns if one of `values` starts or ends with white space or an invisible character, as pasted
+ * text often does. We don't trim the value, because a stored key may really contain such
+ * characters. The message names the argument, but never shows its value.
  */
 export function warnIfPadded(
   values: Record<string, string>,
@@ -22,7 +23,7 @@ export function warnIfPadded(
   }
 }
 
-/** Points out that parsing may have changed a number in `result`, such as an id of 64 bits. */
+/** Warns if `result` has a number that JSON parsing may have rounded, such as a 64-bit id. */
 export function warnIfRounded(result: unknown, json: boolean): void {
   if (!hasUnsafeNumber(result)) return;
   const message =
@@ -30,7 +31,10 @@ export function warnIfRounded(result: unknown, json: boolean): void {
   printMessage(message, { event: "inexact-number", message }, json);
 }
 
-/** Prints the library's warnings like our own, because the runtime's format would break `--json`. */
+/**
+ * Prints the process's warnings, such as the library's, in lock-cli's own format. The runtime's
+ * format would break the JSON lines that `--json` writes to stderr.
+ */
 export function redirectProcessWarnings(json: boolean): void {
   process.removeAllListeners("warning");
   process.on("warning", (warning) => {
