@@ -9,8 +9,8 @@ export const reflectMetadata = Reflect as unknown as {
 };
 
 /**
- * Copies the name, length and metadata of a method to the wrapper that replaces it. Decorators that
- * are applied later see only the wrapper, so what earlier decorators have attached, such as the
+ * Copies the name, length and metadata of a method to the wrapper that replaces it. NestJS and
+ * later decorators see only the wrapper, so what earlier decorators have attached, such as the
  * route, would otherwise be lost.
  */
 export function copyNameAndMetadata(from: object, to: object): void {

@@ -19,9 +19,9 @@ const MAX_LATENESS_SECONDS = 600;
  * @param cronTime The pattern or date that was passed to `Cron()`.
  * @param now This host's current time, in milliseconds.
  * @param zone The pattern's time zone, if it isn't this host's.
- * @param previousTickAt The result for the previous call on this host. The search for a late run
- * stops there, because the scheduler has already made that call. If no later time matches the
- * pattern, the scheduler has moved the new call, for daylight saving time or `setTime()`.
+ * @param previousTickAt The result for the previous call on this host. A new call is never a late
+ * call for that run, so the search for a matching minute stops there. If the search finds nothing,
+ * the scheduler has moved the new call, for daylight saving time or `setTime()`.
  */
 export function latestTickAt(
   cronTime: unknown,

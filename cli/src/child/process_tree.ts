@@ -7,8 +7,9 @@
  * environment of other processes, such as macOS, lock-cli has to rely on parents and process
  * groups.
  *
- * A process whose parent has exited can't be found on macOS. It also can't be found if it has
- * cleared `LOCK_JOB`, has overwritten its title, has ended its main thread, or keeps forking.
+ * A process whose parent has exited may be impossible to find. That happens on macOS, or if the
+ * process has cleared `LOCK_JOB`, has overwritten its title, has ended its main thread, or keeps
+ * forking.
  */
 import { randomUUID } from "node:crypto";
 
@@ -41,7 +42,7 @@ export function generateJobMarker(): string {
 
 /**
  * If the command has started another lock-cli, that one forwards these signals to its own command.
- * We skip those processes, or they would get each signal twice.
+ * We don't send them to that inner command, or its processes would get each signal twice.
  */
 const FORWARDED_BY_NESTED_CLI = /^SIG(INT|QUIT|TERM|HUP|USR1|USR2|TSTP)$/;
 

@@ -197,8 +197,8 @@ async function acquireWithFullLease(
 }
 
 /**
- * Reports why the lock wasn't acquired, and cleans up on the server. Returns the exit code, or
- * throws if the cause is a server failure or unknown.
+ * Reports why the lock wasn't acquired, and cleans up on the server. Returns the exit code. Throws
+ * if the server failed, the key of `once` never expires, or `error` is of an unknown kind.
  */
 async function handleAcquireError(
   error: unknown,
@@ -288,8 +288,8 @@ function formatQueueSuffix(
 }
 
 /**
- * Reports who holds the lock. If the user expects a taken lock, as with `once` or `--quiet`, this
- * is only a progress message instead of a warning.
+ * Reports who holds the lock. With `once` or `--quiet`, the user expects a taken lock, so this is
+ * usually a progress message instead of a warning.
  */
 function reportLockTaken(
   error: LockNotAcquiredError | AlreadyRunError,

@@ -9,7 +9,10 @@ import type {
 
 import { UNCERTAIN_POLL_MS } from "../child/suspension.ts";
 
-/** SIGKILL is sent at least this long before the lease expires, because it may be delayed. */
+/**
+ * How long before the lease expires to send SIGKILL, because the signal may be delayed.
+ * `stopCommandOnLoss()` limits this margin to a tenth of `--ttl`.
+ */
 export const KILL_MARGIN_MS = 500;
 /** If a timer fires more than this late, the process was probably suspended. */
 const SUSPENSION_THRESHOLD_MS = 100;

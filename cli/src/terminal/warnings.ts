@@ -1,4 +1,4 @@
-/** Prints warnings about invisible characters and rounded numbers, and those of the library. */
+/** Warns about invisible characters and rounded numbers, and prints the library's warnings. */
 
 import process from "../system/process.ts";
 import { printMessage } from "./report.ts";
