@@ -72,7 +72,9 @@ async function openApp(scanMs = LARGE_SCAN_MS) {
     pages,
     async search(text: string): Promise<void> {
       await tab.read("window.text.focus(), window.text.select()");
-      await tab.type(text);
+      // Insert the text in one step. After a slow keystroke, the page would scan for a part of it,
+      // and the next scan would never be due on our clock.
+      await tab.read(`document.execCommand("insertText", false, "${text}")`);
       await until(
         "the page has searched",
         () => tab.read(`location.hash.includes("q=${text}&")`),
