@@ -8,18 +8,18 @@ import { type AddressInfo, createServer, type Socket } from "node:net";
 import pg from "pg";
 
 import { pgPool } from "../../src/backends/postgres/clients/pg.ts";
-import { ioredis } from "../../src/backends/redis/clients/ioredis.ts";
-import type { Listener } from "../../src/backends/shared/connections.ts";
+import { createIoredisAdapter } from "../../src/backends/redis/clients/ioredis.ts";
+import type { SubscriptionListener } from "../../src/backends/shared/connections.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
 const CHANNEL = "lock:inbox:0123456789abcdef";
 const ignore = () => {};
-const LISTENER: Listener = {
+const LISTENER: SubscriptionListener = {
   onMessage: ignore,
   onReady: ignore,
   onFail: ignore,
-  onCut: ignore,
+  onConnectionLost: ignore,
   onClosed: ignore,
 };
 
@@ -68,7 +68,7 @@ test(
     using mute = await startMute();
     const sentinels = [mute.address];
     const client = new Redis({ sentinels, name: "locks", lazyConnect: true });
-    const end = ioredis(client).listen!(CHANNEL, LISTENER);
+    const end = createIoredisAdapter(client).listen!(CHANNEL, LISTENER);
     await until(
       "the client has sent a request",
       () => mute.sockets[0]?.bytesRead > 0,

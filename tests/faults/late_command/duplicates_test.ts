@@ -34,7 +34,7 @@ function reconnecting(isShown = true) {
     setIfAbsent: (key, value, unit, amount) =>
       send("SET", key, value, unit, amount, "NX"),
     eval: (lua, keys, args) => send("EVAL", lua, keys.length, ...keys, ...args),
-    ...isShown ? { resends: () => connections } : {},
+    ...isShown ? { resendCount: () => connections } : {},
     isClosed: () => isClosed,
     // Simulate a former primary, which the client leaves with its next command.
     evalAndWait: () => Promise.reject(new Error("READONLY It is a replica")),
@@ -115,7 +115,7 @@ test("a late release does not free a lock that the same owner has acquired again
       if (isLate) await new Promise<void>((go) => arrive = go);
       return await server.command("EVAL", lua, keys.length, ...keys, ...args);
     },
-    resends: () => ++connections,
+    resendCount: () => ++connections,
   });
   assert((await backend.tryAcquire(claim)).granted);
   backend.discard(claim);
@@ -140,7 +140,7 @@ test("the clean-up of an attempt does not release the lock of the next attempt",
       keys.length === 2 && !isReady
         ? readOnly()
         : server.command("EVAL", lua, keys.length, ...keys, ...args),
-    resends: () => connections,
+    resendCount: () => connections,
   });
   // The first lock checks the client's permissions.
   await (await acquireLock(backend, "first")).release();

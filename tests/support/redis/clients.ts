@@ -14,8 +14,8 @@ import type { IoredisClient } from "../../../src/backends/redis/clients/ioredis.
 import type { MinimalClient } from "../../../src/backends/redis/clients/minimal.ts";
 import type { NodeRedisClient } from "../../../src/backends/redis/clients/node_redis.ts";
 import { Probe } from "../../../src/backends/redis/probes/probe.ts";
-import { commandFunction } from "../../../src/backends/redis/clients/command.ts";
-import { minimal } from "../../../src/backends/redis/clients/minimal.ts";
+import { createUserFunctionAdapter } from "../../../src/backends/redis/clients/command.ts";
+import { createMinimalAdapter } from "../../../src/backends/redis/clients/minimal.ts";
 import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
 import {
   connect as connectDenoRedis,
@@ -178,7 +178,7 @@ export const allClients: readonly ClientKind[] = [
       const client = fourMethods(inner);
       return await withNxChecked(
         opened(client, close),
-        minimal(client),
+        createMinimalAdapter(client),
         options,
       );
     },
@@ -242,7 +242,7 @@ export const allClients: readonly ClientKind[] = [
       const send: CommandFunction = (args) => inner.sendCommand(args);
       return await withNxChecked(
         opened(send, close),
-        commandFunction(send),
+        createUserFunctionAdapter(send),
         options,
       );
     },
@@ -463,7 +463,9 @@ async function withNxChecked(
   adapter: RedisAdapter,
   { connect = true }: OpenOptions = {},
 ): Promise<OpenClient> {
-  if (connect) await new Probe(adapter).prove("first").catch(() => {});
+  if (connect) {
+    await new Probe(adapter).runNxCheckIfNeeded("first").catch(() => {});
+  }
   return it;
 }
 

@@ -9,7 +9,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { PostgresBackend } from "../../../src/backends/postgres/backend.ts";
 import { adapterOf } from "../../../src/backends/postgres/clients/detect.ts";
 import { SETUP_ONCE } from "../../../src/backends/postgres/schema.ts";
-import { makeAdapter } from "../../../src/backends/redis/clients/detect.ts";
+import { tryCreateRedisAdapter } from "../../../src/backends/redis/clients/detect.ts";
 import { direct, type Whole } from "../redis/direct.ts";
 import { pgKind } from "../postgres/clients.ts";
 import { startSmallPostgres } from "../postgres/server.ts";
@@ -86,7 +86,9 @@ async function redisStore(closing: AsyncDisposableStack): Promise<Store> {
   const server = closing.use(await startRedis());
   const client = new Redis(server.url);
   closing.use({ [Symbol.asyncDispose]: async () => void await client.quit() });
-  const { evalSha: _, onReady: __, ...adapter } = makeAdapter(client)!;
+  const { evalSha: _, onReady: __, ...adapter } = tryCreateRedisAdapter(
+    client,
+  )!;
   const run: typeof adapter.eval = (lua, keys, args) =>
     overWire(() =>
       adapter.eval(ON_CLOCK + lua, keys, [...args, `${clock.ms}`])

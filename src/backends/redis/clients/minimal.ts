@@ -30,7 +30,7 @@ export interface MinimalClient {
 }
 
 /** Creates the adapter for an object that has only these members. */
-export function minimal(client: MinimalClient): RedisAdapter {
+export function createMinimalAdapter(client: MinimalClient): RedisAdapter {
   return {
     // These functions are async, because a test double may throw or return a plain value.
     setIfAbsent: async (key, value, unit, amount) =>

@@ -1,12 +1,12 @@
 /** Computes the slot of a key in a Redis Cluster. */
 
-const SLOTS = 16_384;
+const SLOT_COUNT = 16_384;
 
 /**
  * Returns the part of `key` that selects the slot. The Redis Cluster specification defines it as
  * the text between the first `{` and the next `}`, or the whole key if there is no such text.
  */
-export function tagOf(key: string): string {
+export function hashTagOf(key: string): string {
   const from = key.indexOf("{");
   const to = from < 0 ? -1 : key.indexOf("}", from + 1);
   return to > from + 1 ? key.slice(from + 1, to) : key;
@@ -15,25 +15,25 @@ export function tagOf(key: string): string {
 /** Returns the slot of `key`, which follows from the CRC-16/XMODEM of its tag. */
 export function slotOf(key: string): number {
   let crc = 0;
-  for (const byte of new TextEncoder().encode(tagOf(key))) {
+  for (const byte of new TextEncoder().encode(hashTagOf(key))) {
     crc ^= byte << 8;
     for (let bit = 0; bit < 8; bit++) {
       crc = (crc & 0x8000 ? crc << 1 ^ 0x1021 : crc << 1) & 0xffff;
     }
   }
-  return crc % SLOTS;
+  return crc % SLOT_COUNT;
 }
 
 /** For each slot found so far, the smallest number whose base-36 form hashes to that slot. */
-const tags = new Map<number, string>();
+const tagsBySlot = new Map<number, string>();
 let nextNumber = 0;
 
 /** Returns a hash tag for `slot`, which is the same in every process. */
-export function tagFor(slot: number): string {
-  for (; !tags.has(slot); nextNumber++) {
+export function hashTagForSlot(slot: number): string {
+  for (; !tagsBySlot.has(slot); nextNumber++) {
     const tag = nextNumber.toString(36);
-    const itsSlot = slotOf(tag);
-    if (!tags.has(itsSlot)) tags.set(itsSlot, tag);
+    const slotOfTag = slotOf(tag);
+    if (!tagsBySlot.has(slotOfTag)) tagsBySlot.set(slotOfTag, tag);
   }
-  return tags.get(slot)!;
+  return tagsBySlot.get(slot)!;
 }

@@ -5,7 +5,7 @@
 import { perObject } from "../../../core/util/per_object.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 
-const reconnectsOf = perObject((redis: RedisAdapter) => {
+const getOrCreateReconnectTracker = perObject((redis: RedisAdapter) => {
   const reconnects = { count: 0, listeners: new Set<() => void>() };
   redis.onReady?.(() => {
     reconnects.count++;
@@ -15,8 +15,8 @@ const reconnectsOf = perObject((redis: RedisAdapter) => {
 });
 
 /** Returns a number that grows each time the client connects. It stays 0 without `onReady`. */
-export function connectionsOf(redis: RedisAdapter): number {
-  return reconnectsOf(redis).count;
+export function connectionCountOf(redis: RedisAdapter): number {
+  return getOrCreateReconnectTracker(redis).count;
 }
 
 /** Calls `listener` each time the client connects. Returns a function that removes the listener. */
@@ -24,7 +24,7 @@ export function onReconnect(
   redis: RedisAdapter,
   listener: () => void,
 ): () => void {
-  const { listeners } = reconnectsOf(redis);
+  const { listeners } = getOrCreateReconnectTracker(redis);
   listeners.add(listener);
   return () => void listeners.delete(listener);
 }

@@ -1,6 +1,6 @@
 /** Keeps a script from reporting the stale data of a replica after a failover. */
 
-import { NOT_LOCAL } from "../clients/masters.ts";
+import { NON_LOCAL_KEY_ERROR } from "../clients/masters.ts";
 
 /**
  * A replica serves reads, but it may lag behind, or have the data of an earlier primary. So before
@@ -16,6 +16,6 @@ export const PRIMARY_ONLY =
   redis.pcall("DEL", lock)
 local refusal = type(write) == "table" and
   (string.match(write.err, "READONLY.*") or string.match(write.err, "NOREPLICAS.*") or
-  string.match(write.err, "MISCONF.*") or string.match(write.err, "ERR ${NOT_LOCAL}.*"))
+  string.match(write.err, "MISCONF.*") or string.match(write.err, "ERR ${NON_LOCAL_KEY_ERROR}.*"))
 if refusal then return {err = refusal} end
 `;

@@ -11,10 +11,13 @@ import type { Claim, Hold } from "../../../core/backend/backend.ts";
 import { mapKeyOf } from "../../../core/backend/map_key.ts";
 import { leaseIn } from "../../../core/common/owner_lease.ts";
 import { systemClock } from "../../../core/util/clock.ts";
-import { mayBeNamed, nameProcess } from "../../shared/process_name.ts";
+import {
+  findProcessName,
+  mayStoreProcessName,
+} from "../../shared/process_name.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 import { derivedKey } from "../commands/keys.ts";
-import { run } from "../commands/script.ts";
+import { runScript } from "../commands/script.ts";
 import { isSharded } from "../commands/split.ts";
 import { NOTE, NOTE_MS } from "../lua/held_since.ts";
 
@@ -54,11 +57,11 @@ export class HoldNotes {
       this.#noted.delete(mapKeyOf(claim));
       this.#noted.set(mapKeyOf(claim), now);
     }
-    const name = nameProcess() ?? "";
+    const name = findProcessName() ?? "";
     this.#send(missing.map((claim) => [
       claim,
       claim.heldMs!.toFixed(),
-      mayBeNamed(claim) ? name : "",
+      mayStoreProcessName(claim) ? name : "",
     ]));
   }
 
@@ -80,7 +83,7 @@ export class HoldNotes {
         derivedKey(this.#redis, key, "since"),
       ]);
       const args = group.flatMap(([{ owner }, ...note]) => [owner, ...note]);
-      run(this.#redis, NOTE, keys, args).catch(() => {});
+      runScript(this.#redis, NOTE, keys, args).catch(() => {});
     }
   }
 }

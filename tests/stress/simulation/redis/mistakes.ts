@@ -21,11 +21,11 @@ export const REDIS_MISTAKES = {
     "",
   ],
   "an attempt without an answer is not cleaned up": [
-    /isVote && mayBeDone\(/,
-    "isVote && false && mayBeDone(",
+    /isVote && mayHaveExecuted\(/,
+    "isVote && false && mayHaveExecuted(",
   ],
   "a release that was sent twice counts as a loss": [
-    /return epoch === .*resends\?\.\(\)/,
+    /return epoch === .*resendCount\?\.\(\)/,
     "return true",
   ],
   "a result isn't read under the lock": [

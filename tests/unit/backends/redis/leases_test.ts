@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import type { RedisAdapter } from "../../../../src/backends/redis/clients/adapter.ts";
-import { command } from "../../../../src/backends/redis/clients/command.ts";
+import { createCommandAdapter } from "../../../../src/backends/redis/clients/command.ts";
 import { extend, shorten } from "../../../../src/backends/redis/leases.ts";
 import { generateOwner } from "../../../../src/core/common/owners.ts";
 import { testInFakeTime } from "../../../support/time/fake_time.ts";
@@ -11,7 +11,7 @@ import { test } from "../../../support/test.ts";
 testInFakeTime(
   "the only holder of a permit can renew it while a migrating slot makes the client time out",
   async () => {
-    const port = command(([, , count]) =>
+    const port = createCommandAdapter(([, , count]) =>
       count === "1"
         ? Promise.resolve([1])
         : Promise.reject(new Error("timed out"))

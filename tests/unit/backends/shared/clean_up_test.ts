@@ -18,7 +18,7 @@ function away(count: number) {
   const cleanUps = new CleanUps(() => false);
   const names = Array.from({ length: count }, (_, i) => `${i}`);
   const addCleanUp = (name: string, forMs = 60_000) =>
-    cleanUps.add(name, forMs, () => {
+    cleanUps.startWithRetries(name, forMs, () => {
       tries.set(name, (tries.get(name) ?? 0) + 1);
       most = Math.max(most, ++inOneGo);
       void Promise.resolve().then(() => inOneGo = 0);
@@ -86,10 +86,14 @@ testInFakeTime(
   async () => {
     const { cleanUps } = away(0);
     const tries: ((error: Error) => void)[] = [];
-    cleanUps.add("k", 10, () => new Promise((_, reject) => tries.push(reject)));
+    cleanUps.startWithRetries(
+      "k",
+      10,
+      () => new Promise((_, reject) => tries.push(reject)),
+    );
     await new Promise((isOver) => setTimeout(isOver, 20));
     tries[0](new Error("away"));
-    await cleanUps.done();
+    await cleanUps.waitUntilEmpty();
     assertEquals(tries.length, 1);
   },
 );
@@ -98,7 +102,7 @@ testInFakeTime("clean-ups stop when the client is closed", async () => {
   let isClosed = false;
   let tries = 0;
   const cleanUps = new CleanUps(() => isClosed);
-  cleanUps.add("k", 600_000, () => {
+  cleanUps.startWithRetries("k", 600_000, () => {
     tries++;
     return Promise.reject(new Error("away"));
   });
@@ -114,7 +118,7 @@ testInFakeTime(
   async () => {
     const { cleanUps, addCleanUp, back, tries } = away(0);
     let isUnresponsive = false;
-    cleanUps.add(
+    cleanUps.startWithRetries(
       "silent",
       60_000,
       () =>
@@ -136,7 +140,7 @@ testInFakeTime(
     const { cleanUps } = away(0);
     let times = 0;
     let reply = () => {};
-    cleanUps.add("k", 60_000, () => {
+    cleanUps.startWithRetries("k", 60_000, () => {
       times++;
       return new Promise<void>((resolve) => reply = resolve);
     });
@@ -158,19 +162,19 @@ testInFakeTime(
   async () => {
     const { addCleanUp, back, cleanUps } = away(0);
     let isUnresponsive = true;
-    cleanUps.add(
+    cleanUps.startWithRetries(
       "silent",
       60_000,
       () => isUnresponsive ? new Promise(() => {}) : Promise.resolve(),
     );
-    await cleanUps.done(1);
+    await cleanUps.waitUntilEmpty(1);
     addCleanUp("k");
     await settle();
     // The server is known to be down, so there is nothing to wait for.
-    await cleanUps.done(2 ** 30);
+    await cleanUps.waitUntilEmpty(2 ** 30);
     isUnresponsive = false;
     back();
-    await cleanUps.done();
+    await cleanUps.waitUntilEmpty();
     assert(cleanUps.isEmpty);
   },
 );
@@ -181,7 +185,7 @@ test("a clean-up continues however many connections of a pool are unresponsive",
   let unresponsive = 5;
   const attempt = () =>
     new Promise<void>((resolve) => unresponsive-- > 0 || resolve());
-  cleanUps.add("k", 600_000, attempt);
+  cleanUps.startWithRetries("k", 600_000, attempt);
   await clock.tickAsync(40_000);
   assert(cleanUps.isEmpty);
 });
@@ -192,7 +196,7 @@ test("few clean-ups are sent twice while they wait in a busy client", async () =
   const sent: number[] = [];
   let busyUntil = 0;
   for (let nth = 1; nth <= 100; nth++) {
-    cleanUps.add(`${nth}`, 600_000, () => {
+    cleanUps.startWithRetries(`${nth}`, 600_000, () => {
       const isLost = nth === 25 && !sent.includes(nth);
       sent.push(nth);
       busyUntil = Math.max(busyUntil, performance.now()) + 100;
@@ -210,9 +214,13 @@ test("a refused clean-up is not repeated just because others succeed", async () 
   const cleanUps = new CleanUps(() => false);
   const refusal = new LockBackendError("k", "No", undefined, "WRONGTYPE");
   let sent = 0;
-  cleanUps.add("refused", 60_000, () => (sent++, Promise.reject(refusal)));
+  cleanUps.startWithRetries(
+    "refused",
+    60_000,
+    () => (sent++, Promise.reject(refusal)),
+  );
   for (let i = 0; i < 10; i++) {
-    cleanUps.add(`${i}`, 60_000, () => Promise.resolve());
+    cleanUps.startWithRetries(`${i}`, 60_000, () => Promise.resolve());
     await clock.tickAsync(0);
   }
   assertEquals(sent, 1);

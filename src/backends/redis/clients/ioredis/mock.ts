@@ -1,9 +1,9 @@
 /** The adapter for ioredis-mock, an in-memory Redis that replaces ioredis in tests. */
 
 import type { RedisAdapter } from "../adapter.ts";
-import { scan } from "../command.ts";
+import { scanStringKeys } from "../command.ts";
 import type { MinimalClient } from "../minimal.ts";
-import type { Commands } from "./members.ts";
+import type { IoredisMembers } from "./members.ts";
 
 /** The members of an `ioredis-mock` client that the library uses. */
 export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
@@ -15,19 +15,35 @@ export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
  * Creates the adapter for an `ioredis-mock` client. Its waiters poll, because the mock's clock can
  * run backwards and it does not delete empty queues.
  */
-export function ioredisMock(client: IoredisMockClient): RedisAdapter {
+export function createIoredisMockAdapter(
+  client: IoredisMockClient,
+): RedisAdapter {
   // The types of these members in ioredis-mock don't match ours.
-  const commands = client as unknown as Pick<Commands, "scan" | "options">;
+  const commands = client as unknown as Pick<
+    IoredisMembers,
+    "scan" | "options"
+  >;
   const prefix = String(commands.options?.keyPrefix ?? "");
   return {
     unverified: { isMock: true, get: (key) => client.get(key) },
     setIfAbsent: (key, value, unit, amount) =>
       client.set(key, value, unit, amount, "NX"),
     eval: async (lua, keys, args) =>
-      toReply(await client.eval(withLists(lua), keys.length, ...keys, ...args)),
+      replaceFalseWithNull(
+        await client.eval(
+          wrapLuaToRebuildTables(lua),
+          keys.length,
+          ...keys,
+          ...args,
+        ),
+      ),
     scan: (pattern) =>
       // Leave out the command's name and its last option, TYPE.
-      scan((words) => commands.scan(...words.slice(1, -2)), pattern, prefix),
+      scanStringKeys(
+        (words) => commands.scan(...words.slice(1, -2)),
+        pattern,
+        prefix,
+      ),
   };
 }
 
@@ -35,7 +51,7 @@ export function ioredisMock(client: IoredisMockClient): RedisAdapter {
  * Wraps a script so that each table in its reply is built in one expression. The mock can't return
  * a table that was filled entry by entry.
  */
-function withLists(lua: string): string {
+function wrapLuaToRebuildTables(lua: string): string {
   return `local function script()
 ${lua}
 end
@@ -49,7 +65,7 @@ return list(script())`;
 }
 
 /** Turns Lua's `false` into `null`, as Redis does in replies. */
-function toReply(value: unknown): unknown {
-  if (Array.isArray(value)) return value.map(toReply);
+function replaceFalseWithNull(value: unknown): unknown {
+  if (Array.isArray(value)) return value.map(replaceFalseWithNull);
   return value === false ? null : value;
 }

@@ -31,7 +31,7 @@ testInFakeTime(
         port.listen!("channel", {
           onMessage() {},
           onReady() {},
-          onCut() {},
+          onConnectionLost() {},
           onClosed() {},
           onFail: (reason) => resolve((reason as Error).message),
         });
@@ -69,7 +69,7 @@ for (const step of ["LISTEN", "the first notification"]) {
       sqlFunction(client).listen!("channel", {
         onMessage() {},
         onReady: () => resolve("ready"),
-        onCut() {},
+        onConnectionLost() {},
         onClosed() {},
         onFail: resolve,
       });
@@ -97,7 +97,7 @@ test("postgres.js keeps no listener after a refusal or a reconnect", async () =>
     const stop = sqlFunction(client).listen!("channel", {
       onMessage() {},
       onReady() {},
-      onCut() {},
+      onConnectionLost() {},
       onClosed() {},
       onFail() {},
     });

@@ -4,8 +4,8 @@
 import { assertEquals, assertRejects } from "@std/assert";
 
 import {
-  bun,
   type BunClient,
+  createBunAdapter,
 } from "../../../../../src/backends/redis/clients/bun.ts";
 import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
@@ -73,11 +73,11 @@ function listening(isConnected = true) {
       return Promise.resolve(subscriber);
     },
   };
-  const close = bun(client).listen!("channel", {
+  const close = createBunAdapter(client).listen!("channel", {
     onMessage: (message) => events.push(message),
     onReady: () => events.push("ready"),
     onFail: () => events.push("failed"),
-    onCut: () => events.push("cut"),
+    onConnectionLost: () => events.push("cut"),
     onClosed: () => events.push("closed"),
   });
   const ready = (times: number) =>
@@ -160,7 +160,7 @@ test("Bun's client counts as closed once it has failed, until it is connected ag
     send: () => Promise.reject(new Error("Connection has failed")),
     duplicate: () => Promise.reject(new Error("Connection has failed")),
   };
-  const port = bun(client);
+  const port = createBunAdapter(client);
   assertEquals(port.isClosed!(), false);
   client.connected = false;
   assertEquals(port.isClosed!(), false, "it may come back by itself");
@@ -178,7 +178,7 @@ test("Bun's client: an earlier failure doesn't make it count as closed during a 
         ? Promise.resolve(1)
         : Promise.reject(new Error("Connection has failed")),
   };
-  const port = bun(client as never);
+  const port = createBunAdapter(client as never);
   await port.eval("return 1", [], []).catch(() => {});
   assertEquals(port.isClosed!(), true);
   client.connected = true;

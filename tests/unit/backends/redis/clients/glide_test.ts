@@ -1,8 +1,8 @@
 /** The adapter for Valkey GLIDE follows changes in a Cluster, and supports compression. */
 import { assertEquals, assertRejects } from "@std/assert";
 
-import { glide } from "../../../../../src/backends/redis/clients/glide.ts";
-import { heedMinReplicas } from "../../../../../src/backends/redis/probes/min_replicas.ts";
+import { createGlideAdapter } from "../../../../../src/backends/redis/clients/glide.ts";
+import { installMinReplicasGuard } from "../../../../../src/backends/redis/probes/min_replicas.ts";
 import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 
 /** A client whose scripts fail with `text` until it has been sent a plain write. */
@@ -18,7 +18,7 @@ function atFormerMaster(text: string) {
         : Promise.reject(new Error(text));
     },
   };
-  const port = glide(client);
+  const port = createGlideAdapter(client);
   return { run: () => port.eval("return 1", ["k"], []), sent };
 }
 
@@ -59,7 +59,7 @@ testInFakeTime(
               : [[0, 16_383, ["", 1, "a"]]],
           ),
       };
-      const port = glide(client);
+      const port = createGlideAdapter(client);
       const keys: string[] = [];
       for await (const page of port.scan!("*")) keys.push(...page);
       return keys;
@@ -79,8 +79,8 @@ testInFakeTime(
         close() {},
         customCommand: ([name]: string[]) => Promise.resolve(sent.push(name)),
       };
-      const port = glide(client);
-      heedMinReplicas(port, true);
+      const port = createGlideAdapter(client);
+      installMinReplicasGuard(port, true);
       await port.setIfAbsent("k", "owner", "EX", 1);
       assertEquals(sent, enabled ? ["SET", "EVAL"] : ["SET"]);
     }

@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
 import type { NodeRedisClient } from "../../../../../src/backends/redis/clients/node_redis.ts";
-import { nodeRedis } from "../../../../../src/backends/redis/clients/node_redis.ts";
+import { createNodeRedisAdapter } from "../../../../../src/backends/redis/clients/node_redis.ts";
 import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
 import { until } from "../../../../support/time/until.ts";
@@ -48,7 +48,9 @@ const plain = { destroy: () => {}, options: {} };
 test("node-redis: only a plain client reports its reconnects", () => {
   const on = () => {};
   const onReady = (more: object) =>
-    nodeRedis(fakeClient({ ...plain, on, isReady: true, ...more }).client)
+    createNodeRedisAdapter(
+      fakeClient({ ...plain, on, isReady: true, ...more }).client,
+    )
       .onReady;
   assertEquals(typeof onReady({}), "function");
   // The Cluster client of version 6 has `isReady`, but never emits `ready`.
@@ -79,13 +81,16 @@ testInFakeTime(
       duplicate() {},
     });
     let wasNotified = false;
-    nodeRedis(cluster as unknown as NodeRedisClient).listen!("channel", {
-      onMessage() {},
-      onReady() {},
-      onFail() {},
-      onCut() {},
-      onClosed: () => wasNotified = true,
-    });
+    createNodeRedisAdapter(cluster as unknown as NodeRedisClient).listen!(
+      "channel",
+      {
+        onMessage() {},
+        onReady() {},
+        onFail() {},
+        onConnectionLost() {},
+        onClosed: () => wasNotified = true,
+      },
+    );
     assertEquals(wasNotified, false, "it is open");
     cluster.isOpen = false;
     await until(

@@ -2,7 +2,7 @@
 import { assertEquals, assertRejects } from "@std/assert";
 
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
-import { heedMinReplicas } from "../../../../../src/backends/redis/probes/min_replicas.ts";
+import { installMinReplicasGuard } from "../../../../../src/backends/redis/probes/min_replicas.ts";
 import { test } from "../../../../support/test.ts";
 
 const MASTERS = {
@@ -22,7 +22,7 @@ for (const [how, masters] of Object.entries(MASTERS)) {
           : Promise.resolve("OK"),
       eval: () => Promise.resolve(1),
     };
-    heedMinReplicas(port, true);
+    installMinReplicasGuard(port, true);
     assertEquals(await port.eval("", ["b"], ["me"]), 1);
     await assertRejects(
       () => port.eval("", ["a"], ["me"]),

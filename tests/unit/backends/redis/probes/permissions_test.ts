@@ -89,11 +89,11 @@ for (const [what, reply, ...expected] of cases) {
       const commandSets = ["without TIME", "with TIME"] as const;
       for (const [i, commands] of commandSets.entries()) {
         const rights = new Probe(port);
-        const message = await rights.check("k", commands)
+        const message = await rights.ensurePermissions("k", commands)
           .then(() => "", ({ message }) => message);
         const wanted = expected[i] && `Cannot acquire "k": ${expected[i]}`;
         assertEquals(message, wanted);
-        assertEquals(rights.isPermitted(commands), message === "");
+        assertEquals(rights.isKnownToPermit(commands), message === "");
       }
     },
   );
@@ -116,7 +116,9 @@ testInFakeTime(
     const rights = new Probe(port);
     const all = () =>
       Promise.allSettled(
-        ["a", "b", "c"].map((key) => rights.check(key, "without TIME")),
+        ["a", "b", "c"].map((key) =>
+          rights.ensurePermissions(key, "without TIME")
+        ),
       );
     await all();
     assertEquals(checked.splice(0).sort(), ["a", "b", "c"]);
