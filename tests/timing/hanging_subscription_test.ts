@@ -7,7 +7,7 @@ import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import pg from "pg";
 
-import { pgPool } from "../../src/backends/postgres/clients/pg.ts";
+import { createPgAdapter } from "../../src/backends/postgres/clients/pg.ts";
 import { createIoredisAdapter } from "../../src/backends/redis/clients/ioredis.ts";
 import type { SubscriptionListener } from "../../src/backends/shared/connections.ts";
 import { test } from "../support/test.ts";
@@ -50,7 +50,7 @@ test("pg: cancelling a subscription destroys a connection that hangs during logi
     }
   }
   const pool = new pg.Pool({ ...mute.address, user: "lock", Client });
-  const end = pgPool(pool).listen!(CHANNEL, LISTENER);
+  const end = createPgAdapter(pool).listen!(CHANNEL, LISTENER);
   await until(
     "the client starts to log in",
     () => mute.sockets[0]?.bytesRead > 0,

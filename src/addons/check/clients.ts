@@ -20,7 +20,7 @@ interface Client extends Options {
   listenerCount?(event: string): number;
 }
 
-const HIDDEN = unknown(
+const CLIENT_UNREADABLE = unknown(
   "The client doesn't show what this check needs.",
   "Pass the client itself rather than a wrapper.",
 );
@@ -38,33 +38,39 @@ export function checkRedisClient(target: object): CheckOutcomes {
 }
 
 /** Checks a pool of `pg`, if the backend has one. */
-export function checkPool(pool: object | undefined): CheckOutcomes {
+export function checkPgPool(pool: object | undefined): CheckOutcomes {
   if (pool === undefined) return {};
   const { options } = pool as Client;
   const url = String(options?.connectionString);
   const isInUrl = /[?&]query_timeout=[1-9]/.test(url);
-  const wanted: Record<string, string> = {};
-  if (!isInUrl) wanted.query_timeout = "5_000";
-  wanted.connectionTimeoutMillis = "2_000";
+  const recommended: Record<string, string> = {};
+  if (!isInUrl) recommended.query_timeout = "5_000";
+  recommended.connectionTimeoutMillis = "2_000";
   return {
-    "client-timeouts": checkOptions(options, wanted, STALLS),
-    "client-errors": checkListeners(pool as Client),
+    "client-timeouts": checkRecommendedOptions(
+      options,
+      recommended,
+      STALL_RISK,
+    ),
+    "client-errors": checkErrorListener(pool as Client),
   };
 }
 
 /** Returns the number of the Redis database that the client's options name. */
-export function databaseOf(client: object): number {
+export function configuredDatabaseOf(client: object): number {
   const { options, _options, config } = client as Client;
   const database = options?.redisOptions?.db ?? options?.db ??
     options?.database ?? _options?.defaults?.database ?? config?.databaseId;
   return Number(database) || 0;
 }
 
-const STALLS = "a dead connection can hold up renewals until locks are lost";
-const STAYS = "it can stay connected to the old primary after a failover";
+const STALL_RISK =
+  "a dead connection can hold up renewals until locks are lost";
+const OLD_PRIMARY_RISK =
+  "it can stay connected to the old primary after a failover";
 
-const TOO_OLD = warning(
-  `ioredis ignores socketTimeout before version 5.4, so ${STALLS}.`,
+const IOREDIS_TOO_OLD = warning(
+  `ioredis ignores socketTimeout before version 5.4, so ${STALL_RISK}.`,
   "Upgrade ioredis, and add { socketTimeout: 5_000 } to its options.",
 );
 
@@ -72,12 +78,12 @@ function checkIoredis(client: Client): CheckOutcomes {
   const timeouts = { "client-timeouts": checkIoredisTimeouts(client) };
   // A Cluster client follows a failover by itself.
   return client.isCluster
-    ? { ...timeouts, "client-version": checkClusterVersion(client) }
+    ? { ...timeouts, "client-version": checkIoredisClusterVersion(client) }
     : { ...timeouts, "client-failover": checkIoredisFailover(client) };
 }
 
-function checkClusterVersion({ options }: Client): CheckOutcome {
-  if (!options) return HIDDEN;
+function checkIoredisClusterVersion({ options }: Client): CheckOutcome {
+  if (!options) return CLIENT_UNREADABLE;
   // The client doesn't show its version, so look for an option whose default was added in 6.1.
   if (options.subscriberNodeRole) return ok("This is ioredis 6.1 or later.");
   // A fork can't be told from an old version.
@@ -90,27 +96,32 @@ function checkClusterVersion({ options }: Client): CheckOutcome {
 
 function checkIoredisTimeouts(client: Client): CheckOutcome {
   const { options, isCluster } = client;
-  const wanted = { socketTimeout: "5_000" };
+  const recommended = { socketTimeout: "5_000" };
   if (isCluster) {
-    const ofNodes = options && { ...options.redisOptions };
-    return checkOptions(ofNodes, wanted, STALLS, "redisOptions");
+    const nodeOptions = options && { ...options.redisOptions };
+    return checkRecommendedOptions(
+      nodeOptions,
+      recommended,
+      STALL_RISK,
+      "redisOptions",
+    );
   }
   // Old versions keep any option, so look for the method that applies this one.
-  if (client.silentEmit && !client.setSocketTimeout) return TOO_OLD;
-  return checkOptions(options, wanted, STALLS);
+  if (client.silentEmit && !client.setSocketTimeout) return IOREDIS_TOO_OLD;
+  return checkRecommendedOptions(options, recommended, STALL_RISK);
 }
 
 function checkIoredisFailover({ options }: Client): CheckOutcome {
-  const wanted: Record<string, string> = {
+  const recommended: Record<string, string> = {
     reconnectOnError:
       "(error) => /\\b(READONLY|LOADING|MASTERDOWN) /.test(error.message) && 2",
   };
-  if (options?.sentinels) wanted.failoverDetector = "true";
-  return checkOptions(options, wanted, STAYS);
+  if (options?.sentinels) recommended.failoverDetector = "true";
+  return checkRecommendedOptions(options, recommended, OLD_PRIMARY_RISK);
 }
 
 function checkNodeRedis(client: Client): CheckOutcomes {
-  const errors = { "client-errors": checkListeners(client) };
+  const errors = { "client-errors": checkErrorListener(client) };
   if (!client.getSentinelNode) return errors;
   return { ...errors, "client-version": checkSentinelVersion(client) };
 }
@@ -119,32 +130,32 @@ function checkSentinelVersion(client: Client): CheckOutcome {
   // The client doesn't show its version, so look for a command that was added in 6.4.
   if (client.sExpire) return ok("This is node-redis 6.4 or later.");
   return warning(
-    `Before version 6.4, node-redis may not reconnect to its sentinel, so ${STAYS}.`,
+    `Before version 6.4, node-redis may not reconnect to its sentinel, so ${OLD_PRIMARY_RISK}.`,
     "Upgrade to node-redis 6.4 or later.",
   );
 }
 
-/** @param wanted The options that must be set, each with the value that the remedy suggests. */
-function checkOptions(
+/** @param recommended The options that must be set, each with the value that the remedy suggests. */
+function checkRecommendedOptions(
   options: Options | undefined,
-  wanted: Options,
+  recommended: Options,
   risk: string,
   place = "options",
 ): CheckOutcome {
-  if (!options) return HIDDEN;
-  const names = Object.keys(wanted);
+  if (!options) return CLIENT_UNREADABLE;
+  const names = Object.keys(recommended);
   const missing = names.filter((name) => !options[name]);
   if (missing.length === 0) return ok(`The client has ${names.join(" and ")}.`);
-  const settings = missing.map((name) => `${name}: ${wanted[name]}`);
+  const settings = missing.map((name) => `${name}: ${recommended[name]}`);
   return warning(
     `The client has no ${missing.join(" and no ")}, so ${risk}.`,
     `Add { ${settings.join(", ")} } to its ${place}.`,
   );
 }
 
-function checkListeners(client: Client): CheckOutcome {
+function checkErrorListener(client: Client): CheckOutcome {
   const count = client.listenerCount?.("error");
-  if (count === undefined) return HIDDEN;
+  if (count === undefined) return CLIENT_UNREADABLE;
   if (count > 0) return ok("The client has an error listener.");
   return warning(
     "The client has no error listener, so a broken connection crashes the process.",
@@ -155,7 +166,7 @@ function checkListeners(client: Client): CheckOutcome {
 /** Checks the version of Bun that the global object shows. */
 export function checkBunVersion(global: object): CheckOutcome {
   const { version } = (global as { Bun?: { version?: string } }).Bun ?? {};
-  if (version === undefined) return HIDDEN;
+  if (version === undefined) return CLIENT_UNREADABLE;
   if (version.startsWith("1.4.")) {
     return warning(
       `The Redis client of Bun ${version} can stay closed after one failed reconnect, until you call connect().`,

@@ -2,8 +2,8 @@
 
 import {
   BaseDatabase,
-  nextSeq,
-  parse,
+  nextSequenceNumber,
+  parseJsonReply,
 } from "../../backends/postgres/base_database.ts";
 import type {
   DataApi,
@@ -12,8 +12,8 @@ import type {
 import type { FunctionName } from "../../backends/postgres/schema.ts";
 import type { Hold } from "../../core/backend/backend.ts";
 import type { LockBackendError } from "../../core/common/errors.ts";
-import { apiFailure } from "./failure.ts";
-import { send, type SupabaseRpcClient } from "./request.ts";
+import { toApiBackendError } from "./failure.ts";
+import { sendOperationOrThrow, type SupabaseRpcClient } from "./request.ts";
 
 /**
  * Sends one request for each call. It never installs, upgrades or sweeps, because the migration
@@ -29,7 +29,7 @@ export class ApiDatabase extends BaseDatabase implements DataApi {
     this.#client = client;
   }
 
-  async call<T>(
+  async callFunction<T>(
     name: FunctionName,
     argument: object,
     action: string,
@@ -37,27 +37,37 @@ export class ApiDatabase extends BaseDatabase implements DataApi {
   ): Promise<T> {
     // The exposed function withdraws the owner's requests that have a lower number.
     const isRelease = name === "release" || name === "force_release";
-    const numbered = isRelease ? { ...argument, seq: nextSeq() } : argument;
+    const fullArgument = isRelease
+      ? { ...argument, seq: nextSequenceNumber() }
+      : argument;
     try {
-      return parse(await send(this.#client, name, numbered));
+      return parseJsonReply(
+        await sendOperationOrThrow(this.#client, name, fullArgument),
+      );
     } catch (cause) {
-      throw this.failure(action, key, cause);
+      throw this.toBackendError(action, key, cause);
     }
   }
 
-  failure(action: string, key: string, cause: unknown): LockBackendError {
-    return apiFailure(action, key, cause);
+  toBackendError(
+    action: string,
+    key: string,
+    cause: unknown,
+  ): LockBackendError {
+    return toApiBackendError(action, key, cause);
   }
 
-  async status(): Promise<SchemaStatus> {
-    return parse(await send(this.#client, "status", {}));
+  async fetchStatus(): Promise<SchemaStatus> {
+    return parseJsonReply(
+      await sendOperationOrThrow(this.#client, "status", {}),
+    );
   }
 
   /** Does nothing, because each call is sent immediately. */
-  sendWaiting(): void {}
+  sendBatchesNow(): void {}
 
   /** Finds no lock that has come back, because each release waits for the disk. */
-  flush<T extends Hold>(): Promise<T[]> {
+  flushAndFindHeld<T extends Hold>(): Promise<T[]> {
     return Promise.resolve([]);
   }
 }

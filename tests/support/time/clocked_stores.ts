@@ -7,8 +7,8 @@ import { Redis } from "ioredis";
 
 import { memory } from "@dreamer/utils/lock/memory";
 import { PostgresBackend } from "../../../src/backends/postgres/backend.ts";
-import { adapterOf } from "../../../src/backends/postgres/clients/detect.ts";
-import { SETUP_ONCE } from "../../../src/backends/postgres/schema.ts";
+import { createAdapterOrThrow } from "../../../src/backends/postgres/clients/detect.ts";
+import { SETUP_IF_OUTDATED } from "../../../src/backends/postgres/schema.ts";
 import { tryCreateRedisAdapter } from "../../../src/backends/redis/clients/detect.ts";
 import { direct, type Whole } from "../redis/direct.ts";
 import { pgKind } from "../postgres/clients.ts";
@@ -120,14 +120,14 @@ async function redisStore(closing: AsyncDisposableStack): Promise<Store> {
 async function postgresStore(closing: AsyncDisposableStack): Promise<Store> {
   const server = closing.use(await startSmallPostgres());
   const { client, query } = closing.use(await pgKind.open(server.url));
-  await query(`${SETUP_ONCE} CREATE SEQUENCE IF NOT EXISTS public.clock;
+  await query(`${SETUP_IF_OUTDATED} CREATE SEQUENCE IF NOT EXISTS public.clock;
     CREATE OR REPLACE FUNCTION dreamer_lock.ms() RETURNS float8 LANGUAGE sql
     AS $$ SELECT pg_sequence_last_value('public.clock')::float8 $$`);
-  const adapter = adapterOf(client);
+  const adapter = createAdapterOrThrow(client);
   const call: typeof adapter.call = (...args) =>
     overWire(() => adapter.call(...args));
   const connect = () =>
-    new PostgresBackend({ ...adapter, call }) as unknown as Whole;
+    new PostgresBackend({ ...adapter, callFunction: call }) as unknown as Whole;
   const prepare = () => query(`SELECT setval('clock', ${clock.ms})`);
   const sweep = () => query(`SELECT dreamer_lock.sweep('{"idleMs": 0}')`);
   return {

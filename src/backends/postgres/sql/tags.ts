@@ -10,8 +10,8 @@
  */
 
 import { generateId } from "../../../core/backend/results.ts";
-import { wrongReply } from "../failure.ts";
-import { SELECT } from "../text.ts";
+import { wrongReplyError } from "../failure.ts";
+import { SELECT_ON_PRIMARY } from "../text.ts";
 
 /** Generates the tag for one call of the statement `name`. */
 export function generateTag(name: string): string {
@@ -24,9 +24,13 @@ export function generateTag(name: string): string {
  * @param tag The SQL for the tag, which is a parameter if the statement should be reusable.
  * @param value The SQL for the value. The server doesn't evaluate it if the tag doesn't fit.
  */
-export function selectTagged(name: string, tag: string, value: string): string {
+export function taggedSelectSql(
+  name: string,
+  tag: string,
+  value: string,
+): string {
   // `checkSetup()` has to recognize CockroachDB, which lacks starts_with().
-  return `${SELECT} pg_catalog.concat(${tag}, ${value}) AS r
+  return `${SELECT_ON_PRIMARY} pg_catalog.concat(${tag}, ${value}) AS r
     WHERE strpos(${tag}, '${name}:') = 1`;
 }
 
@@ -35,7 +39,9 @@ export function selectTagged(name: string, tag: string, value: string): string {
  *
  * @throws The reply doesn't start with `tag`.
  */
-export function valueAfter(tag: string, reply: unknown): string | null {
-  if (typeof reply !== "string" || !reply.startsWith(tag)) throw wrongReply();
+export function stripTagOrThrow(tag: string, reply: unknown): string | null {
+  if (typeof reply !== "string" || !reply.startsWith(tag)) {
+    throw wrongReplyError();
+  }
   return reply.slice(tag.length) || null;
 }

@@ -2,7 +2,7 @@
 import { assertRejects } from "@std/assert";
 
 import { guard } from "@dreamer/utils/lock/postgres";
-import { sendInTransaction } from "../../../../src/backends/postgres/clients/transaction.ts";
+import { sendAndVerifyTransaction } from "../../../../src/backends/postgres/clients/transaction.ts";
 import { test } from "../../../support/test.ts";
 
 test("guard() says which lock to pass in place of a @HeldLock() or a signal", async () => {
@@ -20,7 +20,7 @@ test("guard() asks for a function in place of Slonik's transaction", async () =>
   const query = () => Promise.reject(new TypeError("not a tagged template"));
   const tx = { query, maybeOneFirst: query };
   await assertRejects(
-    () => sendInTransaction("guard", tx, "SELECT true", false),
+    () => sendAndVerifyTransaction("guard", tx, "SELECT true", false),
     TypeError,
     "with Slonik, pass a function that sends a statement in the transaction",
   );

@@ -1,7 +1,7 @@
 /** How long a request to the Data API may take. */
 import { assertEquals } from "@std/assert";
 
-import { send } from "../../../../src/addons/supabase/request.ts";
+import { sendOperationOrThrow } from "../../../../src/addons/supabase/request.ts";
 import { test } from "../../../support/test.ts";
 import { installFakeTime } from "../../../support/time/fake_time.ts";
 
@@ -12,7 +12,7 @@ function stalled(operation: "release" | "keep_result"): AbortSignal {
     signal = given;
     return new Promise(() => {});
   };
-  void send({ rpc: () => ({ abortSignal }) }, operation, {});
+  void sendOperationOrThrow({ rpc: () => ({ abortSignal }) }, operation, {});
   return signal;
 }
 

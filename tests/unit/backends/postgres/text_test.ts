@@ -2,17 +2,21 @@
 import { assertEquals } from "@std/assert";
 
 import {
-  decode,
-  encode,
-  literal,
+  escapeText,
+  toSqlLiteral,
+  unescapeText,
 } from "../../../../src/backends/postgres/text.ts";
 import { test } from "../../../support/test.ts";
 
 test("any text can be encoded for PostgreSQL, and decoded unchanged", () => {
   for (const text of ["", "a", "\0", "\\0", "\\\\0\0", "it's", "ключ:🔑"]) {
-    assertEquals(decode(encode(text)), text);
-    assertEquals(encode(text).includes("\0"), false);
+    assertEquals(unescapeText(escapeText(text)), text);
+    assertEquals(escapeText(text).includes("\0"), false);
     // Clients may interpret a quote, a question mark or a dollar sign, so none may be left.
-    assertEquals(/^(?:'[^'?$\\]*'|[^?$\\]*)$/.test(literal(text)), true, text);
+    assertEquals(
+      /^(?:'[^'?$\\]*'|[^?$\\]*)$/.test(toSqlLiteral(text)),
+      true,
+      text,
+    );
   }
 });

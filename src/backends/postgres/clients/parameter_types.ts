@@ -6,10 +6,10 @@
  * poolers, and putting the values into the SQL would show them in the server's log.
  *
  * Version 3 always asks for the types. We could prevent that only through its internals, which we
- * can't reach if the application has wrapped `unsafe()`.
+ * can't reach if the application has wrapped `sendSql()`.
  */
 
-import type { Unsafe } from "./uncancelled.ts";
+import type { SendSql } from "./cancel_check.ts";
 
 /** The members of postgres.js. `Bun.sql` and some wrappers lack them. */
 interface PostgresJs {
@@ -18,13 +18,19 @@ interface PostgresJs {
 }
 
 /** The OID of the type `text`. */
-const TEXT = 25;
+const TEXT_OID = 25;
 
-/** Returns a function that works like `unsafe`, which sends a statement through `client`. */
-export function withoutDescribe(client: object, unsafe: Unsafe): Unsafe {
+/** Returns a function that works like `sendSql`, which sends a statement through `client`. */
+export function withTextParameterTypes(
+  client: object,
+  sendSql: SendSql,
+): SendSql {
   const sql = client as PostgresJs;
   // Version 4 introduced this option.
-  if (!("queue_timeout" in Object(sql.options))) return unsafe;
+  if (!("queue_timeout" in Object(sql.options))) return sendSql;
   return (text, values) =>
-    unsafe(text, values?.map((value) => sql.typed?.(value, TEXT) ?? value));
+    sendSql(
+      text,
+      values?.map((value) => sql.typed?.(value, TEXT_OID) ?? value),
+    );
 }

@@ -1,13 +1,13 @@
 /** Decides for how long to repeat a request that the API refuses because its token is too new. */
 
 import { leaseIn } from "../../core/common/owner_lease.ts";
-import type { Operation } from "./exposed.ts";
+import type { Operation } from "./rpc_function.ts";
 
 /** This is half of a call's usual time limit. */
-const REPEAT_MS = 2_500;
+const MAX_RETRY_MS = 2_500;
 
 /** The operations that have a time of their own. */
-const REPEAT_MS_OF: Partial<Record<Operation, number>> = {
+const RETRY_MS_BY_OPERATION: Partial<Record<Operation, number>> = {
   // Without its result, the work would run again.
   keep_result: 15_000,
   // This clean-up has its own retries, whose pauses don't keep the process alive.
@@ -24,19 +24,22 @@ const REPEAT_MS_OF: Partial<Record<Operation, number>> = {
  * A custom owner doesn't contain its lease, so its request isn't repeated at all. If that request
  * outlived its call, it could change the next hold of the same owner.
  */
-export function repeatMs(operation: Operation, argument: object): number {
-  return REPEAT_MS_OF[operation] ??
-    leasesIn(argument).reduce((ms, it) => Math.min(ms, it / 2), REPEAT_MS);
+export function retryLimitMs(operation: Operation, argument: object): number {
+  return RETRY_MS_BY_OPERATION[operation] ??
+    listLeaseLengths(argument).reduce(
+      (ms, it) => Math.min(ms, it / 2),
+      MAX_RETRY_MS,
+    );
 }
 
 /**
  * Returns the leases that an argument requests, and those in its owners. They differ if a program
  * reuses a generated owner as a custom one.
  */
-function leasesIn(argument: unknown): number[] {
-  if (Array.isArray(argument)) return argument.flatMap(leasesIn);
+function listLeaseLengths(argument: unknown): number[] {
+  if (Array.isArray(argument)) return argument.flatMap(listLeaseLengths);
   const { claims, owner, to, ttlMs = Infinity } = Object(argument);
-  if (claims) return leasesIn(claims);
+  if (claims) return listLeaseLengths(claims);
   const owners = [owner, to].filter(Boolean);
   return [ttlMs, ...owners.map((it) => leaseIn(it)?.leaseMs ?? 0)];
 }

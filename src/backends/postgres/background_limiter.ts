@@ -7,17 +7,17 @@ import type { Registry } from "../../core/hold/registry.ts";
 import { attemptWithin, systemClock } from "../../core/util/clock.ts";
 
 /** The limit on statements in progress. Withdrawals for one key take about a millisecond each. */
-const LIMIT = 100;
+const MAX_IN_PROGRESS = 100;
 /**
  * The limit while this process holds no lock, and so has no renewals to protect. There still is a
  * limit, so that new calls get a connection before they time out.
  */
-const IDLE_LIMIT = 1_000;
+const MAX_WITHOUT_LOCKS = 1_000;
 /** A statement stops counting after this long without a reply. Its connection may be dead. */
 const TIMEOUT_MS = 1_000;
 
 /** Sends the background statements of one client in order. */
-export class Trickle {
+export class BackgroundLimiter {
   readonly #registry: Pick<Registry, "holdsAny" | "isClosed">;
   readonly #waiting: (() => void)[] = [];
   #inProgress = 0;
@@ -26,19 +26,22 @@ export class Trickle {
     this.#registry = registry;
   }
 
-  /** Calls `statement` as soon as the limit allows, and returns its result. */
-  send<T>(statement: () => Promise<T>): Promise<T> {
+  /** Calls `sendStatement` as soon as the limit allows, and returns its result. */
+  sendWhenAllowed<T>(sendStatement: () => Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
-      const send = () => statement().then(resolve, reject);
-      const makeRoom = () => {
+      const sendAndSettle = () => sendStatement().then(resolve, reject);
+      const onFinished = () => {
         this.#inProgress--;
-        this.#sendNext();
+        this.#sendUpToLimit();
       };
       this.#waiting.push(() => {
         this.#inProgress++;
-        attemptWithin(systemClock, TIMEOUT_MS, send).then(makeRoom, makeRoom);
+        attemptWithin(systemClock, TIMEOUT_MS, sendAndSettle).then(
+          onFinished,
+          onFinished,
+        );
       });
-      this.#sendNext();
+      this.#sendUpToLimit();
     });
   }
 
@@ -47,12 +50,18 @@ export class Trickle {
    * because a client that is closing finishes only the statements that it already has.
    */
   get #maySendAll(): boolean {
-    const isFew = this.#inProgress + this.#waiting.length <= IDLE_LIMIT;
-    return (isFew || this.#registry.isClosed) && !this.#registry.holdsAny();
+    const areAllWithinLimit =
+      this.#inProgress + this.#waiting.length <= MAX_WITHOUT_LOCKS;
+    return (areAllWithinLimit || this.#registry.isClosed) &&
+      !this.#registry.holdsAny();
   }
 
-  #sendNext(): void {
-    const room = this.#maySendAll ? Infinity : LIMIT - this.#inProgress;
-    for (const send of this.#waiting.splice(0, room)) send();
+  #sendUpToLimit(): void {
+    const room = this.#maySendAll
+      ? Infinity
+      : MAX_IN_PROGRESS - this.#inProgress;
+    for (const startStatement of this.#waiting.splice(0, room)) {
+      startStatement();
+    }
   }
 }

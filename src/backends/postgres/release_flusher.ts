@@ -26,11 +26,11 @@ import { isWrongIsolation } from "./failure.ts";
  * How long to delay the statement. More releases can join it in that time, or a new grant can make
  * it unnecessary.
  */
-const DELAY_MS = 50;
+const FLUSH_DELAY_MS = 50;
 /** If the statement has no reply after this long, it is sent once more. */
-const RESEND_MS = 1_000;
+const RESEND_AFTER_MS = 1_000;
 /** If there is still no reply after this long, the next release gets a statement of its own. */
-const FLUSH_MS = 5_000;
+const FLUSH_TIMEOUT_MS = 5_000;
 /** The SQLSTATE of a standby's refusal: "cannot assign TransactionIds during recovery". */
 const INTERNAL_ERROR = "XX000";
 /** How `pg` and postgres.js report that all connections of a pool were busy for too long. */
@@ -38,74 +38,77 @@ const POOL_IS_FULL =
   /timeout exceeded when trying to connect|seconds for a connection/;
 
 /** A release, with the time of its reply. */
-interface Released extends Hold {
-  readonly at: number;
+interface RecentRelease extends Hold {
+  readonly repliedAt: number;
 }
 
 /** Tracks the recent releases of one client until they are on disk. */
-export class LastReleases {
+export class ReleaseFlusher {
   readonly #database: BaseDatabase;
-  readonly #repeat: (hold: Hold) => void;
+  readonly #releaseAgain: (hold: Hold) => void;
   /** The releases that may not be on disk yet, by key. */
-  readonly #released = new Map<string, Set<Released>>();
-  /** Until this time, a running `#flushAll()` also takes care of new releases. */
+  readonly #unflushedByKey = new Map<string, Set<RecentRelease>>();
+  /** Until this time, a running `#flushUntilNoneLeft()` also takes care of new releases. */
   #busyUntil = -Infinity;
   /** Cancels the timer for the next statement. */
   #cancelTimer = () => {};
 
-  /** @param repeat Releases a lock again, and retries until the server replies. */
-  constructor(database: BaseDatabase, repeat: (hold: Hold) => void) {
+  /** @param releaseAgain Releases a lock again, and retries until the server replies. */
+  constructor(database: BaseDatabase, releaseAgain: (hold: Hold) => void) {
     this.#database = database;
-    this.#repeat = repeat;
+    this.#releaseAgain = releaseAgain;
   }
 
   /** Records that the server has replied to the release of `hold`. */
-  add(hold: Hold): void {
-    const at = systemClock.now();
-    const ofKey = this.#released.get(hold.key) ?? new Set();
-    this.#released.set(hold.key, ofKey.add({ ...hold, at }));
-    if (at < this.#busyUntil) return;
-    void runStep({ name: "background" }, () => this.#flushAll());
+  trackAndScheduleFlush(hold: Hold): void {
+    const repliedAt = systemClock.now();
+    const releasesOfKey = this.#unflushedByKey.get(hold.key) ?? new Set();
+    this.#unflushedByKey.set(
+      hold.key,
+      releasesOfKey.add({ ...hold, repliedAt }),
+    );
+    if (repliedAt < this.#busyUntil) return;
+    void runStep({ name: "background" }, () => this.#flushUntilNoneLeft());
   }
 
   /**
    * Records the grant of an exclusive lock that was requested at `sentAt`. The grant is on disk, so
    * a crash can't undo the earlier releases of its key.
    */
-  onGranted(key: string, sentAt: number): void {
-    for (const released of this.#released.get(key) ?? []) {
-      if (released.at < sentAt) this.#forget(released);
+  forgetReleasesBefore(key: string, sentAt: number): void {
+    for (const release of this.#unflushedByKey.get(key) ?? []) {
+      if (release.repliedAt < sentAt) this.#stopTracking(release);
     }
   }
 
   /** Stops tracking a release, and returns whether it was still tracked. */
-  #forget(released: Released): boolean {
-    const ofKey = this.#released.get(released.key);
-    if (!ofKey?.delete(released)) return false;
-    if (ofKey.size === 0) this.#released.delete(released.key);
+  #stopTracking(release: RecentRelease): boolean {
+    const releasesOfKey = this.#unflushedByKey.get(release.key);
+    if (!releasesOfKey?.delete(release)) return false;
+    if (releasesOfKey.size === 0) this.#unflushedByKey.delete(release.key);
     return true;
   }
 
   /** Sends the statement without waiting for more releases, and cancels the timer. */
   async flushNow(): Promise<void> {
-    await this.#flush();
+    await this.#flushAndRepeatUndone();
     // Keep the timer if another release has finished in the meantime.
-    if (this.#isNeeded) return;
+    if (this.#isFlushNeeded) return;
     this.#cancelTimer();
     this.#busyUntil = -Infinity;
   }
 
-  get #isNeeded(): boolean {
-    return this.#released.size > 0 && !this.#database.isClosed;
+  get #isFlushNeeded(): boolean {
+    return this.#unflushedByKey.size > 0 && !this.#database.isClosed;
   }
 
-  async #flushAll(): Promise<void> {
-    while (this.#isNeeded) {
+  async #flushUntilNoneLeft(): Promise<void> {
+    while (this.#isFlushNeeded) {
       const now = systemClock.now();
-      this.#busyUntil = now + FLUSH_MS;
-      const [ofFirstKey] = this.#released.values();
-      const [first] = ofFirstKey!;
-      const leftMs = first!.at + DELAY_MS - now;
+      this.#busyUntil = now + FLUSH_TIMEOUT_MS;
+      const [releasesOfFirstKey] = this.#unflushedByKey.values();
+      const [first] = releasesOfFirstKey!;
+      const leftMs = first!.repliedAt + FLUSH_DELAY_MS - now;
       if (leftMs > 0) {
         // After the process was frozen, as on AWS Lambda, the pool's overdue timers have to fire
         // first. They close the connections that may have died in the meantime.
@@ -117,35 +120,41 @@ export class LastReleases {
         // once, or a primary that waits for its standby would use up all connections of the pool.
         const flushing = new Promise<void>((resolve, reject) => {
           this.#cancelTimer = resolve;
-          this.#flush().then(resolve, reject);
+          this.#flushAndRepeatUndone().then(resolve, reject);
         });
-        await attemptWithin(systemClock, RESEND_MS, () => flushing)
-          .catch(() => Promise.race([flushing, this.#flush()]));
+        await attemptWithin(systemClock, RESEND_AFTER_MS, () => flushing)
+          .catch(() => Promise.race([flushing, this.#flushAndRepeatUndone()]));
       }
     }
     this.#busyUntil = -Infinity;
   }
 
-  async #flush(): Promise<void> {
-    if (!this.#isNeeded) return;
-    const all = [...this.#released.values()].flatMap((ofKey) => [...ofKey]);
-    let undone: readonly Released[] = [];
+  async #flushAndRepeatUndone(): Promise<void> {
+    if (!this.#isFlushNeeded) return;
+    const releases = [...this.#unflushedByKey.values()].flatMap((
+      releasesOfKey,
+    ) => [...releasesOfKey]);
+    let undone: readonly RecentRelease[] = [];
     try {
-      undone = await this.#database.flush(all);
+      undone = await this.#database.flushAndFindHeld(releases);
     } catch (cause) {
       if (POOL_IS_FULL.test(String(cause))) return;
-      const error = this.#database.failure("release", all[0]!.key, cause);
+      const error = this.#database.toBackendError(
+        "release",
+        releases[0]!.key,
+        cause,
+      );
       const { reply } = error;
       const mayHaveCrashed = reply === undefined || reply === INTERNAL_ERROR ||
         isWrongIsolation(cause) || isSafeToRetry(error);
-      if (mayHaveCrashed) undone = all;
+      if (mayHaveCrashed) undone = releases;
     }
-    for (const released of undone) {
+    for (const release of undone) {
       // Don't repeat the release of a custom owner, because it may hold the lock again by now. Only
       // generated owners contain a lease.
-      if (leaseIn(released.owner) === undefined) continue;
-      if (this.#forget(released)) this.#repeat(released);
+      if (leaseIn(release.owner) === undefined) continue;
+      if (this.#stopTracking(release)) this.#releaseAgain(release);
     }
-    for (const released of all) this.#forget(released);
+    for (const release of releases) this.#stopTracking(release);
   }
 }

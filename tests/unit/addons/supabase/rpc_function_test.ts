@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 import { createHash } from "node:crypto";
 
-import { createExposed } from "../../../../src/addons/supabase/exposed.ts";
+import { rpcFunctionSql } from "../../../../src/addons/supabase/rpc_function.ts";
 import {
   EXPOSED_NAME,
   operationsIn,
@@ -15,7 +15,7 @@ const HASHES = [
   "f311e10b1db2134e4c2b63b89e2f0db92fe063b976030621d35ce625f64279be",
 ];
 
-const current = createExposed(EXPOSED_NAME);
+const current = rpcFunctionSql(EXPOSED_NAME);
 const hashOf = (text: string) =>
   createHash("sha256").update(text).digest("hex");
 

@@ -2,7 +2,7 @@
 import FakeTimers from "@sinonjs/fake-timers";
 import { assertEquals } from "@std/assert";
 
-import { Trickle } from "../../../../src/backends/postgres/trickle.ts";
+import { BackgroundLimiter } from "../../../../src/backends/postgres/background_limiter.ts";
 import { test } from "../../../support/test.ts";
 
 const STATEMENTS: Record<string, () => Promise<unknown>> = {
@@ -16,13 +16,18 @@ for (const [outcome, statement] of Object.entries(STATEMENTS)) {
     const clock = FakeTimers.install({
       toFake: ["setTimeout", "clearTimeout"],
     });
-    const trickle = new Trickle({ holdsAny: () => true, isClosed: false });
+    const limiter = new BackgroundLimiter({
+      holdsAny: () => true,
+      isClosed: false,
+    });
     const all = Array.from({ length: 101 }, (_, i) => i);
     try {
       for (let round = 0; round < 2; round++) {
         const sent: number[] = [];
         for (const i of all) {
-          trickle.send(() => (sent.push(i), statement())).catch(() => {});
+          limiter.sendWhenAllowed(() => (sent.push(i), statement())).catch(
+            () => {},
+          );
         }
         assertEquals(sent.length, 100);
         await clock.tickAsync(0);
@@ -38,11 +43,11 @@ for (const [outcome, statement] of Object.entries(STATEMENTS)) {
 
 test("more statements are sent concurrently if no lock is held, and all after releaseAll()", async () => {
   for (const isClosed of [false, true]) {
-    const trickle = new Trickle({ holdsAny: () => false, isClosed });
+    const limiter = new BackgroundLimiter({ holdsAny: () => false, isClosed });
     let sent = 0;
     const all = Array.from(
       { length: 1_500 },
-      () => trickle.send(() => Promise.resolve(sent++)),
+      () => limiter.sendWhenAllowed(() => Promise.resolve(sent++)),
     );
     assertEquals(sent, isClosed ? 1_500 : 1_000);
     await Promise.all(all);

@@ -3,7 +3,7 @@ import { assertEquals } from "@std/assert";
 
 import { leaseDigits } from "../../../../src/core/common/owner_lease.ts";
 import { generateOwner } from "../../../../src/core/common/owners.ts";
-import { repeatMs } from "../../../../src/addons/supabase/repeats.ts";
+import { retryLimitMs } from "../../../../src/addons/supabase/retry_limit.ts";
 import { test } from "../../../support/test.ts";
 
 const ownerFor = (ttlMs: number) =>
@@ -11,20 +11,23 @@ const ownerFor = (ttlMs: number) =>
 
 test("a request is repeated for half of its shortest lease at most", () => {
   const claims = [{ owner: ownerFor(60_000) }, { owner: ownerFor(2_000) }];
-  assertEquals(repeatMs("acquire", claims[1]), 1_000);
-  assertEquals(repeatMs("enqueue", claims), 1_000);
-  assertEquals(repeatMs("extend", { claims }), 1_000);
+  assertEquals(retryLimitMs("acquire", claims[1]), 1_000);
+  assertEquals(retryLimitMs("enqueue", claims), 1_000);
+  assertEquals(retryLimitMs("extend", { claims }), 1_000);
 });
 
 test("a request that names a custom owner isn't repeated", () => {
   const owner = ownerFor(60_000);
-  assertEquals(repeatMs("acquire", { owner: "worker-1" }), 0);
-  assertEquals(repeatMs("rename", { owner, to: "worker-1" }), 0);
-  assertEquals(repeatMs("extend", { claims: [{ owner }, { owner: "a" }] }), 0);
+  assertEquals(retryLimitMs("acquire", { owner: "worker-1" }), 0);
+  assertEquals(retryLimitMs("rename", { owner, to: "worker-1" }), 0);
+  assertEquals(
+    retryLimitMs("extend", { claims: [{ owner }, { owner: "a" }] }),
+    0,
+  );
 });
 
 test("no request of a reused owner outlives its call, whatever lease that owner once had", () => {
   const owner = ownerFor(60_000);
-  assertEquals(repeatMs("acquire", { owner, ttlMs: 1_000 }), 500);
-  assertEquals(repeatMs("release", { owner }), 0);
+  assertEquals(retryLimitMs("acquire", { owner, ttlMs: 1_000 }), 500);
+  assertEquals(retryLimitMs("release", { owner }), 0);
 });

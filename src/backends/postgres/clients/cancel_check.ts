@@ -8,29 +8,31 @@
 import { systemClock } from "../../../core/util/clock.ts";
 
 /** A timer may fire this much too early. */
-const EARLY_MS = 5;
+const TIMER_TOLERANCE_MS = 5;
 
 /** Sends raw SQL. */
-export type Unsafe = (sql: string, values?: unknown[]) => PromiseLike<unknown>;
+export type SendSql = (sql: string, values?: unknown[]) => PromiseLike<unknown>;
 
 /** The members of a client that cancels slow statements. */
-interface Cancelling {
+interface CancellingClient {
   readonly options?: { readonly query_timeout?: number };
-  reserve(): Promise<{ unsafe: Unsafe; release(): void }>;
+  reserve(): Promise<{ unsafe: SendSql; release(): void }>;
 }
 
 /** Returns a function that sends a statement, and rejects if a cancel may have forced the reply. */
-export function withCancelCheck(client: { unsafe: Unsafe }): Unsafe {
-  const cancelling = client as unknown as Cancelling;
-  const seconds = cancelling.options?.query_timeout ?? 0;
-  if (!(seconds > 0)) return (sql, values) => client.unsafe(sql, values);
+export function createCancelAwareSender(client: { unsafe: SendSql }): SendSql {
+  const cancelling = client as unknown as CancellingClient;
+  const timeoutSeconds = cancelling.options?.query_timeout ?? 0;
+  if (!(timeoutSeconds > 0)) return (sql, values) => client.unsafe(sql, values);
   return async (sql, values) => {
     // In a pipeline, the cancel for an earlier statement could hit this one.
     const connection = await cancelling.reserve();
     try {
       const sentAt = systemClock.now();
       const reply = await connection.unsafe(sql, values);
-      if (systemClock.now() - sentAt < seconds * 1_000 - EARLY_MS) {
+      if (
+        systemClock.now() - sentAt < timeoutSeconds * 1_000 - TIMER_TOLERANCE_MS
+      ) {
         return reply;
       }
       const error = new Error("The reply arrived after query_timeout");

@@ -6,11 +6,11 @@
 import {
   type FunctionName,
   FUNCTIONS,
-  INSTALLED,
+  INSTALLED_REVISION,
 } from "../../backends/postgres/schema.ts";
 
 /** The function's name. The name, the parameters and the operations are a stored format. */
-export const EXPOSED = "dreamer_lock_call";
+export const RPC_FUNCTION_NAME = "dreamer_lock_call";
 
 /** What a client can ask the function to do. */
 export type Operation = FunctionName | "status";
@@ -25,74 +25,78 @@ const CHECK_ROLE = `
     RAISE insufficient_privilege;
   END IF;`;
 
-const call = (name: FunctionName) => `reply := dreamer_lock.${name}(argument);`;
+const callSql = (name: FunctionName) =>
+  `reply := dreamer_lock.${name}(argument);`;
 
 /**
- * Runs `first` for a request, and `again` for each copy of it that the gateway sends within a day.
+ * Runs `firstSql` for a request, and `duplicateSql` for each copy of it that the gateway sends within a day.
  *
  * The request leaves a receipt, which is a fenced value with the token 1. So only the first write
  * with the token 0 succeeds. That write also locks the row, which makes concurrent copies take turns.
  */
-const onlyOnce = (first: string, again: string) => `
+const onlyOnceSql = (firstSql: string, duplicateSql: string) => `
     receipt := jsonb_build_object('key', 'dreamer_lock:receipt:' || nonce, 'value', '', 'ms', 86400000);
     IF dreamer_lock.write((receipt || '{"token": 0}')::text)::boolean THEN
       PERFORM dreamer_lock.write((receipt || '{"token": 1}')::text);
-      ${first}
+      ${firstSql}
     ELSE
-      ${again}
+      ${duplicateSql}
     END IF;`;
 
 /**
- * Runs `code`, which releases the locks of `owners`, and then withdraws their earlier requests.
+ * Runs `code`, which releases the locks of `ownersSql`, and then withdraws their earlier requests.
  * Otherwise a late copy of one would grant the lock again. The custom owner of an exclusive lock
  * is left out, because a host with a slower clock may use it next.
  *
  * The commit waits for the disk. That is faster than a second request for a flush, which the client
  * may not live to send.
  */
-const releasing = (code: string, owners: string) => `
+const releaseAndWithdrawSql = (releaseSql: string, ownersSql: string) => `
     PERFORM dreamer_lock.check_transaction();
     durability := current_setting('synchronous_commit');
-    ${code}
+    ${releaseSql}
     PERFORM dreamer_lock.withdraw((argument::jsonb || jsonb_build_object('owner', owner))::text)
-      FROM ${owners} owner WHERE owner ~ '^[0-9a-f]{32}@';
+      FROM ${ownersSql} owner WHERE owner ~ '^[0-9a-f]{32}@';
     PERFORM set_config('synchronous_commit', durability, true);`;
 
 /** The code of the operations that do more than call the function of the same name. */
-const SPECIAL: Partial<Record<Operation, string>> = {
-  release: releasing(
+const SPECIAL_OPERATIONS: Partial<Record<Operation, string>> = {
+  release: releaseAndWithdrawSql(
     "reply := dreamer_lock.release(argument)::jsonb - 'isHurried';",
     "jsonb_extract_path_text(argument::jsonb, 'owner')",
   ),
-  force_release: releasing(
-    call("force_release"),
+  force_release: releaseAndWithdrawSql(
+    callSql("force_release"),
     "jsonb_array_elements_text(argument::jsonb->'owners')",
   ),
   // A late copy could end a lease while its holder still relies on it.
-  prolong: onlyOnce(call("prolong"), call("inquire")),
+  prolong: onlyOnceSql(callSql("prolong"), callSql("inquire")),
   // A late copy would forget the result of the next run.
-  forget_result: onlyOnce(call("forget_result"), "reply := 'false';"),
+  forget_result: onlyOnceSql(callSql("forget_result"), "reply := 'false';"),
   inspect: `
     IF argument LIKE '[%' THEN
       SELECT json_agg(dreamer_lock.inspect(one)::json ORDER BY n) INTO reply
         FROM json_array_elements_text(argument::json) WITH ORDINALITY each (one, n);
     ELSE
-      ${call("inspect")}
+      ${callSql("inspect")}
     END IF;`,
   status: `
     PERFORM dreamer_lock.check_transaction();
-    reply := json_build_object('unsweptMs', dreamer_lock.unswept_ms('{}')::float8, 'revision', ${INSTALLED});`,
+    reply := json_build_object('unsweptMs', dreamer_lock.unswept_ms('{}')::float8, 'revision', ${INSTALLED_REVISION});`,
 };
 
 /**
  * Returns a branch for each operation. `sweep` is left out, because it has an UPDATE without WHERE, which
  * Supabase forbids in the sessions of its API.
  */
-function listCases(): string {
-  const plain = FUNCTIONS
+function caseBranchesSql(): string {
+  const plainOperations = FUNCTIONS
     .filter((name) => name !== "sweep" && name !== "unswept_ms")
-    .map((name) => [name, ` ${call(name)}`]);
-  return Object.entries({ ...Object.fromEntries(plain), ...SPECIAL })
+    .map((name) => [name, ` ${callSql(name)}`]);
+  return Object.entries({
+    ...Object.fromEntries(plainOperations),
+    ...SPECIAL_OPERATIONS,
+  })
     .map(([operation, code]) => `WHEN '${operation}' THEN${code}`)
     .join("\n  ");
 }
@@ -101,13 +105,13 @@ function listCases(): string {
  * Returns the statement that creates the function with the qualified `name`. PostgREST begins each
  * transaction with the isolation level that the function sets.
  */
-export function createExposed(name: string): string {
+export function rpcFunctionSql(name: string): string {
   return `CREATE OR REPLACE FUNCTION ${name}(operation text, argument text, nonce text) RETURNS text
 LANGUAGE plpgsql VOLATILE SET search_path = '' SET default_transaction_isolation = 'read committed' AS $$
 DECLARE reply text; durability text; receipt jsonb;
 BEGIN${CHECK_ROLE}
   CASE operation
-  ${listCases()}
+  ${caseBranchesSql()}
   ELSE RAISE undefined_function;
   END CASE;
   RETURN nonce || reply;
