@@ -18,11 +18,11 @@ const TIMEOUT_MS = 1_000;
 
 /** Sends the background statements of one client in order. */
 export class BackgroundLimiter {
-  readonly #registry: Pick<Registry, "holdsAny" | "isClosed">;
+  readonly #registry: Pick<Registry, "mayHoldAnyLock" | "isShuttingDown">;
   readonly #waiting: (() => void)[] = [];
   #inProgress = 0;
 
-  constructor(registry: Pick<Registry, "holdsAny" | "isClosed">) {
+  constructor(registry: Pick<Registry, "mayHoldAnyLock" | "isShuttingDown">) {
     this.#registry = registry;
   }
 
@@ -52,8 +52,8 @@ export class BackgroundLimiter {
   get #maySendAll(): boolean {
     const areAllWithinLimit =
       this.#inProgress + this.#waiting.length <= MAX_WITHOUT_LOCKS;
-    return (areAllWithinLimit || this.#registry.isClosed) &&
-      !this.#registry.holdsAny();
+    return (areAllWithinLimit || this.#registry.isShuttingDown) &&
+      !this.#registry.mayHoldAnyLock();
   }
 
   #sendUpToLimit(): void {

@@ -17,8 +17,8 @@ for (const [outcome, statement] of Object.entries(STATEMENTS)) {
       toFake: ["setTimeout", "clearTimeout"],
     });
     const limiter = new BackgroundLimiter({
-      holdsAny: () => true,
-      isClosed: false,
+      mayHoldAnyLock: () => true,
+      isShuttingDown: false,
     });
     const all = Array.from({ length: 101 }, (_, i) => i);
     try {
@@ -43,7 +43,10 @@ for (const [outcome, statement] of Object.entries(STATEMENTS)) {
 
 test("more statements are sent concurrently if no lock is held, and all after releaseAll()", async () => {
   for (const isClosed of [false, true]) {
-    const limiter = new BackgroundLimiter({ holdsAny: () => false, isClosed });
+    const limiter = new BackgroundLimiter({
+      mayHoldAnyLock: () => false,
+      isShuttingDown: isClosed,
+    });
     let sent = 0;
     const all = Array.from(
       { length: 1_500 },

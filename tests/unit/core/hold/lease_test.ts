@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import {
   type LeaseState,
   leaseStatus,
-  validMs,
+  usableLeaseMs,
 } from "../../../../src/core/hold/lease.ts";
 import { test } from "../../../support/test.ts";
 
@@ -43,5 +43,5 @@ for (const [what, passedMs, passedByWallMs, state, leftMs] of table) {
 }
 
 test("a lease of a few milliseconds is known to last for half of it", () => {
-  assertEquals([1, 2, 4, 10].map((ms) => validMs(ms)), [0.5, 1, 2, 7.9]);
+  assertEquals([1, 2, 4, 10].map((ms) => usableLeaseMs(ms)), [0.5, 1, 2, 7.9]);
 });

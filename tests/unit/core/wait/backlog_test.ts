@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import { withLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../src/core/util/clock.ts";
-import { Backlog } from "../../../../src/core/wait/backlog.ts";
+import { ClientBacklog } from "../../../../src/core/wait/backlog.ts";
 import { claimOf } from "../../../support/redis/direct.ts";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
@@ -108,11 +108,15 @@ test("an old refusal does not count while the next request waits in the client",
 });
 
 test("a command is not overtaken by those for another master", () => {
-  const backlog = new Backlog();
-  const [first, second, third] = [backlog.add(), backlog.add(), backlog.add()];
+  const backlog = new ClientBacklog();
+  const [first, second, third] = [
+    backlog.registerCommand(),
+    backlog.registerCommand(),
+    backlog.registerCommand(),
+  ];
   backlog.recordReply(first, 0, "slow");
   backlog.recordReply(third, 0, "quick");
-  assertEquals(backlog.has(second, 0, "slow"), true);
+  assertEquals(backlog.isCommandWaiting(second, 0, "slow"), true);
   // After a failover, the command's key can belong to the other master.
-  assertEquals(backlog.has(second, 0, "quick"), false);
+  assertEquals(backlog.isCommandWaiting(second, 0, "quick"), false);
 });

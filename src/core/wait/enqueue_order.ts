@@ -6,69 +6,79 @@
  * and are then sent together.
  */
 
-import type { CallerQueue } from "./caller_queues.ts";
+import type { LocalQueue } from "./local_queues.ts";
 import { HEARTBEAT_MS } from "./queue_entry.ts";
 
 /** A command that adds entries to the queue of one key. */
-interface Arrival {
+interface EnqueueCommand {
   readonly sentAt: number;
   /** The queues that are in the command (`true`), or wait for its reply (`false`). */
-  readonly queues: Map<CallerQueue, boolean>;
+  readonly queues: Map<LocalQueue, boolean>;
 }
 
 /**
  * Whether the command's connection may be dead. A queue repeats its request if the reply is overdue,
  * but only if its caller waits for that long, so the command's age counts too.
  */
-function isOverdue(command: Arrival, queue: CallerQueue, now: number): boolean {
+function isCommandOverdue(
+  command: EnqueueCommand,
+  queue: LocalQueue,
+  now: number,
+): boolean {
   return command.queues.has(queue) || now - command.sentAt >= HEARTBEAT_MS;
 }
 
 /** Tracks the commands that add entries to the server's queues. */
-export class Arrivals {
-  readonly #byKey = new Map<string, Arrival>();
-  readonly #resend: (queue: CallerQueue) => void;
+export class EnqueueOrder {
+  readonly #commandsByKey = new Map<string, EnqueueCommand>();
+  readonly #resend: (queue: LocalQueue) => void;
 
   /** @param resend Makes a queue send its request with the next batch. */
-  constructor(resend: (queue: CallerQueue) => void) {
+  constructor(resend: (queue: LocalQueue) => void) {
     this.#resend = resend;
   }
 
   /** Passes `send` those of `entries` that don't have to wait for an earlier command. */
-  admit<T extends { readonly queue: CallerQueue }>(
+  sendOrHoldBack<T extends { readonly queue: LocalQueue }>(
     entries: readonly T[],
     now: number,
     send: (entries: readonly T[]) => Promise<void>,
   ): void {
-    const started = new Map<string, Arrival>();
-    const overdue = new Map<string, Arrival>();
-    const admitted = entries.filter(({ queue }) => {
+    const newCommands = new Map<string, EnqueueCommand>();
+    const overdueCommands = new Map<string, EnqueueCommand>();
+    const entriesToSend = entries.filter(({ queue }) => {
       // An entry with a ticket already has its position.
       if (queue.entry?.ticket !== undefined) return true;
       const { key } = queue;
-      const earlier = this.#byKey.get(key);
-      const arrival = earlier ?? started.get(key) ??
+      const earlier = this.#commandsByKey.get(key);
+      const command = earlier ?? newCommands.get(key) ??
         { sentAt: now, queues: new Map() };
-      if (earlier === undefined) started.set(key, arrival);
-      else if (isOverdue(earlier, queue, now)) overdue.set(key, earlier);
-      arrival.queues.set(queue, earlier === undefined);
+      if (earlier === undefined) newCommands.set(key, command);
+      else if (isCommandOverdue(earlier, queue, now)) {
+        overdueCommands.set(key, earlier);
+      }
+      command.queues.set(queue, earlier === undefined);
       return earlier === undefined;
     });
-    for (const [key, arrival] of started) this.#byKey.set(key, arrival);
-    this.#finish(overdue, "overdue");
-    if (admitted.length === 0) return;
-    void send(admitted).then(() => this.#finish(started, "settled"));
+    for (const [key, command] of newCommands) {
+      this.#commandsByKey.set(key, command);
+    }
+    this.#unblockHeldBackEntries(overdueCommands, "overdue");
+    if (entriesToSend.length === 0) return;
+    void send(entriesToSend).then(() =>
+      this.#unblockHeldBackEntries(newCommands, "settled")
+    );
   }
 
   /** Lets the waiting entries go. If the command is overdue, its entries go again, ahead of them. */
-  #finish(
-    arrivals: ReadonlyMap<string, Arrival>,
+  #unblockHeldBackEntries(
+    commands: ReadonlyMap<string, EnqueueCommand>,
     outcome: "settled" | "overdue",
   ): void {
-    for (const [key, arrival] of arrivals) {
-      if (this.#byKey.get(key) !== arrival) continue;
-      this.#byKey.delete(key);
-      for (const [queue, wasSent] of arrival.queues) {
+    for (const [key, command] of commands) {
+      if (this.#commandsByKey.get(key) !== command) continue;
+      this.#commandsByKey.delete(key);
+      for (const [queue, wasSent] of command.queues) {
         if (outcome === "overdue" || !wasSent) this.#resend(queue);
       }
     }

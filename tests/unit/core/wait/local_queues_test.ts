@@ -3,7 +3,7 @@ import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, type LockOptions } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
-import { CallerQueues } from "../../../../src/core/wait/caller_queues.ts";
+import { LocalQueues } from "../../../../src/core/wait/local_queues.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { held, LOST_MS, replace, start } from "./fixtures.ts";
@@ -81,19 +81,19 @@ test("by default, a lease lasts 30 s and a grant serves 32 local waiters", async
 });
 
 test("the queues of labels that are no longer used are dropped", () => {
-  const queues = new CallerQueues();
+  const queues = new LocalQueues();
   const caller = { localTurns: 32, settings: { fencing: false } };
   for (let i = 0; i < 1_000; i++) {
     queues.findOrCreate("k", caller as never, `${i}`, 0);
   }
-  assert(queues.all().length < 100, `${queues.all().length}`);
+  assert(queues.listAll().length < 100, `${queues.listAll().length}`);
 });
 
 const MANY = 200;
 const keys = Array.from({ length: MANY }, (_, i) => `k${i}`);
 
 test("a waiter doesn't scan the queues of other labels", () => {
-  const queues = new CallerQueues();
+  const queues = new LocalQueues();
   const caller = { localTurns: 32, settings: { fencing: false } } as never;
   const join = (label: string) => {
     const queue = queues.findOrCreate("k", caller, label, 0);

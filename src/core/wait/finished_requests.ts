@@ -9,7 +9,7 @@ import type { QueueEntry } from "./queue_entry.ts";
 const MAX_REMEMBERED = 1_000;
 
 /** A finished request and its key. */
-interface Ended {
+interface FinishedRequest {
   readonly key: string;
   readonly entry: QueueEntry;
 }
@@ -18,23 +18,26 @@ interface Ended {
  * Remembers finished requests. After a failover or a restart, the server may have forgotten that a
  * request finished, and grant it the lock. Without this record, nobody would release that lock.
  */
-export class EndedRequests {
+export class FinishedRequests {
   /** A ring buffer, because a busy map would keep much more memory alive. */
-  readonly #all: Ended[] = [];
-  #count = 0;
+  readonly #ringBuffer: FinishedRequest[] = [];
+  #addedCount = 0;
 
   /** Remembers a request that was released, withdrawn or replaced. */
-  add(key: string, entry: QueueEntry): void {
+  addUnlessPlainAttempt(key: string, entry: QueueEntry): void {
     // A plain attempt was never in the server's queue.
-    if (!entry.isPlain) {
-      this.#all[this.#count++ % MAX_REMEMBERED] = { key, entry };
+    if (!entry.isPlainAttempt) {
+      this.#ringBuffer[this.#addedCount++ % MAX_REMEMBERED] = { key, entry };
     }
   }
 
   /** Returns the finished request of `owner`, unless its grant at `serverTime` is already known. */
-  find(owner: string, serverTime: number): Ended | undefined {
-    const found = this.#all.find(({ entry }) => entry.owner === owner);
+  findUnlessAlreadyNotified(
+    owner: string,
+    serverTime: number,
+  ): FinishedRequest | undefined {
+    const found = this.#ringBuffer.find(({ entry }) => entry.owner === owner);
     // In a Cluster, each notification arrives several times, possibly after the hold has ended.
-    return found?.entry.notifiedAt === serverTime ? undefined : found;
+    return found?.entry.notifiedServerTime === serverTime ? undefined : found;
   }
 }

@@ -21,7 +21,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../../src/core/util/clock.ts";
-import { driverOf } from "../../../../../src/core/wait/wait_driver.ts";
+import { waitManagerOf } from "../../../../../src/core/wait/wait_manager.ts";
 import { FakeClock, settle } from "../../../../support/time/fake_clock.ts";
 import { test } from "../../../../support/test.ts";
 import {
@@ -150,7 +150,7 @@ async function taken() {
   const { enqueue } = on.queue!;
   on.queue!.enqueue = (...args) =>
     server.isSilent ? new Promise(() => {}) : enqueue.apply(on.queue, args);
-  driverOf(on, on.queue!).onNotified = () => {};
+  waitManagerOf(on, on.queue!).onNotified = () => {};
   const call = (options: LockOptions) =>
     withLock(on, "k", () => "ran", options).catch((error) => error.code);
   return { clock, server, call };

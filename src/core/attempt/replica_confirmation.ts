@@ -7,22 +7,22 @@ import type { NonEmpty } from "../util/non_empty.ts";
 import { LockBackendError, LockReplicationError } from "../common/errors.ts";
 import { isLasting, markError } from "../common/retries.ts";
 import type { HeldLock } from "../hold/held_lock.ts";
-import { queryReplicas } from "./replica_queries.ts";
+import { askReplicasToConfirm } from "./replica_queries.ts";
 
 /** The first and the longest pause between two requests for confirmation. */
 const FIRST_PAUSE_MS = 10;
 const LONGEST_PAUSE_MS = 100;
 /** How long the first request waits for the replicas. The time doubles with each request. */
-const FIRST_REPLY_MS = 20;
+const FIRST_REPLICA_WAIT_MS = 20;
 /** The longest wait of one request. It is short because it blocks the connection. */
-const LONGEST_REPLY_MS = 320;
-/** How long the replicas get at least, even if the call has no `waitMs`. */
-const CONFIRM_MS = 1_000;
+const LONGEST_REPLICA_WAIT_MS = 320;
+/** How long the replicas get at least, even if the call has no `remainingWaitMs`. */
+const MIN_CONFIRMATION_MS = 1_000;
 /** If the process notices the deadline this late, it was blocked. */
-const BLOCKED_MS = 20;
+const BLOCKED_IF_LATE_MS = 20;
 
 /**
- * Resolves once `replicas` replicas have confirmed the locks. `waitMs` is the rest of the call's
+ * Resolves once `replicas` replicas have confirmed the locks. `remainingWaitMs` is the rest of the call's
  * wait. If the process is blocked past the deadline, the replicas get one short extra period.
  *
  * @throws {LockReplicationError} As a rejection: too few replicas confirmed by the deadline, which
@@ -31,10 +31,10 @@ const BLOCKED_MS = 20;
  * @throws {LockLostError} As a rejection: the confirmation took longer than `maxHoldMs`.
  * @throws The signal's reason, as a rejection.
  */
-export async function confirm(
+export async function waitForReplicaConfirmation(
   heldLocks: NonEmpty<HeldLock>,
   replicas: number,
-  waitMs: number,
+  remainingWaitMs: number,
   signal: Signal | undefined,
 ): Promise<void> {
   const [{ backend, registry, claim: { key, ttlMs } }] = heldLocks;
@@ -43,55 +43,62 @@ export async function confirm(
     fencingToken,
   }));
   const clock = clockOf(backend);
-  const limitMs = Math.min(Math.max(CONFIRM_MS, waitMs), ttlMs / 3);
-  let until = clock.now() + limitMs;
-  const isWanted = () => clock.now() < until && !signal?.aborted;
-  const failure = (why: string, cause?: unknown) =>
+  const limitMs = Math.min(
+    Math.max(MIN_CONFIRMATION_MS, remainingWaitMs),
+    ttlMs / 3,
+  );
+  let deadline = clock.now() + limitMs;
+  const isCallerWaiting = () => clock.now() < deadline && !signal?.aborted;
+  const acquireError = (why: string, cause?: unknown) =>
     new LockBackendError(key, `Cannot acquire "${key}": ${why}`, cause);
-  let confirmed: number | undefined;
+  let mostConfirmed: number | undefined;
   let cause: unknown;
   let pauseMs = FIRST_PAUSE_MS;
   let wasBlocked = false;
-  for (let replyMs = FIRST_REPLY_MS; clock.now() < until; replyMs *= 2) {
-    const leftMs = until - clock.now();
-    const ms = Math.min(replyMs, LONGEST_REPLY_MS, leftMs);
-    const query = { claims, replicas, ms, isWanted };
+  for (
+    let replicaWaitMs = FIRST_REPLICA_WAIT_MS;
+    clock.now() < deadline;
+    replicaWaitMs *= 2
+  ) {
+    const leftMs = deadline - clock.now();
+    const ms = Math.min(replicaWaitMs, LONGEST_REPLICA_WAIT_MS, leftMs);
+    const query = { claims, replicas, ms, isCallerWaiting };
     const querying = attemptWithin(
       clock,
       leftMs,
-      () => queryReplicas(backend, query),
+      () => askReplicasToConfirm(backend, query),
     );
-    const reply = await unlessAborted(signal, querying)
+    const outcome = await unlessAborted(signal, querying)
       .catch((error: unknown) => error);
     if (signal?.aborted) throw reasonOf(signal);
-    registry.assertOpen(key);
-    if (backend.isClosed?.()) throw failure("the client is closed");
+    registry.assertNotShuttingDown(key);
+    if (backend.isClosed?.()) throw acquireError("the client is closed");
     // If the process was blocked, a lock may have expired since the server replied.
     const loss = heldLocks.find(({ loss }) => loss !== undefined)?.loss;
     if (loss?.reason === "max-hold") throw loss;
-    if (loss !== undefined || typeof reply === "string") {
+    if (loss !== undefined || typeof outcome === "string") {
       const why = "the server lost it before the replicas confirmed it";
-      throw markError(failure(why, loss), { kind: "retryable" });
+      throw markError(acquireError(why, loss), { kind: "retryable" });
     }
-    if (typeof reply === "number") {
-      if (reply >= replicas) return;
-      confirmed = Math.max(confirmed ?? 0, reply);
+    if (typeof outcome === "number") {
+      if (outcome >= replicas) return;
+      mostConfirmed = Math.max(mostConfirmed ?? 0, outcome);
       cause = undefined;
     } else {
-      if (isLasting(reply)) throw reply;
+      if (isLasting(outcome)) throw outcome;
       // Once the server has replied, reaching the deadline is not a failure of the server.
-      if (reply instanceof LockBackendError || confirmed === undefined) {
-        cause = reply;
+      if (outcome instanceof LockBackendError || mostConfirmed === undefined) {
+        cause = outcome;
       }
     }
-    await pause(clock, Math.min(pauseMs, until - clock.now()), signal);
+    await pause(clock, Math.min(pauseMs, deadline - clock.now()), signal);
     pauseMs = Math.min(pauseMs * 2, LONGEST_PAUSE_MS);
     // If the process was blocked, the request may have been sent too late, or not at all.
-    if (!wasBlocked && clock.now() > until + BLOCKED_MS) {
+    if (!wasBlocked && clock.now() > deadline + BLOCKED_IF_LATE_MS) {
       wasBlocked = true;
-      until = clock.now() + Math.min(LONGEST_REPLY_MS, limitMs);
+      deadline = clock.now() + Math.min(LONGEST_REPLICA_WAIT_MS, limitMs);
     }
   }
   const ms = Math.round(limitMs);
-  throw new LockReplicationError(key, replicas, confirmed ?? 0, ms, cause);
+  throw new LockReplicationError(key, replicas, mostConfirmed ?? 0, ms, cause);
 }

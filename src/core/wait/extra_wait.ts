@@ -8,28 +8,28 @@
  * then likely to stay for another round trip.
  */
 
-import type { CallerQueue } from "./caller_queues.ts";
+import type { LocalQueue } from "./local_queues.ts";
 import type { QueueEntry } from "./queue_entry.ts";
 
 /** How long to remember a grant that arrived too late. */
 const REMEMBERED_MS = 5_000;
 /** The mean extra wait, in round trips. About one in this many grants then goes unused. */
-const ROUND_TRIPS = 4;
+const MEAN_ROUND_TRIPS = 4;
 
 /** The last grant for a key that arrived too late. */
-interface Missed {
+interface LateGrant {
   readonly owner: string;
-  readonly until: number;
+  readonly forgetAt: number;
   /** Whether an earlier grant was also too late. A single late grant is just chance. */
   readonly isRepeated: boolean;
 }
 
 /** Tracks the keys whose grants arrive too late for the waiters of this process. */
-export class Overtime {
+export class ExtraWait {
   /** How long the last reply to a waiter took, in milliseconds. */
   roundTripMs = 0;
   /** The last late grant for each key, oldest first. */
-  readonly #missed = new Map<string, Missed>();
+  readonly #lateGrants = new Map<string, LateGrant>();
   readonly #random: () => number;
 
   constructor(random: () => number) {
@@ -39,34 +39,41 @@ export class Overtime {
   /**
    * Records a grant to `entry` as too late, if the entry was withdrawn without holding the lock.
    */
-  noteGrant(key: string, entry: QueueEntry, now: number): void {
+  recordGrantIfTooLate(key: string, entry: QueueEntry, now: number): void {
     const { owner, state, requests } = entry;
-    if (state !== "over" || requests.release !== undefined) return;
-    for (const [other, { until }] of this.#missed) {
-      if (until > now) break;
-      this.#missed.delete(other);
+    if (state !== "over" || requests.releaseReply !== undefined) return;
+    for (const [otherKey, { forgetAt }] of this.#lateGrants) {
+      if (forgetAt > now) break;
+      this.#lateGrants.delete(otherKey);
     }
-    if (this.#missed.get(key)?.owner === owner) return;
-    const isRepeated = this.#missed.delete(key);
-    this.#missed.set(key, { owner, until: now + REMEMBERED_MS, isRepeated });
+    if (this.#lateGrants.get(key)?.owner === owner) return;
+    const isRepeated = this.#lateGrants.delete(key);
+    this.#lateGrants.set(key, {
+      owner,
+      forgetAt: now + REMEMBERED_MS,
+      isRepeated,
+    });
   }
 
   /**
    * Postpones the deadlines that are due, once each, if grants for `key` keep arriving too late.
    */
-  allow({ key, waiters }: CallerQueue, now: number): void {
-    const missed = this.#missed.get(key);
-    if (!missed?.isRepeated || missed.until <= now) return;
-    const wantedMs = ROUND_TRIPS * Math.max(1, this.roundTripMs);
+  extendDeadlinesAfterLateGrants(
+    { key, waiters }: LocalQueue,
+    now: number,
+  ): void {
+    const lateGrant = this.#lateGrants.get(key);
+    if (!lateGrant?.isRepeated || lateGrant.forgetAt <= now) return;
+    const idealMeanMs = MEAN_ROUND_TRIPS * Math.max(1, this.roundTripMs);
     for (const waiter of waiters) {
-      if (waiter.deadline > now || waiter.hasOvertime) continue;
+      if (waiter.deadline > now || waiter.hasExtraWait) continue;
       // The extra wait has to fit within the call's time limit.
-      const mostMs = Math.min(waiter.waitMs, waiter.replyMs / 4);
+      const maxMs = Math.min(waiter.waitMs, waiter.replyMs / 4);
       // Keep the mean well below that cap, because all waiters that reach it get the same time.
-      const meanMs = Math.min(wantedMs, mostMs / 4);
+      const meanMs = Math.min(idealMeanMs, maxMs / 4);
       const extraMs = -Math.log(1 - this.#random()) * meanMs;
-      waiter.deadline += Math.min(extraMs, mostMs);
-      waiter.hasOvertime = true;
+      waiter.deadline += Math.min(extraMs, maxMs);
+      waiter.hasExtraWait = true;
     }
   }
 }

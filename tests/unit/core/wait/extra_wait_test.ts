@@ -9,8 +9,8 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../src/core/util/clock.ts";
-import { Overtime } from "../../../../src/core/wait/overtime.ts";
-import { driverOf } from "../../../../src/core/wait/wait_driver.ts";
+import { ExtraWait } from "../../../../src/core/wait/extra_wait.ts";
+import { waitManagerOf } from "../../../../src/core/wait/wait_manager.ts";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { seededRandom } from "../../../support/random.ts";
@@ -33,7 +33,7 @@ function distant(clock: FakeClock): Backend {
   queue.withdraw = (...args) => void far(() => withdraw.apply(queue, args));
   const { discard } = on;
   on.discard = (...args) => void far(() => discard.apply(on, args));
-  const driver = driverOf(on, queue);
+  const driver = waitManagerOf(on, queue);
   const { onNotified } = driver;
   driver.onNotified = (it) =>
     void way().then(() => onNotified.call(driver, it));
@@ -98,16 +98,20 @@ test("waiters give up on time again after the overload", async () => {
 });
 
 test(`overtime spreads the deadlines of waiters, even if their waitMs is short (seed ${SEED})`, () => {
-  const overtime = new Overtime(seededRandom(SEED));
-  overtime.roundTripMs = 100;
+  const extraWait = new ExtraWait(seededRandom(SEED));
+  extraWait.roundTripMs = 100;
   for (const owner of ["a", "b"]) {
-    overtime.noteGrant("k", { owner, state: "over", requests: {} } as never, 0);
+    extraWait.recordGrantIfTooLate(
+      "k",
+      { owner, state: "over", requests: {} } as never,
+      0,
+    );
   }
   const waiters = Array.from(
     { length: 1_000 },
     () => ({ deadline: 0, waitMs: 200, replyMs: 4_000 }),
   );
-  overtime.allow({ key: "k", waiters } as never, 0);
+  extraWait.extendDeadlinesAfterLateGrants({ key: "k", waiters } as never, 0);
   const deadlines = waiters.map(({ deadline }) => deadline);
   assertEquals(Math.max(...deadlines), 200);
   assert(new Set(deadlines).size > 950);

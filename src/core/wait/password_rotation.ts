@@ -1,6 +1,6 @@
 /** Lets queued callers outlast the rotation of a password, during which their logins are refused. */
 
-import type { CallerQueue } from "./caller_queues.ts";
+import type { LocalQueue } from "./local_queues.ts";
 import { HEARTBEAT_MS } from "./queue_entry.ts";
 
 /** How long a client has to fetch its new password. After that, it may need a restart. */
@@ -11,8 +11,8 @@ const ROTATION_MS = 30_000;
  *
  * @returns When to try again, or `undefined` if the waiters have to give up.
  */
-export function planNextLogin(
-  queue: CallerQueue,
+export function planLoginRetryOrGiveUp(
+  queue: LocalQueue,
   now: number,
 ): number | undefined {
   // Without an earlier reply, nothing shows that the password was ever right.

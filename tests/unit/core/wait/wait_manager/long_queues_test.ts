@@ -6,7 +6,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Subscription } from "../../../../../src/backends/shared/subscription.ts";
 import type { QueueRequest } from "../../../../../src/core/backend/server_queue.ts";
 import { pause } from "../../../../../src/core/util/clock.ts";
-import { driverOf } from "../../../../../src/core/wait/wait_driver.ts";
+import { waitManagerOf } from "../../../../../src/core/wait/wait_manager.ts";
 import { FakeClock } from "../../../../support/time/fake_clock.ts";
 import { withJitter } from "../../../../support/time/jitter.ts";
 
@@ -141,7 +141,7 @@ withJitter(
     queue.enqueue = (requests) =>
       pause(clock, 50).then(() => enqueue(requests));
     Object.assign(queue, { inbox: undefined });
-    driverOf(on, queue).onDisconnected("cut");
+    waitManagerOf(on, queue).onDisconnected("cut");
     await clock.advance(1);
     await holder.release();
     await clock.advance(55);

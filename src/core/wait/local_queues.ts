@@ -6,10 +6,15 @@ import { isRefusedLogin } from "../common/retries.ts";
 import type { Start } from "../common/settings.ts";
 import type { LockSettings } from "../hold/grant.ts";
 import type { HeldLock } from "../hold/held_lock.ts";
-import { isIdle, newQueue, type Waiter, type WaitQueue } from "./wait_state.ts";
+import {
+  createQueueState,
+  isQueueIdle,
+  type LocalQueueState,
+  type Waiter,
+} from "./wait_state.ts";
 
 /** How many queues are created, at least, between two sweeps for idle queues. */
-const FIRST_SWEEP = 64;
+const MIN_QUEUES_BETWEEN_SWEEPS = 64;
 
 /** How long and in what way a call waits. */
 export interface WaitOptions {
@@ -26,89 +31,91 @@ export interface WaitOptions {
 }
 
 /** One waiting call. */
-export interface Caller extends Waiter {
+export interface WaitingCall extends Waiter {
   readonly settings: LockSettings;
   readonly start: Start;
   readonly waitMs: number;
-  /** When the call gives up. `overtime.ts` can postpone this once. */
+  /** When the call gives up. `extra_wait.ts` can postpone this once. */
   deadline: number;
-  hasOvertime?: boolean;
+  hasExtraWait?: boolean;
   resolve(reply: HeldLock | Refusal): void;
   reject(reason: unknown): void;
-  ignoreSignal: (() => void) | undefined;
+  removeAbortListener: (() => void) | undefined;
 }
 
 /** The calls that share one request on the server. */
-export interface CallerQueue extends WaitQueue<Caller> {
+export interface LocalQueue extends LocalQueueState<WaitingCall> {
   /** Whether other calls can join this queue. */
   readonly isJoinable: boolean;
   /** Other queues for the same key that are waiting for the reply to this one's plain attempt. */
-  readonly followers: CallerQueue[];
+  readonly followers: LocalQueue[];
   /** Whether the queue's plain attempt is so recent that the queue needs no timer yet. */
-  isAttempting: boolean;
+  hasRecentAttempt: boolean;
   /** Whether the queue will send its request with the next batch. */
   isInBatch: boolean;
-  /** The first refused login in the latest series of failed requests: see `rotation.ts`. */
+  /** The first refused login in the latest series of failed requests: see `password_rotation.ts`. */
   loginRefusedAt?: number | undefined;
 }
 
 /** The queues for one key. Some can be joined, and the others belong to a single caller. */
-interface OfKey {
-  readonly queues: CallerQueue[];
+interface QueuesOfKey {
+  readonly queues: LocalQueue[];
   /** An index by label, because every call may have its own. Unjoinable queues are under `null`. */
-  readonly byLabel: Lookup<CallerQueue, string | undefined | null>;
+  readonly byLabel: Lookup<LocalQueue, string | undefined | null>;
 }
 
-function ofKey(queues: CallerQueue[]): OfKey {
+function indexQueuesByLabel(queues: LocalQueue[]): QueuesOfKey {
   const byLabel = new Lookup(queues, (it) => it.isJoinable ? it.label : null);
   return { queues, byLabel };
 }
 
-function isWaitingForPassword({ failure, waiters }: CallerQueue): boolean {
+function isRetryingRefusedLogin({ failure, waiters }: LocalQueue): boolean {
   return failure !== undefined && waiters.length > 0 && isRefusedLogin(failure);
 }
 
 /** The queues of one process at one server. */
-export class CallerQueues {
-  #all = new Map<string, OfKey>();
-  #untilSweep = FIRST_SWEEP;
+export class LocalQueues {
+  #byKey = new Map<string, QueuesOfKey>();
+  #creationsUntilSweep = MIN_QUEUES_BETWEEN_SWEEPS;
 
   /** Returns the queues of all keys. */
-  all(): CallerQueue[] {
-    const all: CallerQueue[] = [];
+  listAll(): LocalQueue[] {
+    const allQueues: LocalQueue[] = [];
     // Every tick calls this method, and flatMap() is slow in V8.
-    for (const { queues } of this.#all.values()) {
-      for (const queue of queues) all.push(queue);
+    for (const { queues } of this.#byKey.values()) {
+      for (const queue of queues) allQueues.push(queue);
     }
-    return all;
+    return allQueues;
   }
 
   /** Returns the queues for `key`, in the order in which they were created. */
-  at(key: string): readonly CallerQueue[] {
-    return this.#all.get(key)?.queues ?? [];
+  forKey(key: string): readonly LocalQueue[] {
+    return this.#byKey.get(key)?.queues ?? [];
   }
 
   /** Returns the queue for a caller to join. A caller that can't share a grant gets its own. */
   findOrCreate(
     key: string,
-    { localTurns, settings: { fencing, permits } }: Caller,
+    { localTurns, settings: { fencing, permits } }: WaitingCall,
     label: string | undefined,
     now: number,
-  ): CallerQueue {
+  ): LocalQueue {
     const canShare = localTurns > 0 && !fencing;
-    const shared = canShare && this.#all.get(key)?.byLabel.find(label);
+    const joinable = canShare && this.#byKey.get(key)?.byLabel.find(label);
     // A new call must learn of a wrong password immediately, which takes a request of its own.
-    if (shared && !isWaitingForPassword(shared)) return shared;
-    const isJoinable = canShare && !shared;
-    if (this.#untilSweep-- === 0) this.sweep(now);
-    let others = this.#all.get(key);
-    if (others === undefined) this.#all.set(key, others = ofKey([]));
-    const queue: CallerQueue = Object.assign(
-      newQueue<Caller>(key, label, fencing, permits),
-      { isJoinable, followers: [], isAttempting: false, isInBatch: false },
+    if (joinable && !isRetryingRefusedLogin(joinable)) return joinable;
+    const isJoinable = canShare && !joinable;
+    if (this.#creationsUntilSweep-- === 0) this.removeIdle(now);
+    let queuesOfKey = this.#byKey.get(key);
+    if (queuesOfKey === undefined) {
+      this.#byKey.set(key, queuesOfKey = indexQueuesByLabel([]));
+    }
+    const queue: LocalQueue = Object.assign(
+      createQueueState<WaitingCall>(key, label, fencing, permits),
+      { isJoinable, followers: [], hasRecentAttempt: false, isInBatch: false },
     );
-    others.queues.push(queue);
-    others.byLabel.add(queue);
+    queuesOfKey.queues.push(queue);
+    queuesOfKey.byLabel.add(queue);
     return queue;
   }
 
@@ -116,25 +123,25 @@ export class CallerQueues {
    * Removes a single caller's queue after its wait has finished. It is usually the first queue of
    * its key, so the search is fast even among thousands.
    */
-  drop(queue: CallerQueue): void {
+  removeUnlessJoinable(queue: LocalQueue): void {
     if (queue.isJoinable) return;
-    const others = this.#all.get(queue.key);
-    const index = others?.queues.indexOf(queue) ?? -1;
-    if (others === undefined || index < 0) return;
-    others.queues.splice(index, 1);
-    others.byLabel.remove(queue);
+    const queuesOfKey = this.#byKey.get(queue.key);
+    const index = queuesOfKey?.queues.indexOf(queue) ?? -1;
+    if (queuesOfKey === undefined || index < 0) return;
+    queuesOfKey.queues.splice(index, 1);
+    queuesOfKey.byLabel.remove(queue);
   }
 
   /** Removes the idle queues. */
-  sweep(now: number): void {
+  removeIdle(now: number): void {
     let count = 0;
-    const all = this.#all;
-    this.#all = new Map();
-    for (const [key, { queues }] of all) {
-      const needed = queues.filter((queue) => !isIdle(queue, now));
+    const previousByKey = this.#byKey;
+    this.#byKey = new Map();
+    for (const [key, { queues }] of previousByKey) {
+      const needed = queues.filter((queue) => !isQueueIdle(queue, now));
       count += needed.length;
-      if (needed.length > 0) this.#all.set(key, ofKey(needed));
+      if (needed.length > 0) this.#byKey.set(key, indexQueuesByLabel(needed));
     }
-    this.#untilSweep = Math.max(FIRST_SWEEP, count);
+    this.#creationsUntilSweep = Math.max(MIN_QUEUES_BETWEEN_SWEEPS, count);
   }
 }
