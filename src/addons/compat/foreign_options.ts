@@ -7,33 +7,36 @@ import { cannot } from "../../core/common/checks.ts";
 import { type Purpose, purposeOf } from "../../core/common/foreign_options.ts";
 
 /** What a class offers for each purpose that must not be ignored. */
-export type Advice = Partial<Record<Purpose, string>>;
+export type AdviceByPurpose = Partial<Record<Purpose, string>>;
 
 /** The advice for a purpose that the class doesn't serve. */
-export const USE_CORE = 'use withLock() from "@dreamer/utils/lock" instead';
+export const USE_WITH_LOCK_ADVICE =
+  'use withLock() from "@dreamer/utils/lock" instead';
 
 /**
  * Throws if `options` has an option of another library for which there is `advice`.
  *
- * @param own The options that the class itself has for those purposes.
+ * @param ownOptionNames The options that the class itself has for those purposes.
  */
-export function refuseForeignOptions(
+export function checkNoForeignOptions(
   action: string,
   options: object,
-  own: readonly string[],
-  advice: Advice,
+  ownOptionNames: readonly string[],
+  advice: AdviceByPurpose,
 ): void {
   for (const name in options) {
-    if (own.includes(name) || Reflect.get(options, name) === undefined) {
+    if (
+      ownOptionNames.includes(name) || Reflect.get(options, name) === undefined
+    ) {
       continue;
     }
     const purpose = purposeOf(name);
-    const instead = purpose && advice[purpose];
-    if (instead === undefined) continue;
+    const suggestion = purpose && advice[purpose];
+    if (suggestion === undefined) continue;
     throw new TypeError(
       `${
         cannot(action)
-      }: the option "${name}" would have no effect here; ${instead}`,
+      }: the option "${name}" would have no effect here; ${suggestion}`,
     );
   }
 }

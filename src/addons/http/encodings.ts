@@ -4,7 +4,7 @@
  */
 
 /** Whether `fetch()` has decompressed the body, so that `Content-Encoding` no longer describes it. */
-export function isDecompressed(response: Response): boolean {
+export function wasDecompressedByFetch(response: Response): boolean {
   const { url, headers } = response;
   const encoding = headers.get("Content-Encoding")?.toLowerCase();
   // Only a response of `fetch()` has a URL.
@@ -12,26 +12,29 @@ export function isDecompressed(response: Response): boolean {
 
   const isGzipOrBrotli = encoding === "gzip" || encoding === "br";
   // Deno doesn't decompress the response to a request for a range.
-  if ("Deno" in globalThis) return isGzipOrBrotli && !isByteRange(response);
-  const names = encoding.split(",").map((name) => name.trim());
+  if ("Deno" in globalThis) {
+    return isGzipOrBrotli && !isByteRangeResponse(response);
+  }
+  const encodings = encoding.split(",").map((name) => name.trim());
   if ("Bun" in globalThis) {
-    const compressions = names.filter((name) => name !== "identity");
-    return compressions.length === 1 && isSupported(compressions[0]!, response);
+    const compressions = encodings.filter((name) => name !== "identity");
+    return compressions.length === 1 &&
+      canFetchDecompress(compressions[0]!, response);
   }
   const isCloudflare = "WebSocketPair" in globalThis;
   if (isCloudflare) return isGzipOrBrotli;
   // Only Node decompresses a body that has been compressed several times.
-  return names.every((name) => isSupported(name, response));
+  return encodings.every((name) => canFetchDecompress(name, response));
 }
 
 /** Some APIs also use the status 206 for a page of a list, which needs no request for a range. */
-function isByteRange({ status, headers }: Response): boolean {
+function isByteRangeResponse({ status, headers }: Response): boolean {
   return status === 206 && /^bytes /i.test(headers.get("Content-Range") ?? "");
 }
 
 /** Whether the `fetch()` that returned `response`, under Bun or Node, supports this encoding. */
-function isSupported(encoding: string, response: Response): boolean {
-  if (encoding === "zstd") return !isOfOldUndici(response);
+function canFetchDecompress(encoding: string, response: Response): boolean {
+  if (encoding === "zstd") return !isFromOldUndici(response);
   return ["gzip", "x-gzip", "deflate", "br"].includes(encoding);
 }
 
@@ -39,7 +42,7 @@ function isSupported(encoding: string, response: Response): boolean {
  * Node's `fetch()` is the package undici, of which an application may have its own version. Up to
  * version 6, it has no zstd, and a response keeps its state under a symbol.
  */
-function isOfOldUndici(response: Response): boolean {
+function isFromOldUndici(response: Response): boolean {
   return Object.getOwnPropertySymbols(response)
     .some(({ description }) => description === "state");
 }

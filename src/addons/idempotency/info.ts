@@ -2,7 +2,7 @@
 
 import type { LockInfo } from "../../api/inspect.ts";
 import type { KeptResult } from "../../api/once/find.ts";
-import { fromBase64, toText } from "./shared/bytes.ts";
+import { base64ToBytes, tryDecodeUtf8 } from "./shared/bytes.ts";
 import type { StoredEntry } from "./shared/run.ts";
 
 /** The state of an operation, as {@linkcode inspectIdempotent} returns it. */
@@ -50,32 +50,35 @@ const JSON_TYPE = /^[^;]*[/+]json\s*(;|$)/i;
 const TEXT_TYPE = /^text\/|^[^;]*[/+](json|xml)\s*(;|$)/i;
 
 /** Returns the state of an operation that has finished. */
-export function describeResult(
+export function toFinishedInfo(
   { id, keptMs }: KeptResult,
   { status, headers, base64 }: StoredEntry,
 ): IdempotencyInfo {
-  const facts = {
+  const commonFields = {
     httpStatus: status,
     resultId: id,
     resultMs: Math.ceil(keptMs),
   };
-  if (base64 === undefined) return { state: "unreplayable", ...facts };
+  if (base64 === undefined) return { state: "unreplayable", ...commonFields };
   return {
     state: "done",
-    result: decodeBody(new Map(headers), base64),
-    ...facts,
+    result: decodeBodyByContentType(new Map(headers), base64),
+    ...commonFields,
   };
 }
 
 /** Unlike the result of a job, a response can have any type, and a compressed or malformed body. */
-function decodeBody(headers: Map<string, string>, base64: string): unknown {
+function decodeBodyByContentType(
+  headers: Map<string, string>,
+  base64: string,
+): unknown {
   const type = headers.get("content-type");
   if (type === undefined && base64 === "") return undefined;
-  const bytes = fromBase64(base64);
+  const bytes = base64ToBytes(base64);
   const encoding = headers.get("content-encoding") ?? "identity";
   if (encoding !== "identity") return bytes;
   // Under Bun, text has no type. A retry gets it as text too.
-  if (type === undefined) return toText(bytes) ?? bytes;
+  if (type === undefined) return tryDecodeUtf8(bytes) ?? bytes;
   if (!TEXT_TYPE.test(type)) return bytes;
   const text = new TextDecoder().decode(bytes);
   try {

@@ -8,65 +8,72 @@ import type { Backend } from "../../core/backend/backend.ts";
 import { perObject } from "../../core/util/per_object.ts";
 import type { Span } from "./api.ts";
 
-interface Hold {
+interface HoldInterval {
   readonly span: Span | undefined;
   readonly since: number;
   until: number;
 }
 
 /** The recent holds of a key. It exists while a wait or a hold uses it. */
-interface History {
+interface HoldHistory {
   users: number;
-  holds: Hold[];
+  holds: HoldInterval[];
 }
 
-const historiesOf = perObject(() => new Map<string, History>());
+const historiesByKeyOf = perObject(() => new Map<string, HoldHistory>());
 
 /** Registers an exclusive hold. Returns the function that ends it, which can be called again. */
-export function beginHold(
-  on: object,
+export function startTrackingHold(
+  target: object,
   keys: readonly string[],
   span: Span | undefined,
 ): () => void {
   const hold = { span, since: performance.now(), until: Infinity };
-  const [histories, leave] = enter(on, keys);
+  const [histories, releaseHistories] = retainHistories(target, keys);
   // A wait links only to a hold that covers more than half of it. A hold that has been over for
   // longer than it lasted can no longer do that, so we forget it.
-  const canExplain = ({ since, until }: Hold) =>
+  const mayCoverMostOfAWait = ({ since, until }: HoldInterval) =>
     until - since > hold.since - until;
-  for (const it of histories) it.holds = [...it.holds.filter(canExplain), hold];
+  for (const history of histories) {
+    history.holds = [...history.holds.filter(mayCoverMostOfAWait), hold];
+  }
   return () => {
     if (hold.until < Infinity) return;
     hold.until = performance.now();
-    leave();
+    releaseHistories();
   };
 }
 
 /** Registers a wait. Returns the function that ends it, and returns the span of its holder. */
-export function beginWait(
-  on: object,
+export function startTrackingWait(
+  target: object,
   keys: readonly string[],
 ): () => Span | undefined {
   const start = performance.now();
-  const [histories, leave] = enter(on, keys);
+  const [histories, releaseHistories] = retainHistories(target, keys);
   return () => {
-    leave();
+    releaseHistories();
     const end = performance.now();
-    const explains = ({ since, until }: Hold) =>
+    const coversMostOfWait = ({ since, until }: HoldInterval) =>
       Math.min(until, end) - Math.max(since, start) > (end - start) / 2;
-    return histories.flatMap(({ holds }) => holds).find(explains)?.span;
+    return histories.flatMap(({ holds }) => holds).find(coversMostOfWait)?.span;
   };
 }
 
-function enter(on: object, keys: readonly string[]): [History[], () => void] {
-  const byKey = historiesOf(clientOf(on as Backend) ?? on);
+function retainHistories(
+  target: object,
+  keys: readonly string[],
+): [HoldHistory[], () => void] {
+  const byKey = historiesByKeyOf(clientOf(target as Backend) ?? target);
   const histories = keys.map((key) => {
     const history = byKey.get(key) ?? { users: 0, holds: [] };
     byKey.set(key, history);
     history.users++;
     return history;
   });
-  const leave = () =>
-    keys.forEach((key, at) => --histories[at]!.users || byKey.delete(key));
-  return [histories, leave];
+  const releaseHistories = () =>
+    keys.forEach((key, index) =>
+      --histories[index]!.users || byKey.delete(key)
+    );
+  return [histories, releaseHistories];
 }

@@ -6,11 +6,11 @@ import { isFromShutdown } from "../../core/hold/registry.ts";
 import { reasonOf } from "../../core/util/aborts.ts";
 import type { CallStep } from "../../core/util/steps.ts";
 import type { JobOutcome } from "../idempotency/shared/outcome.ts";
-import { settle } from "../idempotency/shared/settle.ts";
+import { presentOutcomeOrThrow } from "../idempotency/shared/present.ts";
 import type { AttemptOutcome } from "../../api/once/shared_attempts.ts";
 
 /** The attributes that a step gets at its end. With an `error.type`, its span is an error. */
-export type Ending = {
+export type OutcomeAttributes = {
   readonly "lock.outcome":
     | "acquired"
     | "released"
@@ -26,47 +26,60 @@ export type Ending = {
 };
 
 /** Describes an error. It leaves out the message, because that contains the key. */
-export function endingOfError(error: unknown, step?: CallStep): Ending {
-  const { signal } = (step?.settings ?? {}) as Partial<Settings>;
+export function describeErrorOutcome(
+  error: unknown,
+  operation?: CallStep,
+): OutcomeAttributes {
+  const { signal } = (operation?.settings ?? {}) as Partial<Settings>;
   const isAborted = signal?.aborted && error === reasonOf(signal);
-  if (isAborted || isFromShutdown(error)) return ending("cancelled");
-  if (error instanceof LockNotAcquiredError) return ending("refused");
+  if (isAborted || isFromShutdown(error)) return describeOutcome("cancelled");
+  if (error instanceof LockNotAcquiredError) return describeOutcome("refused");
   const type = error instanceof LockError ? error.code : "_OTHER";
-  if (type !== "LOCK_LOST") return { ...ending("failed"), "error.type": type };
-  return { ...ending("lost", Object(error).reason), "error.type": type };
+  if (type !== "LOCK_LOST") {
+    return { ...describeOutcome("failed"), "error.type": type };
+  }
+  return {
+    ...describeOutcome("lost", Object(error).reason),
+    "error.type": type,
+  };
 }
 
 /** Describes the result of a call that got no lock. An error of the user's function is not ours. */
-export function endingOfResult(result: unknown, step: CallStep): Ending {
-  if (step.name === "acquire") {
-    return ending(typeof result === "string" ? "replayed" : "refused");
+export function describeResultOutcome(
+  result: unknown,
+  operation: CallStep,
+): OutcomeAttributes {
+  if (operation.name === "acquire") {
+    return describeOutcome(typeof result === "string" ? "replayed" : "refused");
   }
-  if (step.name === "once") {
+  if (operation.name === "once") {
     const outcome = result as AttemptOutcome | undefined;
-    if (step.hasRun()) return ending("ran");
-    if (outcome?.type === "done") return ending("replayed");
-    if (outcome === undefined) return ending("refused");
-    return endingOfError(outcome.error, step);
+    if (operation.hasRun()) return describeOutcome("ran");
+    if (outcome?.type === "done") return describeOutcome("replayed");
+    if (outcome === undefined) return describeOutcome("refused");
+    return describeErrorOutcome(outcome.error, operation);
   }
-  const outcome = result as JobOutcome<Ending>;
+  const outcome = result as JobOutcome<OutcomeAttributes>;
   if (outcome.type === "returned" || outcome.type === "threw") {
-    return ending("ran");
+    return describeOutcome("ran");
   }
-  const refuse = (reason: string) =>
+  const describeRefusal = (reason: string) =>
     reason === "UNAVAILABLE"
-      ? { ...ending("failed"), "error.type": reason }
-      : ending("refused", reason);
-  return settle(outcome, step.fingerprint, {
+      ? { ...describeOutcome("failed"), "error.type": reason }
+      : describeOutcome("refused", reason);
+  return presentOutcomeOrThrow(outcome, operation.fingerprint, {
     replay: ({ base64 }) =>
-      base64 === undefined ? refuse("RESPONSE_GONE") : ending("replayed"),
-    refuse,
+      base64 === undefined
+        ? describeRefusal("RESPONSE_GONE")
+        : describeOutcome("replayed"),
+    refuse: describeRefusal,
   });
 }
 
 /** Returns an ending that is not an error. */
-export function ending(
-  outcome: Ending["lock.outcome"],
+export function describeOutcome(
+  outcome: OutcomeAttributes["lock.outcome"],
   reason?: string,
-): Ending {
+): OutcomeAttributes {
   return { "lock.outcome": outcome, ...reason && { "lock.reason": reason } };
 }

@@ -6,7 +6,7 @@ import {
   LockNotAcquiredError,
 } from "../../../core/common/errors.ts";
 import type { DistributedLock } from "../../../api/distributed_lock.ts";
-import { releaseQuietly } from "../verbs.ts";
+import { releaseWithoutWarning } from "../lock_operations.ts";
 import type { LockReturnValue } from "./distributed_lock.ts";
 
 /**
@@ -52,14 +52,14 @@ export class LockedError extends LockNotAcquiredError {
 }
 
 /** Creates the result of `lock()`. The results of its `extend()` share the same held lock. */
-export function toValue(
+export function toLockReturnValue(
   lock: DistributedLock,
   resources: readonly string[],
 ): LockReturnValue {
   let isUnlocked = false;
-  let extending: Promise<void> | undefined;
+  let pendingExtension: Promise<void> | undefined;
 
-  async function extendOrAcquire(): Promise<void> {
+  async function extendOrReacquire(): Promise<void> {
     if (isUnlocked) {
       const message = `The lock "${lock.key}" is not held: it was unlocked`;
       throw new LockError("LOCK_NOT_HELD", lock.key, message);
@@ -76,25 +76,27 @@ export function toValue(
     }
   }
 
-  const value = (): LockReturnValue => ({
+  const createReturnValue = (): LockReturnValue => ({
     async unlock() {
       isUnlocked = true;
       // Wait for an extension in progress, because it may acquire the lock again.
-      await extending?.catch(() => {});
-      await releaseQuietly(lock);
+      await pendingExtension?.catch(() => {});
+      await releaseWithoutWarning(lock);
     },
     async extend() {
-      extending ??= extendOrAcquire().finally(() => extending = undefined);
-      await extending;
-      return value();
+      pendingExtension ??= extendOrReacquire().finally(() =>
+        pendingExtension = undefined
+      );
+      await pendingExtension;
+      return createReturnValue();
     },
     expiration: Math.floor(Date.now() + lock.remainingMs),
   });
-  return value();
+  return createReturnValue();
 }
 
 /** Converts the error for a taken lock to a {@linkcode LockedError}. Other errors are unchanged. */
-export function toLockedError(
+export function toLockedErrorIfTaken(
   error: unknown,
   resources: readonly string[],
 ): unknown {

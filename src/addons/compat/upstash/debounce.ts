@@ -22,7 +22,7 @@ interface WaitingCall {
 }
 
 /** The waiting calls of this process by backend and key, in their order of arrival. */
-const waitingOn = perObject(() => new Map<string, Set<WaitingCall>>());
+const waitingCallsOf = perObject(() => new Map<string, Set<WaitingCall>>());
 
 /**
  * Adds a call to the burst of `key`, and waits for at least `waitMs`. It then calls `run` if the
@@ -30,7 +30,7 @@ const waitingOn = perObject(() => new Map<string, Set<WaitingCall>>());
  *
  * @throws As a rejection: the error of `run`, or a {@linkcode LockBackendError}.
  */
-export async function debounce(
+export async function debounceAndRunIfChosen(
   backend: Backend,
   key: string,
   waitMs: number,
@@ -38,40 +38,42 @@ export async function debounce(
 ): Promise<void> {
   const debouncer = backend.debouncer!;
   const clock = clockOf(backend);
-  const all = waitingOn(backend);
-  const ours = all.get(key) ?? new Set();
-  all.set(key, ours);
+  const callsByKey = waitingCallsOf(backend);
+  const localCalls = callsByKey.get(key) ?? new Set();
+  callsByKey.set(key, localCalls);
   const call: WaitingCall = { pollsAt: clock.now() + waitMs };
-  ours.add(call);
+  localCalls.add(call);
   try {
-    const joined = debouncer.join(key, waitMs);
-    const number = await withReplyLimit(backend, "debounce", key, joined);
-    for (let inMs = waitMs;;) {
-      call.pollsAt = clock.now() + inMs;
-      await pause(clock, inMs);
-      const nextMs = nextPollMs(ours, call, clock.now());
-      const polling = debouncer.ask({ key, number, waitMs, nextMs });
-      const reply = await withReplyLimit(backend, "debounce", key, polling);
+    const pendingJoin = debouncer.join(key, waitMs);
+    const number = await withReplyLimit(backend, "debounce", key, pendingJoin);
+    for (let pauseMs = waitMs;;) {
+      call.pollsAt = clock.now() + pauseMs;
+      await pause(clock, pauseMs);
+      const nextMs = msUntilLaterCallPolls(localCalls, call, clock.now());
+      const pendingPoll = debouncer.ask({ key, number, waitMs, nextMs });
+      const reply = await withReplyLimit(backend, "debounce", key, pendingPoll);
       if (reply === "done") return;
       if (reply === "run") break;
-      inMs = reply;
+      pauseMs = reply;
     }
   } finally {
-    ours.delete(call);
-    if (ours.size === 0 && all.get(key) === ours) all.delete(key);
+    localCalls.delete(call);
+    if (localCalls.size === 0 && callsByKey.get(key) === localCalls) {
+      callsByKey.delete(key);
+    }
   }
   await run();
 }
 
 /** Returns the milliseconds until a call that arrived after `call` polls, if there is one. */
-function nextPollMs(
-  ours: ReadonlySet<WaitingCall>,
+function msUntilLaterCallPolls(
+  localCalls: ReadonlySet<WaitingCall>,
   call: WaitingCall,
   now: number,
 ): number | undefined {
   let isLater = false;
   let pollsAt = Infinity;
-  for (const other of ours) {
+  for (const other of localCalls) {
     if (isLater) pollsAt = Math.min(pollsAt, other.pollsAt);
     isLater ||= other === call;
   }

@@ -8,7 +8,7 @@
  */
 
 /** Returns the destination of the response to `url`, if it is such a redirect to another address. */
-export function destinationOf(
+export function findRedirectDestination(
   { status, headers }: Response,
   url: string,
 ): string | undefined {
@@ -20,16 +20,19 @@ export function destinationOf(
   } catch {
     return undefined; // No client can follow an invalid URL.
   }
-  if (to.host !== from.host) return to.host + pathOf(to);
-  return pathOf(to) === pathOf(from) ? undefined : pathOf(to);
+  if (to.host !== from.host) return to.host + pathAndQueryOf(to);
+  return pathAndQueryOf(to) === pathAndQueryOf(from)
+    ? undefined
+    : pathAndQueryOf(to);
 }
 
 /** Whether a request for `url` has arrived at `destination`. */
-export function isAt(url: string, destination: string): boolean {
-  const here = new URL(url);
-  return [pathOf(here), here.host + pathOf(here)].includes(destination);
+export function isUrlAtDestination(url: string, destination: string): boolean {
+  const parsed = new URL(url);
+  return [pathAndQueryOf(parsed), parsed.host + pathAndQueryOf(parsed)]
+    .includes(destination);
 }
 
-function pathOf({ pathname, search }: URL): string {
+function pathAndQueryOf({ pathname, search }: URL): string {
   return pathname + search;
 }

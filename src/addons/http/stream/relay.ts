@@ -1,81 +1,81 @@
 /** Passes chunks on to a client, and notices when that client leaves or stops reading. */
 
-import { sizeOf } from "../messages.ts";
+import { chunkSizeOf } from "../messages.ts";
 
 /** How far the work can run ahead of its client. */
 const BUFFER_BYTES = 1_000_000;
 
 /** The stream that a client reads. Once that stream has ended, further chunks are discarded. */
-export class Relay {
-  readonly #onGone: (reason: unknown) => void;
+export class ClientRelay {
+  readonly #onClientGone: (reason: unknown) => void;
   /** Is `undefined` once the client's stream has ended. */
-  #client: ReadableStreamDefaultController<Uint8Array> | undefined;
+  #clientController: ReadableStreamDefaultController<Uint8Array> | undefined;
   #sentBytes = 0;
-  /** Resolves the promise of `send()`, if that is waiting for room in the buffer. */
-  #resume = () => {};
+  /** Resolves the promise of `sendAndWaitForRoom()`, if that is waiting for room in the buffer. */
+  #resumeSending = () => {};
 
   readonly body: ReadableStream<Uint8Array> = new ReadableStream<Uint8Array>({
-    start: (controller) => void (this.#client = controller),
-    pull: () => this.#resume(),
+    start: (controller) => void (this.#clientController = controller),
+    pull: () => this.#resumeSending(),
     cancel: (reason) => this.#dropClient(reason),
-  }, { highWaterMark: BUFFER_BYTES, size: sizeOf });
+  }, { highWaterMark: BUFFER_BYTES, size: chunkSizeOf });
 
-  /** @param onGone Called if the client leaves or stops reading. */
-  constructor(onGone: (reason: unknown) => void) {
-    this.#onGone = onGone;
+  /** @param onClientGone Called if the client leaves or stops reading. */
+  constructor(onClientGone: (reason: unknown) => void) {
+    this.#onClientGone = onClientGone;
   }
 
   /** How many of the sent bytes the client has not read yet. */
   get #unreadBytes(): number {
-    return BUFFER_BYTES - (this.#client?.desiredSize ?? BUFFER_BYTES);
+    return BUFFER_BYTES - (this.#clientController?.desiredSize ?? BUFFER_BYTES);
   }
 
   /** Queues a chunk for the client. Resolves when there is room for the next one. */
-  async send(chunk: Uint8Array): Promise<void> {
-    this.#sentBytes += sizeOf(chunk);
-    this.#client?.enqueue(chunk);
+  async sendAndWaitForRoom(chunk: Uint8Array): Promise<void> {
+    this.#sentBytes += chunkSizeOf(chunk);
+    this.#clientController?.enqueue(chunk);
     if (this.#unreadBytes < BUFFER_BYTES) return;
-    await new Promise<void>((resolve) => this.#resume = resolve);
+    await new Promise<void>((resolve) => this.#resumeSending = resolve);
   }
 
   /** Ends the client's stream after the chunks that it has not read yet. */
   close(): void {
-    this.#client?.close();
-    this.#client = undefined;
+    this.#clientController?.close();
+    this.#clientController = undefined;
   }
 
   /** Breaks off the client's stream, so that it doesn't take a part of the body for the whole. */
   fail(reason: unknown): void {
-    this.#client?.error(toError(reason));
-    this.#client = undefined;
-    this.#resume();
+    this.#clientController?.error(toDisconnectError(reason));
+    this.#clientController = undefined;
+    this.#resumeSending();
   }
 
   /**
    * Drops the client if it reads nothing for `periodMs` although chunks are waiting for it. Returns
    * a function that stops watching.
    */
-  watchClient(periodMs: number): () => void {
-    let before = { sent: 0, read: 0 };
+  startStallWatchdog(periodMs: number): () => void {
+    let previous = { sent: 0, read: 0 };
     const timer = setInterval(() => {
       const sent = this.#sentBytes;
       const read = sent - this.#unreadBytes;
-      const isStuck = read === before.read && read < before.sent;
+      const isStuck = read === previous.read && read < previous.sent;
       if (isStuck) this.#dropClient();
-      before = { sent, read };
+      previous = { sent, read };
     }, periodMs);
     return () => clearInterval(timer);
   }
 
   #dropClient(reason?: unknown): void {
-    const error = toError(reason);
+    const error = toDisconnectError(reason);
     this.fail(error);
-    this.#onGone(error);
+    this.#onClientGone(error);
   }
 }
 
 /** Servers pass `undefined` or a string as the reason when a client disconnects. */
-function toError(reason: unknown): object {
+function toDisconnectError(reason: unknown): object {
   if (typeof reason === "object" && reason !== null) return reason;
   return new DOMException("The client has left", "AbortError");
 }

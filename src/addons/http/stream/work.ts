@@ -2,57 +2,62 @@
 
 import { checkOnRead, onAbort } from "../../../core/util/aborts.ts";
 
-const TOO_LATE =
+const TOO_LATE_MESSAGE =
   "holdUntil() was called after the lock's release, so this work has no lock. Call it before the body ends";
 
 /** The work behind one response. */
-export class Work {
-  readonly #aborter = new AbortController();
-  /** The promises from `holdUntil()` that `finish()` has not waited for yet. */
-  readonly #pending: Promise<unknown>[] = [];
-  #isReleased = false;
-  #stopFollowing = () => {};
+export class StreamWork {
+  readonly #abortController = new AbortController();
+  /** The promises from `holdUntil()` that `waitForPendingWork()` has not waited for yet. */
+  readonly #pendingWork: Promise<unknown>[] = [];
+  #isTooLateToHold = false;
+  #stopFollowingCaller = () => {};
 
   /** Tells the work to stop. */
-  readonly signal: AbortSignal = this.#aborter.signal;
+  readonly signal: AbortSignal = this.#abortController.signal;
 
-  /** Whether `holdUntil()` has given `finish()` something to wait for. */
-  get isHolding(): boolean {
-    return this.#pending.length > 0;
+  /** Whether `holdUntil()` has given `waitForPendingWork()` something to wait for. */
+  get hasPendingWork(): boolean {
+    return this.#pendingWork.length > 0;
   }
 
   /** Aborts the signal. */
   abort(reason: unknown): void {
-    this.#aborter.abort(reason);
+    this.#abortController.abort(reason);
   }
 
-  /** Makes the signal abort with the lock's, and until `finish()` also with the caller's. */
-  follow(ofLock: AbortSignal, ofCaller: AbortSignal | undefined): void {
+  /** Makes the signal abort with the lock's, and until `waitForPendingWork()` also with the caller's. */
+  followAbortSignals(
+    lockSignal: AbortSignal,
+    callerSignal: AbortSignal | undefined,
+  ): void {
     // Reading `aborted` of a lock's signal detects a loss during a pause, before any timer does.
-    checkOnRead(this.signal, () => ofLock.aborted);
-    onAbort(ofLock, () => this.abort(ofLock.reason));
-    if (ofCaller === undefined) return;
-    const abort = () => this.abort(ofCaller.reason);
-    this.#stopFollowing = onAbort(ofCaller, abort);
-    if (ofCaller.aborted) abort();
+    checkOnRead(this.signal, () => lockSignal.aborted);
+    onAbort(lockSignal, () => this.abort(lockSignal.reason));
+    if (callerSignal === undefined) return;
+    const abortWithCallerReason = () => this.abort(callerSignal.reason);
+    this.#stopFollowingCaller = onAbort(callerSignal, abortWithCallerReason);
+    if (callerSignal.aborted) abortWithCallerReason();
   }
 
-  /** Makes `finish()` wait for `promise`. */
+  /** Makes `waitForPendingWork()` wait for `promise`. */
   holdUntil(promise: PromiseLike<unknown>): void {
-    this.#pending.push(Promise.resolve(promise).catch((it) => this.report(it)));
-    if (this.#isReleased) console.error(new Error(TOO_LATE));
+    this.#pendingWork.push(
+      Promise.resolve(promise).catch((it) => this.logUnexpectedError(it)),
+    );
+    if (this.#isTooLateToHold) console.error(new Error(TOO_LATE_MESSAGE));
   }
 
   /** Resolves when the lock may be released. Work that is still running can add more work. */
-  async finish(ofLock: AbortSignal): Promise<void> {
-    while (this.#pending.length > 0) await this.#pending.shift();
+  async waitForPendingWork(lockSignal: AbortSignal): Promise<void> {
+    while (this.#pendingWork.length > 0) await this.#pendingWork.shift();
     // After a loss, the signal has already said that later work has no lock.
-    this.#isReleased = !ofLock.aborted;
-    this.#stopFollowing();
+    this.#isTooLateToHold = !lockSignal.aborted;
+    this.#stopFollowingCaller();
   }
 
   /** Logs an error that no caller can get, unless the signal has caused it. */
-  report(error: unknown): void {
+  logUnexpectedError(error: unknown): void {
     const { aborted, reason } = this.signal;
     const isAbort = error === reason || Object(error).name === "AbortError";
     if (!aborted || !isAbort) console.error(error);

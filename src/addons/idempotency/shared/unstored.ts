@@ -11,20 +11,24 @@ const CONSEQUENCE = ". The work has finished, but its result may not be " +
 const REMEDY = ". To outlast such an outage or pause, raise ttl";
 
 /** Extends the message in place, because a copy would lose the marks behind `isTransient`. */
-export function explainUnstored(on: LockTarget, error: unknown): void {
+export function appendUnstoredWarning(
+  target: LockTarget,
+  error: unknown,
+): void {
   if (!(error instanceof LockError)) return;
   const { message, stack } = error;
   // A custom backend may throw one object many times, or a frozen one, which `Reflect.set()` skips.
   if (message.includes(CONSEQUENCE)) return;
-  const text = message + CONSEQUENCE + (isOutOfTime(on, error) ? REMEDY : "");
+  const text = message + CONSEQUENCE +
+    (mayLongerLeaseHelp(target, error) ? REMEDY : "");
   Reflect.set(error, "message", text);
   // Loggers print the stack, which starts with its own copy of the message.
   Reflect.set(error, "stack", stack?.replace(message, () => text));
 }
 
 /** Whether a longer lease would have given the write more time. */
-function isOutOfTime(on: LockTarget, error: LockError): boolean {
+function mayLongerLeaseHelp(target: LockTarget, error: LockError): boolean {
   return error instanceof LockLostError
     ? error.reason === "unreachable" || error.reason === "expired"
-    : isWorthResending(error, backendOf(on));
+    : isWorthResending(error, backendOf(target));
 }

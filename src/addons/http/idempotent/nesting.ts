@@ -5,41 +5,44 @@ import { isBackend } from "../../../core/backend/backend.ts";
 import { perObject } from "../../../core/util/per_object.ts";
 
 /** A wrapper, and the lock that it uses for one request. */
-export interface Wrapper {
+export interface MiddlewareCall {
   readonly handler: unknown;
-  readonly on: LockTarget;
+  readonly target: LockTarget;
   readonly key: string;
 }
 
 /** The wrappers whose handlers are running with each request. */
-const wrappersOf = /* @__PURE__ */ perObject((_: Request) =>
-  new Set<Wrapper>()
+const runningCallsOf = /* @__PURE__ */ perObject((_: Request) =>
+  new Set<MiddlewareCall>()
 );
 
-/** Calls `run`, and remembers in the meantime that the handler of `wrapper` has `request`. */
-export async function runInWrapper<T>(
+/** Calls `run`, and remembers in the meantime that the handler of `call` has `request`. */
+export async function withNestingDetection<T>(
   request: Request,
-  wrapper: Wrapper,
+  call: MiddlewareCall,
   run: () => Promise<T>,
 ): Promise<T> {
-  wrappersOf(request).add(wrapper);
+  runningCallsOf(request).add(call);
   try {
     return await run();
   } finally {
-    wrappersOf(request).delete(wrapper);
+    runningCallsOf(request).delete(call);
   }
 }
 
-/** Whether another handler is running with this very object, under the lock that `wrapper` needs. */
-export function isInOtherWrapper(request: Request, wrapper: Wrapper): boolean {
-  return [...wrappersOf(request)].some(({ handler, on, key }) =>
-    handler !== wrapper.handler && key === wrapper.key &&
-    serverOf(on) === serverOf(wrapper.on)
+/** Whether another handler is running with this very object, under the lock that `call` needs. */
+export function isInsideOtherMiddleware(
+  request: Request,
+  call: MiddlewareCall,
+): boolean {
+  return [...runningCallsOf(request)].some(({ handler, target, key }) =>
+    handler !== call.handler && key === call.key &&
+    clientOrBackendOf(target) === clientOrBackendOf(call.target)
   );
 }
 
 /** Returns the error that explains the 409 for such a request. */
-export function secondWrapperError(): Error {
+export function nestedMiddlewareError(): Error {
   return new Error(
     "idempotent() responded with 409, because the handler of another wrapper " +
       "is still running with the same Request object and key. If the route " +
@@ -48,6 +51,6 @@ export function secondWrapperError(): Error {
 }
 
 /** Returns the same object for a Redis client and for all backends that use it. */
-function serverOf(on: LockTarget): object {
-  return isBackend(on) ? clientOf(on) ?? on : on;
+function clientOrBackendOf(target: LockTarget): object {
+  return isBackend(target) ? clientOf(target) ?? target : target;
 }
