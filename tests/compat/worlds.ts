@@ -8,7 +8,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 
-import { connect, everything } from "../../src/api/connect.ts";
+import { allFeatures, resolveBackend } from "../../src/api/connect.ts";
 import { clients } from "../support/redis/clients.ts";
 import type { FakeClock } from "../support/time/fake_clock.ts";
 import type { RedisServer } from "../support/redis/server.ts";
@@ -61,7 +61,7 @@ export const worlds: readonly WorldKind[] = [
 
 /** Returns a view of `on` whose leases and timeouts follow `clock`. The server keeps real time. */
 export function onClock(on: LockTarget, clock: FakeClock): Backend {
-  return withClock(connect(on, everything), clock);
+  return withClock(resolveBackend(on, allFeatures), clock);
 }
 
 /** Asserts that `key` got a lease of `leaseMs` after `since`, a time of `performance.now()`. */

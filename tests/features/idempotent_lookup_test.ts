@@ -24,7 +24,7 @@ import {
 } from "@dreamer/utils/lock/idempotency";
 import { memory } from "@dreamer/utils/lock/memory";
 import { rememberedResults } from "../../src/backends/redis/features/results.ts";
-import { connect } from "../../src/api/connect.ts";
+import { resolveBackend } from "../../src/api/connect.ts";
 import { useBackends } from "../support/backends.ts";
 import { wrong } from "../support/errors.ts";
 import {
@@ -77,7 +77,7 @@ function intercept(
   name: "read" | "write",
   around: (send: () => Promise<unknown>) => Promise<unknown>,
 ) {
-  const results = connect(on, rememberedResults).results!;
+  const results = resolveBackend(on, rememberedResults).results!;
   const original = results[name];
   results[name] = wrong((...args: unknown[]) => {
     results[name] = wrong(original);
@@ -104,7 +104,7 @@ onEachBackend(
       "it has expired",
       async () => (await inspect(there, key)).state === "none",
     );
-    const stored = await connect(there).results!.read(lockOf(key));
+    const stored = await resolveBackend(there).results!.read(lockOf(key));
     assertEquals(await forget(there, key, stored!.id), false);
   },
 );

@@ -13,7 +13,7 @@ import {
   type LockTarget,
   withLock,
 } from "@dreamer/utils/lock";
-import { connect } from "../../src/api/connect.ts";
+import { resolveBackend } from "../../src/api/connect.ts";
 import { clients } from "../support/redis/clients.ts";
 import {
   assertBackendError,
@@ -87,7 +87,7 @@ for (const { name, open, givesUp } of clients) {
         isFrozen = true;
         return "done";
       };
-      const on = withClock(connect(it.client), clock);
+      const on = withClock(resolveBackend(it.client), clock);
       const running = withLock(on, "errors:k", fn, { ttl: 0.5 });
       await until("fn has frozen the server", () => isFrozen);
       await clock.advance(500);

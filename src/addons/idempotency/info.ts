@@ -1,7 +1,7 @@
 /** Describes the state of an operation to the person who looks it up. */
 
 import type { LockInfo } from "../../api/inspect.ts";
-import type { KeptResult } from "../../api/once/find.ts";
+import type { UnexpiredResult } from "../../api/once/find.ts";
 import { base64ToBytes, tryDecodeUtf8 } from "./shared/bytes.ts";
 import type { StoredEntry } from "./shared/run.ts";
 
@@ -51,7 +51,7 @@ const TEXT_TYPE = /^text\/|^[^;]*[/+](json|xml)\s*(;|$)/i;
 
 /** Returns the state of an operation that has finished. */
 export function toFinishedInfo(
-  { id, keptMs }: KeptResult,
+  { id, keptMs }: UnexpiredResult,
   { status, headers, base64 }: StoredEntry,
 ): IdempotencyInfo {
   const commonFields = {

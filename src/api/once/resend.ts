@@ -8,28 +8,31 @@
  *
  * @param probe Sends a small request, and resolves once that has succeeded or failed.
  */
-export function resendIfOvertaken<T>(
+export function createDeduplicatingSender<T>(
   send: () => Promise<T>,
   probe: () => Promise<void>,
 ): () => Promise<T> {
   /** The reply to the last copy, unless that has failed. */
-  let latest: Promise<T> | undefined;
-  const sendCopy = () => {
-    const reply = latest = send();
+  let latestReply: Promise<T> | undefined;
+  const sendAndTrackReply = () => {
+    const reply = latestReply = send();
     reply.catch(() => {
-      if (latest === reply) latest = undefined;
+      if (latestReply === reply) latestReply = undefined;
     });
     return reply;
   };
-  const awaitOrResend = async (reply: Promise<T>) => {
+  const awaitOrResendIfOvertaken = async (reply: Promise<T>) => {
     const isOvertaken = await Promise.race([
       reply.then(() => false),
       probe().then(() => true),
     ]);
     if (!isOvertaken) return await reply;
     // The probe of an earlier attempt may have led to a new copy already.
-    if (latest === reply) latest = undefined;
-    return await (latest ?? sendCopy());
+    if (latestReply === reply) latestReply = undefined;
+    return await (latestReply ?? sendAndTrackReply());
   };
-  return () => latest === undefined ? sendCopy() : awaitOrResend(latest);
+  return () =>
+    latestReply === undefined
+      ? sendAndTrackReply()
+      : awaitOrResendIfOvertaken(latestReply);
 }

@@ -2,42 +2,42 @@
 
 import type { StoredResult } from "../../core/backend/results.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
-import { toJSONText } from "./json.ts";
+import { toJSONTextOrThrow } from "./json.ts";
 
 /** The prefix of an error message that is stored instead of a result. JSON never starts with it. */
-const REFUSED = "!";
+const ERROR_PREFIX = "!";
 
 /** Returns the text to store for `value`. Throws a `TypeError` if that is not a JSON value. */
-export function textOf(key: string, value: unknown): string {
-  return toJSONText(`store the result of "${key}"`, value);
+export function toResultTextOrThrow(key: string, value: unknown): string {
+  return toJSONTextOrThrow(`store the result of "${key}"`, value);
 }
 
-/** Returns the text to store for an error of `textOf()`. */
-export function textOfRefusal({ message }: TypeError): string {
-  return REFUSED + JSON.stringify(message);
+/** Returns the text to store for an error of `toResultTextOrThrow()`. */
+export function toStoredErrorText({ message }: TypeError): string {
+  return ERROR_PREFIX + JSON.stringify(message);
 }
 
-/** Returns the stored result if it is newer than the one with the id `seen`. */
-export function newText(
+/** Returns the stored result if it is newer than the one with the id `oldResultId`. */
+export function findNewResultText(
   stored: StoredResult | undefined,
-  seen: string | undefined,
+  oldResultId: string | undefined,
 ): string | undefined {
-  return stored?.id === seen ? undefined : stored?.text;
+  return stored?.id === oldResultId ? undefined : stored?.text;
 }
 
 /** Parses a stored result. Throws the stored error if the run's result was not a JSON value. */
-export function valueOf(key: string, text: string): unknown {
+export function parseResultOrThrow(key: string, text: string): unknown {
   if (text === "") return undefined;
-  let refusal: string;
+  let storedMessage: string;
   try {
-    if (!text.startsWith(REFUSED)) return JSON.parse(text);
-    refusal = JSON.parse(text.slice(1));
+    if (!text.startsWith(ERROR_PREFIX)) return JSON.parse(text);
+    storedMessage = JSON.parse(text.slice(1));
   } catch (cause) {
     const message = `Cannot read the result of "${key}": it is not JSON`;
     throw new LockBackendError(key, message, cause);
   }
   throw new TypeError(
-    `${refusal}. This error is remembered from an earlier run, so call ` +
+    `${storedMessage}. This error is remembered from an earlier run, so call ` +
       "forgetResult() after you have fixed the function",
   );
 }

@@ -13,7 +13,7 @@ export interface StoredHolder {
 }
 
 /** When the first and the last lease end. */
-interface Ends {
+interface LeaseEnds {
   readonly first: number;
   readonly last: number;
 }
@@ -21,50 +21,50 @@ interface Ends {
 /** The holders by owner, in the order of their grants. */
 export class Holders extends Map<string, StoredHolder> {
   /** No lease ends before this time. */
-  #safeUntil = Infinity;
-  /** Caches `ends` until the next change. */
-  #ends: Ends | undefined;
+  #noExpiryBefore = Infinity;
+  /** Caches `leaseEnds` until the next change. */
+  #leaseEnds: LeaseEnds | undefined;
 
   override set(owner: string, holder: StoredHolder): this {
-    this.#safeUntil = Math.min(this.#safeUntil, holder.expiresAt);
-    this.#ends = undefined;
+    this.#noExpiryBefore = Math.min(this.#noExpiryBefore, holder.expiresAt);
+    this.#leaseEnds = undefined;
     return super.set(owner, holder);
   }
 
   override delete(owner: string): boolean {
     const wasThere = super.delete(owner);
-    if (wasThere) this.#ends = undefined;
+    if (wasThere) this.#leaseEnds = undefined;
     return wasThere;
   }
 
   /** Sets the end of the lease of `owner`, who must be a holder. */
-  setEnd(owner: string, expiresAt: number): void {
+  setLeaseEnd(owner: string, expiresAt: number): void {
     this.set(owner, { ...this.get(owner)!, expiresAt });
   }
 
-  /** Passes the hold of `from` to `to`, if there is one. */
-  rename(from: string, to: string): void {
-    const holder = this.get(from);
-    if (this.delete(from)) this.set(to, holder!);
+  /** Passes the hold of `oldOwner` to `newOwner`, if there is one. */
+  changeOwner(oldOwner: string, newOwner: string): void {
+    const holder = this.get(oldOwner);
+    if (this.delete(oldOwner)) this.set(newOwner, holder!);
   }
 
   /** Removes the holders whose leases have expired. */
-  expire(now: number): void {
-    if (now < this.#safeUntil) return;
+  removeExpired(now: number): void {
+    if (now < this.#noExpiryBefore) return;
     for (const [owner, { expiresAt }] of this) {
       if (expiresAt <= now) this.delete(owner);
     }
-    this.#safeUntil = this.ends.first;
+    this.#noExpiryBefore = this.leaseEnds.first;
   }
 
-  get ends(): Ends {
-    if (this.#ends !== undefined) return this.#ends;
+  get leaseEnds(): LeaseEnds {
+    if (this.#leaseEnds !== undefined) return this.#leaseEnds;
     let [first, last] = [Infinity, -Infinity];
     for (const { expiresAt } of this.values()) {
       first = Math.min(first, expiresAt);
       last = Math.max(last, expiresAt);
     }
-    return this.#ends = { first, last };
+    return this.#leaseEnds = { first, last };
   }
 
   /** Whether the lock has an exclusive holder. */

@@ -11,7 +11,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Debounce, Lock } from "@dreamer/utils/lock/upstash";
-import { connect, everything } from "../../../src/api/connect.ts";
+import { allFeatures, resolveBackend } from "../../../src/api/connect.ts";
 import { clients } from "../../support/redis/clients.ts";
 import { FakeClock } from "../../support/time/fake_clock.ts";
 import { type Script, spawnScript } from "../../support/processes/process.ts";
@@ -75,7 +75,7 @@ async function shiftBurst(key: string, ms: number): Promise<void> {
 /** Returns a world in which the test decides when time passes for the burst of `key`. */
 function withFakeTime(world: World, key: string) {
   const clock = new FakeClock();
-  const isMemory = connect(world.on).name === "memory";
+  const isMemory = resolveBackend(world.on).name === "memory";
   const local = memory({ clock });
   const [on, other] = [world.on, world.other]
     .map((target) => isMemory ? local : onClock(target, clock));
@@ -135,7 +135,7 @@ for (const { name, open } of worlds) {
   inWorld(
     "a call whose poll is delayed leaves the run to a later call of its process",
     async (world) => {
-      const debouncer = connect(world.on, everything).debouncer!;
+      const debouncer = resolveBackend(world.on, allFeatures).debouncer!;
       const key = "held up";
       const [first, last] = [
         await debouncer.join(key, 1),
@@ -200,7 +200,7 @@ for (const { name, open } of worlds) {
   inWorld(
     "a request that is repeated after a lost reply gets the same reply",
     async ({ on }) => {
-      const { debouncer } = connect(on, everything);
+      const { debouncer } = resolveBackend(on, allFeatures);
       const one = await debouncer!.join("twice", 0);
       const two = await debouncer!.join("twice", 0);
       assert(two > one && Number.isSafeInteger(two));
@@ -212,7 +212,7 @@ for (const { name, open } of worlds) {
   );
 
   inWorld("there are never two runs within one wait", async ({ on }) => {
-    const { debouncer } = connect(on, everything);
+    const { debouncer } = resolveBackend(on, allFeatures);
     const [key, waitMs] = [`spaced on ${name}`, 60_000];
     const poll = async (nextMs?: number) => {
       const number = await debouncer!.join(key, waitMs);
@@ -387,7 +387,7 @@ test("on Redis, a steady stream of calls keeps running, and leaves only a key th
   });
   // The server chooses each run at some time between the poll and its reply.
   const chosen: { sentAt: number; repliedAt: number }[] = [];
-  const debouncer = connect(opened.client).debouncer!;
+  const debouncer = resolveBackend(opened.client).debouncer!;
   const { ask } = debouncer;
   debouncer.ask = async (call) => {
     const sentAt = performance.now();
@@ -416,7 +416,7 @@ test("on Redis, a steady stream of calls keeps running, and leaves only a key th
 test("setting the server's clock back delays no call by more than one wait", async () => {
   const { open } = clients.find(({ name }) => name === "ioredis")!;
   await using opened = await open(server.url);
-  const debouncer = connect(opened.client, everything).debouncer!;
+  const debouncer = resolveBackend(opened.client, allFeatures).debouncer!;
   const [key, waitMs, hourMs] = ["set back", WAIT_MS, 3_600_000];
   const join = () => debouncer.join(key, waitMs);
   const poll = (number: number) => debouncer.ask({ key, number, waitMs });

@@ -12,7 +12,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
-import { connect, everything } from "../../../src/api/connect.ts";
+import { allFeatures, resolveBackend } from "../../../src/api/connect.ts";
 import { clients } from "../../support/redis/clients.ts";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
 import { startRedis } from "../../support/redis/server.ts";
@@ -33,7 +33,7 @@ const PATIENT = { attempts: 401, delay: 100 };
 
 /** Returns the remaining lease of `key` on the server, in milliseconds. */
 async function leftMs(on: LockTarget, key: string): Promise<number> {
-  const { leftMs } = await connect(on, everything).inspect!(key);
+  const { leftMs } = await resolveBackend(on, allFeatures).inspect!(key);
   return leftMs ?? 0;
 }
 
@@ -51,7 +51,7 @@ end`;
 
 /** Returns when the lease of `key` ends, on the server's clock. */
 async function endOf(on: LockTarget, key: string): Promise<number> {
-  if (connect(on).name !== "memory") {
+  if (resolveBackend(on).name !== "memory") {
     return Number(await server.command("EVAL", EXPIRE_TIME, 1, key));
   }
   // Repeat until the remaining lease and the time were read at almost the same moment.
@@ -245,7 +245,7 @@ for (const { name, open } of worlds) {
       const since = performance.now();
       assert(await lock.acquire({ uuid }));
       assertEquals(
-        (await connect(on, everything).inspect!("uuid")).owner,
+        (await resolveBackend(on, allFeatures).inspect!("uuid")).owner,
         uuid,
       );
       assertEquals(await lock.getStatus(), "ACQUIRED");
@@ -269,7 +269,7 @@ for (const { name, open } of worlds) {
       const rivals = [on, other, other].map((redis, i) => {
         const rival = new Lock({ id: "uuid-line", redis, retry: PATIENT });
         return rival.acquire({ uuid: `rival-${i}` }).then(async (isMine) => {
-          const { owner } = await connect(on, everything).inspect!(
+          const { owner } = await resolveBackend(on, allFeatures).inspect!(
             "uuid-line",
           );
           assertEquals(owner, `rival-${i}`);

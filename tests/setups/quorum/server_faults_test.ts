@@ -18,7 +18,7 @@ import {
   type RedlockOptions,
   withLock,
 } from "@dreamer/utils/lock";
-import { connect, everything } from "../../../src/api/connect.ts";
+import { allFeatures, resolveBackend } from "../../../src/api/connect.ts";
 import {
   allClients,
   clients,
@@ -227,7 +227,7 @@ test("only the owner can raise a fence, which keeps all its digits and lasts for
   await using server = await startRedis();
   for (const kind of clients) {
     await using opened = await kind.open(server.url);
-    const on = connect(opened.client, everything);
+    const on = resolveBackend(opened.client, allFeatures);
     const claim = { key: "k", owner: "o", ttlMs: 20_000 };
     assertEquals(await on.raiseFence!(claim, 7), "absent");
     await on.tryAcquire(claim);

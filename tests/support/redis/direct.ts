@@ -1,7 +1,7 @@
 /** Creates a backend that sends its commands straight to a server, without a client library. */
 import { RedisBackend } from "../../../src/backends/redis/backend.ts";
 import type { RedisAdapter } from "../../../src/backends/redis/clients/adapter.ts";
-import { everything } from "../../../src/api/connect.ts";
+import { allFeatures } from "../../../src/api/connect.ts";
 import type { Backend, Claim } from "../../../src/core/backend/backend.ts";
 import { generateOwner } from "../../../src/core/common/owners.ts";
 import type { RedisServer } from "./server.ts";
@@ -21,7 +21,7 @@ export function direct(
       server.command("EVAL", lua, keys.length, ...keys, ...args),
     ...changes,
   });
-  backend.add(everything);
+  backend.add(allFeatures);
   return backend as unknown as Whole;
 }
 

@@ -4,7 +4,7 @@ import {
   type DistributedLock,
   type LockTarget,
 } from "@dreamer/utils/lock";
-import { connect } from "../../../src/api/connect.ts";
+import { resolveBackend } from "../../../src/api/connect.ts";
 import { settle } from "../time/fake_clock.ts";
 import { until } from "../time/until.ts";
 
@@ -52,7 +52,7 @@ export async function worksAgain(
 /** Whether the client has finished all its clean-ups. It doesn't wait for them. */
 function isCleanedUp(on: LockTarget): Promise<boolean> {
   return Promise.race([
-    connect(on).discarded!().then(() => true),
+    resolveBackend(on).discarded!().then(() => true),
     settle().then(() => false),
   ]);
 }

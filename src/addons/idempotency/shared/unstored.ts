@@ -1,6 +1,6 @@
 /** Says what it means for finished work that an error has kept its result from being stored. */
 
-import { backendOf, type LockTarget } from "../../../api/connect.ts";
+import { getOrCreateBackend, type LockTarget } from "../../../api/connect.ts";
 import { LockError, LockLostError } from "../../../core/common/errors.ts";
 import { isWorthResending } from "../../../core/common/retries.ts";
 
@@ -30,5 +30,5 @@ export function appendUnstoredWarning(
 function mayLongerLeaseHelp(target: LockTarget, error: LockError): boolean {
   return error instanceof LockLostError
     ? error.reason === "unreachable" || error.reason === "expired"
-    : isWorthResending(error, backendOf(target));
+    : isWorthResending(error, getOrCreateBackend(target));
 }

@@ -6,7 +6,7 @@ import { LockNotAcquiredError } from "../../../../src/core/common/errors.ts";
 import {
   type AttemptOutcome,
   type CallerSettings,
-  shareAttempt,
+  joinOrStartAttempt,
 } from "../../../../src/api/once/shared_attempts.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
@@ -21,11 +21,11 @@ function scene() {
     readonly end: (outcome: AttemptOutcome) => void;
   }[] = [];
   const call = (settings: CallerSettings) =>
-    shareAttempt(
+    joinOrStartAttempt(
       backend,
       "key",
       settings,
-      (waitMs, { begin }) =>
+      (waitMs, { markFirstReadDone: begin }) =>
         new Promise((end) => attempts.push({ waitMs, begin, end })),
     );
   return { clock, attempts, call };

@@ -1,12 +1,12 @@
 /** `memory()` frees what has expired, even if few values follow a burst. */
 import { assert, assertEquals } from "@std/assert";
 
-import { Expiring } from "../../../../src/backends/memory/expiring.ts";
+import { ExpiringMap } from "../../../../src/backends/memory/expiring.ts";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { countAlive } from "../../../support/garbage.ts";
 import { test } from "../../../support/test.ts";
 
-const CALLS: Record<string, (values: Expiring<object>) => unknown> = {
+const CALLS: Record<string, (values: ExpiringMap<object>) => unknown> = {
   read: (values) => values.get("other"),
   write: (values) => values.set("other", {}, 1_000),
 };
@@ -14,7 +14,7 @@ const CALLS: Record<string, (values: Expiring<object>) => unknown> = {
 for (const [name, call] of Object.entries(CALLS)) {
   test(`a later ${name} frees the expired values of a burst, and keeps the others`, async () => {
     const clock = new FakeClock();
-    const values = new Expiring<object>(clock);
+    const values = new ExpiringMap<object>(clock);
     values.set("kept", ["kept"], 3_600_000);
     const burst = Array.from({ length: 300 }, (_, i) => {
       const value = {};

@@ -4,7 +4,7 @@ import { assert, assertEquals } from "@std/assert";
 import { acquireLock, inspectLock } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { Holders } from "../../../../src/backends/memory/holders.ts";
-import { Requests } from "../../../../src/backends/memory/requests.ts";
+import { RequestQueue } from "../../../../src/backends/memory/requests.ts";
 import { claimOf } from "../../../support/redis/direct.ts";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
@@ -30,18 +30,20 @@ test("memory() scans its holders only when a lease may have expired", () => {
   const reads = countReads(first, "expiresAt");
   holders.set("first", first);
   for (const [now, owner] of keys.entries()) {
-    holders.expire(now);
+    holders.removeExpired(now);
     holders.set(owner, { since: now, expiresAt: 1_000 + now });
   }
-  for (const _ of keys) assertEquals(holders.ends, { first: 500, last: 1_199 });
+  for (const _ of keys) {
+    assertEquals(holders.leaseEnds, { first: 500, last: 1_199 });
+  }
   assertFew(reads);
-  holders.setEnd("k199", 300);
-  holders.expire(300);
-  assertEquals(holders.ends, { first: 500, last: 1_198 });
+  holders.setLeaseEnd("k199", 300);
+  holders.removeExpired(300);
+  assertEquals(holders.leaseEnds, { first: 500, last: 1_198 });
 });
 
 test("memory() finds a request without scanning the queue", () => {
-  const requests = new Requests();
+  const requests = new RequestQueue();
   for (const [i, owner] of keys.entries()) {
     // Each ticket is shared by two requests.
     requests.add({

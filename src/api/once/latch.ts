@@ -8,11 +8,11 @@ import { withTimeout } from "../../core/backend/timeout.ts";
 import { type Signal, unlessAborted } from "../../core/util/aborts.ts";
 
 /** A point that an attempt reaches once, with a value. */
-export class Milestone<T> {
+export class Latch<T> {
   readonly #backend: Backend;
   /** Created for the first waiter, because most attempts have none. */
   #waiters: Set<(value: T) => void> | undefined;
-  #reached: { readonly value: T } | undefined;
+  #opened: { readonly value: T } | undefined;
 
   /** @param backend Its clock measures the time limits. */
   constructor(backend: Backend) {
@@ -20,8 +20,8 @@ export class Milestone<T> {
   }
 
   /** Passes `value` to all current and later waiters. */
-  reach(value: T): void {
-    this.#reached = { value };
+  open(value: T): void {
+    this.#opened = { value };
     this.#waiters?.forEach((resolve) => resolve(value));
   }
 
@@ -30,14 +30,14 @@ export class Milestone<T> {
    *
    * @throws The signal's reason, or the error of `onTimeout`.
    */
-  async wait(
+  async waitAtMost(
     limitMs: number,
     signal?: Signal,
     onTimeout: () => undefined = () => {},
   ): Promise<T | undefined> {
     const { promise, resolve } = Promise.withResolvers<T | undefined>();
-    if (this.#reached === undefined) (this.#waiters ??= new Set()).add(resolve);
-    else resolve(this.#reached.value);
+    if (this.#opened === undefined) (this.#waiters ??= new Set()).add(resolve);
+    else resolve(this.#opened.value);
     try {
       const waiting = unlessAborted(signal, promise);
       return await withTimeout(this.#backend, limitMs, waiting, onTimeout);
