@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 import { existsSync } from "node:fs";
 
-import { freeCommand } from "../../src/addons/page/browser/command.ts";
+import { formatFreeCommand } from "../../src/addons/page/browser/command.ts";
 import { useRedis } from "../../tests/support/servers.ts";
 import { test } from "../../tests/support/test.ts";
 import { which } from "../../tools/system/find.mjs";
@@ -57,7 +57,7 @@ for (const [shell, options] of Object.entries(SHELLS)) {
 
   testInShell("reads the key in the status page's command", async () => {
     assertEquals(
-      await wordsIn(ALL.map(freeCommand).join(" ")),
+      await wordsIn(ALL.map(formatFreeCommand).join(" ")),
       ALL.flatMap((
         key,
       ) => ["lock-cli", "free", ...WITH_DASH.includes(key) ? ["--"] : [], key]),
@@ -68,7 +68,7 @@ for (const [shell, options] of Object.entries(SHELLS)) {
 test("a suggested word can't control a terminal, and breaks its line only at its end", () => {
   const show = (
     key: string,
-  ) => [formatCommandLine([key]), quoteKeyForShell(key), freeCommand(key)!];
+  ) => [formatCommandLine([key]), quoteKeyForShell(key), formatFreeCommand(key)!];
   for (const line of [...KEYS, ...WITH_DASH].flatMap(show)) {
     assertEquals(escapeForTerminal(line), line);
   }
@@ -80,7 +80,7 @@ test("a suggested word can't control a terminal, and breaks its line only at its
 
 test("the status page's command frees a key that looks like an option", async () => {
   await server.command("SET", "--json", "theirs", "EX", 600);
-  const [, free, ...operands] = freeCommand("--json")!.split(" ");
+  const [, free, ...operands] = formatFreeCommand("--json")!.split(" ");
   await callShared([free, "--yes", ...operands], {
     env: { LOCK_SERVER: server.url },
   });
@@ -88,5 +88,5 @@ test("the status page's command frees a key that looks like an option", async ()
 });
 
 test("the status page suggests no command for a key that can't be an argument", () => {
-  assertEquals(freeCommand("lock:a\0b"), undefined);
+  assertEquals(formatFreeCommand("lock:a\0b"), undefined);
 });

@@ -13,7 +13,7 @@ import {
 } from "../../backends/postgres/sql/tags.ts";
 import { toSqlLiteral } from "../../backends/postgres/text.ts";
 import type { LockBackendError } from "../../core/common/errors.ts";
-import { markError } from "../../core/common/retries.ts";
+import { tagError } from "../../core/common/retries.ts";
 import { sendWithRetriesOrThrow } from "./connection.ts";
 import { type CheckOutcome, unknown } from "./finding.ts";
 
@@ -38,7 +38,7 @@ export async function pingAndCreateSelect(
       adapter.isClosed?.() ?? false,
     );
     return canRetryImmediately(cause)
-      ? markError(error, { kind: "retryable" })
+      ? tagError(error, { kind: "retryable" })
       : error;
   };
   const sendTaggedSelect = async (value: string) => {

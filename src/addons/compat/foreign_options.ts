@@ -3,11 +3,14 @@
  * unknown option, so a lease or a wait from another library would silently have no effect.
  */
 
-import { cannot } from "../../core/common/checks.ts";
-import { type Purpose, purposeOf } from "../../core/common/foreign_options.ts";
+import { formatErrorPrefix } from "../../core/common/checks.ts";
+import {
+  findOptionPurpose,
+  type OptionPurpose,
+} from "../../core/common/foreign_options.ts";
 
 /** What a class offers for each purpose that must not be ignored. */
-export type AdviceByPurpose = Partial<Record<Purpose, string>>;
+export type AdviceByPurpose = Partial<Record<OptionPurpose, string>>;
 
 /** The advice for a purpose that the class doesn't serve. */
 export const USE_WITH_LOCK_ADVICE =
@@ -30,12 +33,12 @@ export function checkNoForeignOptions(
     ) {
       continue;
     }
-    const purpose = purposeOf(name);
+    const purpose = findOptionPurpose(name);
     const suggestion = purpose && advice[purpose];
     if (suggestion === undefined) continue;
     throw new TypeError(
       `${
-        cannot(action)
+        formatErrorPrefix(action)
       }: the option "${name}" would have no effect here; ${suggestion}`,
     );
   }

@@ -5,7 +5,7 @@
 
 import { clientOf } from "../../api/connect.ts";
 import type { Backend } from "../../core/backend/backend.ts";
-import { perObject } from "../../core/util/per_object.ts";
+import { memoizePerObject } from "../../core/util/per_object.ts";
 import type { Span } from "./api.ts";
 
 interface HoldInterval {
@@ -20,7 +20,7 @@ interface HoldHistory {
   holds: HoldInterval[];
 }
 
-const historiesByKeyOf = perObject(() => new Map<string, HoldHistory>());
+const historiesByKeyOf = memoizePerObject(() => new Map<string, HoldHistory>());
 
 /** Registers an exclusive hold. Returns the function that ends it, which can be called again. */
 export function startTrackingHold(

@@ -3,8 +3,8 @@
 import { LockError, LockNotAcquiredError } from "../../core/common/errors.ts";
 import type { Settings } from "../../core/common/settings.ts";
 import { isFromShutdown } from "../../core/hold/registry.ts";
-import { reasonOf } from "../../core/util/aborts.ts";
-import type { CallStep } from "../../core/util/steps.ts";
+import { abortReasonOf } from "../../core/util/aborts.ts";
+import type { TracedCall } from "../../core/util/tracing.ts";
 import type { JobOutcome } from "../idempotency/shared/outcome.ts";
 import { presentOutcomeOrThrow } from "../idempotency/shared/present.ts";
 import type { AttemptOutcome } from "../../api/once/shared_attempts.ts";
@@ -28,10 +28,10 @@ export type OutcomeAttributes = {
 /** Describes an error. It leaves out the message, because that contains the key. */
 export function describeErrorOutcome(
   error: unknown,
-  operation?: CallStep,
+  operation?: TracedCall,
 ): OutcomeAttributes {
   const { signal } = (operation?.settings ?? {}) as Partial<Settings>;
-  const isAborted = signal?.aborted && error === reasonOf(signal);
+  const isAborted = signal?.aborted && error === abortReasonOf(signal);
   if (isAborted || isFromShutdown(error)) return describeOutcome("cancelled");
   if (error instanceof LockNotAcquiredError) return describeOutcome("refused");
   const type = error instanceof LockError ? error.code : "_OTHER";
@@ -47,7 +47,7 @@ export function describeErrorOutcome(
 /** Describes the result of a call that got no lock. An error of the user's function is not ours. */
 export function describeResultOutcome(
   result: unknown,
-  operation: CallStep,
+  operation: TracedCall,
 ): OutcomeAttributes {
   if (operation.name === "acquire") {
     return describeOutcome(typeof result === "string" ? "replayed" : "refused");

@@ -1,10 +1,14 @@
 /** Builds the status page's responses, and protects it against other sites. */
 
 /** Returns a content security policy that allows only the page's own resources. */
-function policy(nonce: string | undefined): string {
-  const own = nonce === undefined ? "'self'" : `'nonce-${nonce}'`;
+function formatSecurityPolicy(nonce: string | undefined): string {
+  const allowedSource = nonce === undefined ? "'self'" : `'nonce-${nonce}'`;
   return [
-    ...["default-src 'none'", `script-src ${own}`, `style-src ${own}`],
+    ...[
+      "default-src 'none'",
+      `script-src ${allowedSource}`,
+      `style-src ${allowedSource}`,
+    ],
     ...["connect-src 'self'", "img-src data:", "base-uri 'none'"],
     ...["form-action 'none'", "frame-ancestors 'self'"],
     "require-trusted-types-for 'script'",
@@ -12,16 +16,16 @@ function policy(nonce: string | undefined): string {
 }
 
 /** Creates a response that has the security headers and is never cached. */
-export function reply(
+export function createResponse(
   body: string,
-  type: string,
+  contentType: string,
   { status = 200, nonce }: { status?: number; nonce?: string | undefined } = {},
 ): Response {
   return new Response(body, {
     status,
     headers: {
-      "content-type": `${type}; charset=utf-8`,
-      "content-security-policy": policy(nonce),
+      "content-type": `${contentType}; charset=utf-8`,
+      "content-security-policy": formatSecurityPolicy(nonce),
       "cache-control": "no-store",
       "referrer-policy": "no-referrer",
       "x-content-type-options": "nosniff",
@@ -30,12 +34,12 @@ export function reply(
 }
 
 /** Creates a JSON response. */
-export function json(value: unknown, status = 200): Response {
-  return reply(JSON.stringify(value), "application/json", { status });
+export function createJsonResponse(value: unknown, status = 200): Response {
+  return createResponse(JSON.stringify(value), "application/json", { status });
 }
 
 /** The page's script sends this header. A form on another site can't set headers. */
-const OWN_HEADER = "x-lock-page";
+const PAGE_SCRIPT_HEADER = "x-lock-page";
 
 /**
  * Whether the request came from the page's own script, and not from another site in the
@@ -43,7 +47,7 @@ const OWN_HEADER = "x-lock-page";
  * `origin` for every POST.
  */
 export function isFromPage({ headers, url }: Request): boolean {
-  if (!headers.has(OWN_HEADER)) return false;
+  if (!headers.has(PAGE_SCRIPT_HEADER)) return false;
   const site = headers.get("sec-fetch-site");
   if (site !== null) return site === "same-origin";
   const origin = headers.get("origin");

@@ -1,6 +1,6 @@
 /** Decides for how long to repeat a request that the API refuses because its token is too new. */
 
-import { leaseIn } from "../../core/common/owner_lease.ts";
+import { decodeOwnerLease } from "../../core/common/owner_lease.ts";
 import type { Operation } from "./rpc_function.ts";
 
 /** This is half of a call's usual time limit. */
@@ -41,5 +41,5 @@ function listLeaseLengths(argument: unknown): number[] {
   const { claims, owner, to, ttlMs = Infinity } = Object(argument);
   if (claims) return listLeaseLengths(claims);
   const owners = [owner, to].filter(Boolean);
-  return [ttlMs, ...owners.map((it) => leaseIn(it)?.leaseMs ?? 0)];
+  return [ttlMs, ...owners.map((it) => decodeOwnerLease(it)?.leaseMs ?? 0)];
 }

@@ -4,8 +4,8 @@
  */
 
 import type { Backend } from "../../core/backend/backend.ts";
-import { withTimeout } from "../../core/backend/timeout.ts";
-import { type Signal, unlessAborted } from "../../core/util/aborts.ts";
+import { withTimeoutFallback } from "../../core/backend/timeout.ts";
+import { rejectOnAbort, type Signal } from "../../core/util/aborts.ts";
 
 /** A point that an attempt reaches once, with a value. */
 export class Latch<T> {
@@ -39,8 +39,13 @@ export class Latch<T> {
     if (this.#opened === undefined) (this.#waiters ??= new Set()).add(resolve);
     else resolve(this.#opened.value);
     try {
-      const waiting = unlessAborted(signal, promise);
-      return await withTimeout(this.#backend, limitMs, waiting, onTimeout);
+      const waiting = rejectOnAbort(signal, promise);
+      return await withTimeoutFallback(
+        this.#backend,
+        limitMs,
+        waiting,
+        onTimeout,
+      );
     } finally {
       this.#waiters?.delete(resolve);
       // This removes our listener from the signal, which may outlive the call.

@@ -1,8 +1,8 @@
 /** Creates the backend for a client, and reuses it for later calls with the same key prefix. */
 
 import type { Backend } from "../../core/backend/backend.ts";
-import { checkString, checkText } from "../../core/common/checks.ts";
-import { readBackendOptions } from "../../core/common/settings.ts";
+import { checkString, checkWellFormed } from "../../core/common/checks.ts";
+import { checkOptionsAndReadLabel } from "../../core/common/settings.ts";
 import type { PostgresOptions } from "./backend.ts";
 
 const OPTION_NAMES = ["onEvent", "label", "keyPrefix"];
@@ -17,10 +17,10 @@ export function getOrCreateBackend(
   createBackend: (options: PostgresOptions) => Backend,
 ): Backend {
   const action = "set up a backend";
-  const label = readBackendOptions(action, options, OPTION_NAMES);
+  const label = checkOptionsAndReadLabel(action, options, OPTION_NAMES);
   const { onEvent, keyPrefix = "" } = options;
   checkString(action, "keyPrefix", keyPrefix);
-  checkText(action, keyPrefix, "keyPrefix");
+  checkWellFormed(action, keyPrefix, "keyPrefix");
   if (onEvent !== undefined || label !== undefined) {
     return createBackend({ onEvent, label, keyPrefix });
   }
@@ -35,7 +35,7 @@ export function getOrCreateBackend(
  * request. Requests must not share a backend there, so this gives each such pool its own. It tells
  * them apart by their `options`, because a real pool always returns the same object.
  *
- * @param firstBackend The backend that the user gets. Each call asks its `copy()` for the right one.
+ * @param firstBackend The backend that the user gets. Each call asks its `copyForRequest()` for the right one.
  */
 export function installBackendPerPool(
   firstBackend: Backend,
@@ -43,7 +43,7 @@ export function installBackendPerPool(
   createBackend: () => Backend,
 ): void {
   // `getOrCreateBackend()` may have returned this backend before.
-  if (firstBackend.copy !== undefined) return;
+  if (firstBackend.copyForRequest !== undefined) return;
   const identifyCurrentPool = (): object => {
     const readPoolOptions = () => (client as { options?: object }).options;
     const options = readPoolOptions();
@@ -53,7 +53,7 @@ export function installBackendPerPool(
   const backendsByPool = new WeakMap<object, Backend>();
   const registerForCurrentPool = (backend: Backend): Backend => {
     backendsByPool.set(identifyCurrentPool(), backend);
-    backend.copy = () => {
+    backend.copyForRequest = () => {
       const current = backendsByPool.get(identifyCurrentPool()) ??
         registerForCurrentPool(createBackend());
       return current === backend ? undefined : current;

@@ -4,7 +4,7 @@
  */
 
 import type { Registry } from "../../core/hold/registry.ts";
-import { attemptWithin, systemClock } from "../../core/util/clock.ts";
+import { runOrTimeOut, systemClock } from "../../core/util/clock.ts";
 
 /** The limit on statements in progress. Withdrawals for one key take about a millisecond each. */
 const MAX_IN_PROGRESS = 100;
@@ -36,7 +36,7 @@ export class BackgroundLimiter {
       };
       this.#waiting.push(() => {
         this.#inProgress++;
-        attemptWithin(systemClock, TIMEOUT_MS, sendAndSettle).then(
+        runOrTimeOut(systemClock, TIMEOUT_MS, sendAndSettle).then(
           onFinished,
           onFinished,
         );

@@ -12,13 +12,13 @@
 
 import type { Hold } from "../../core/backend/backend.ts";
 import { isSafeToRetry } from "../../core/common/retries.ts";
-import { leaseIn } from "../../core/common/owner_lease.ts";
+import { decodeOwnerLease } from "../../core/common/owner_lease.ts";
 import {
-  attemptWithin,
+  runOrTimeOut,
   setReplyTimer,
   systemClock,
 } from "../../core/util/clock.ts";
-import { runStep } from "../../core/util/steps.ts";
+import { runTraced } from "../../core/util/tracing.ts";
 import type { BaseDatabase } from "./base_database.ts";
 import { isWrongIsolation } from "./failure.ts";
 
@@ -68,7 +68,7 @@ export class ReleaseFlusher {
       releasesOfKey.add({ ...hold, repliedAt }),
     );
     if (repliedAt < this.#busyUntil) return;
-    void runStep({ name: "background" }, () => this.#flushUntilNoneLeft());
+    void runTraced({ name: "background" }, () => this.#flushUntilNoneLeft());
   }
 
   /**
@@ -122,7 +122,7 @@ export class ReleaseFlusher {
           this.#cancelTimer = resolve;
           this.#flushAndRepeatUndone().then(resolve, reject);
         });
-        await attemptWithin(systemClock, RESEND_AFTER_MS, () => flushing)
+        await runOrTimeOut(systemClock, RESEND_AFTER_MS, () => flushing)
           .catch(() => Promise.race([flushing, this.#flushAndRepeatUndone()]));
       }
     }
@@ -152,7 +152,7 @@ export class ReleaseFlusher {
     for (const release of undone) {
       // Don't repeat the release of a custom owner, because it may hold the lock again by now. Only
       // generated owners contain a lease.
-      if (leaseIn(release.owner) === undefined) continue;
+      if (decodeOwnerLease(release.owner) === undefined) continue;
       if (this.#stopTracking(release)) this.#releaseAgain(release);
     }
     for (const release of releases) this.#stopTracking(release);

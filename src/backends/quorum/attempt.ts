@@ -8,7 +8,7 @@ import {
   GRANTED,
   type Refusal,
 } from "../../core/backend/backend.ts";
-import { awaitCleanUps } from "../../core/backend/clean_ups.ts";
+import { waitBrieflyForDiscards } from "../../core/backend/clean_ups.ts";
 import {
   failureOf,
   isFailure,
@@ -106,7 +106,7 @@ export function collectVotes(
     },
   }, claim.ttlMs).then(async (result) => {
     // The process may exit right after a refusal.
-    if (!result.granted) await awaitCleanUps(quorum);
+    if (!result.granted) await waitBrieflyForDiscards(quorum);
     return result;
   });
 }

@@ -5,7 +5,7 @@ import {
   GRANTED,
   type Verdict,
 } from "../../core/backend/backend.ts";
-import { leaseIn } from "../../core/common/owner_lease.ts";
+import { decodeOwnerLease } from "../../core/common/owner_lease.ts";
 import { isFailure, sendToAll, type Servers, verdictOf } from "./quorum.ts";
 import type { Votes } from "./votes.ts";
 
@@ -19,7 +19,7 @@ export function rename(
   const claim = { key: former.key, owner, ttlMs: former.ttlMs };
   const open = votes.begin(claim);
   // A custom owner may hold the lock again, so only a generated owner is cleaned up.
-  const isGenerated = leaseIn(former.owner) !== undefined;
+  const isGenerated = decodeOwnerLease(former.owner) !== undefined;
   let needsCleanUp = false;
   // A server that missed the change, or that voted after it, would keep the former owner.
   const cleanUp = (outcome: unknown, index: number) => {

@@ -14,7 +14,7 @@ import type {
   Verdict,
 } from "../../core/backend/backend.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
-import { mapKeyOf } from "../../core/backend/map_key.ts";
+import { toMapKey } from "../../core/backend/map_key.ts";
 import { isFailure } from "./quorum.ts";
 
 /** The votes that are still to come for one owner and key. */
@@ -52,7 +52,7 @@ export class Votes {
 
   /** Expects `count` more replies for the owner and key of a hold. */
   expect(hold: Hold, count: number): OpenVotes {
-    const name = mapKeyOf(hold);
+    const name = toMapKey(hold);
     const votes = this.#open.get(name) ?? { open: 0, isWanted: true };
     this.#open.set(name, votes);
     votes.open += count;
@@ -69,7 +69,7 @@ export class Votes {
 
   /** Records that one expected reply has arrived. */
   settle(hold: Hold, votes: OpenVotes): void {
-    if (--votes.open === 0) this.#open.delete(mapKeyOf(hold));
+    if (--votes.open === 0) this.#open.delete(toMapKey(hold));
   }
 
   /** Handles a server's reply to `claim`, and releases a vote that is no longer wanted. */
@@ -106,7 +106,7 @@ export class Votes {
 
   /** Marks any further votes for a hold as unwanted, so that they are released when they arrive. */
   refuse(hold: Hold, release?: OpenRelease): void {
-    const votes = this.#open.get(mapKeyOf(hold));
+    const votes = this.#open.get(toMapKey(hold));
     if (votes === undefined) return;
     votes.isWanted = false;
     votes.release = release;

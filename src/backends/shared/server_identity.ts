@@ -3,8 +3,8 @@
 import type { Backend } from "../../core/backend/backend.ts";
 import { throwWrongType } from "../../core/common/checks.ts";
 import { registryOf } from "../../core/hold/registry.ts";
-import { perObject } from "../../core/util/per_object.ts";
-import { endWithRequest } from "../../core/util/platform.ts";
+import { memoizePerObject } from "../../core/util/per_object.ts";
+import { isRequestScopedPlatform } from "../../core/util/platform.ts";
 
 /** The options with which the supported clients choose their server, database and keys. */
 const ADDRESS_OPTIONS = [
@@ -32,7 +32,7 @@ interface ServerIdentity {
 const identities = new WeakMap<Backend, ServerIdentity>();
 
 /** The first two databases that the connections of a pool without options have reached. */
-const databasesOf = /* @__PURE__ */ perObject((_: object) =>
+const databasesOf = /* @__PURE__ */ memoizePerObject((_: object) =>
   new Set<unknown>()
 );
 
@@ -71,7 +71,7 @@ function assignSentinelGroup(
 /** Remembers where `client` leads, for `assertSameServer()`. */
 export function recordServerIdentity(backend: Backend, client: object): void {
   // On such a platform, requests share no backend, so each can have its own server.
-  if (endWithRequest || identities.has(backend)) return;
+  if (isRequestScopedPlatform || identities.has(backend)) return;
   const { options } = client as ServerIdentity["client"];
   const groups = new Map<string, string>();
   const addresses = [formatAddress(options, groups)];

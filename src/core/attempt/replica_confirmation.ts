@@ -1,11 +1,11 @@
 /** Waits until enough replicas have confirmed a lock. */
 
 import { clockOf } from "../backend/backend.ts";
-import { reasonOf, type Signal, unlessAborted } from "../util/aborts.ts";
-import { attemptWithin, pause } from "../util/clock.ts";
+import { abortReasonOf, rejectOnAbort, type Signal } from "../util/aborts.ts";
+import { pause, runOrTimeOut } from "../util/clock.ts";
 import type { NonEmpty } from "../util/non_empty.ts";
 import { LockBackendError, LockReplicationError } from "../common/errors.ts";
-import { isLasting, markError } from "../common/retries.ts";
+import { isPermanentError, tagError } from "../common/retries.ts";
 import type { HeldLock } from "../hold/held_lock.ts";
 import { askReplicasToConfirm } from "./replica_queries.ts";
 
@@ -63,14 +63,14 @@ export async function waitForReplicaConfirmation(
     const leftMs = deadline - clock.now();
     const ms = Math.min(replicaWaitMs, LONGEST_REPLICA_WAIT_MS, leftMs);
     const query = { claims, replicas, ms, isCallerWaiting };
-    const querying = attemptWithin(
+    const querying = runOrTimeOut(
       clock,
       leftMs,
       () => askReplicasToConfirm(backend, query),
     );
-    const outcome = await unlessAborted(signal, querying)
+    const outcome = await rejectOnAbort(signal, querying)
       .catch((error: unknown) => error);
-    if (signal?.aborted) throw reasonOf(signal);
+    if (signal?.aborted) throw abortReasonOf(signal);
     registry.assertNotShuttingDown(key);
     if (backend.isClosed?.()) throw acquireError("the client is closed");
     // If the process was blocked, a lock may have expired since the server replied.
@@ -78,14 +78,14 @@ export async function waitForReplicaConfirmation(
     if (loss?.reason === "max-hold") throw loss;
     if (loss !== undefined || typeof outcome === "string") {
       const why = "the server lost it before the replicas confirmed it";
-      throw markError(acquireError(why, loss), { kind: "retryable" });
+      throw tagError(acquireError(why, loss), { kind: "retryable" });
     }
     if (typeof outcome === "number") {
       if (outcome >= replicas) return;
       mostConfirmed = Math.max(mostConfirmed ?? 0, outcome);
       cause = undefined;
     } else {
-      if (isLasting(outcome)) throw outcome;
+      if (isPermanentError(outcome)) throw outcome;
       // Once the server has replied, reaching the deadline is not a failure of the server.
       if (outcome instanceof LockBackendError || mostConfirmed === undefined) {
         cause = outcome;

@@ -17,7 +17,7 @@ export interface DebouncedCall {
  * nothing, because another call has run or will run. A number means that it polls again after that
  * many milliseconds.
  */
-export type DebounceAnswer = "run" | "done" | number;
+export type DebounceReply = "run" | "done" | number;
 
 /**
  * Debounces calls across processes. The last call of a burst runs. If a burst never stops, one call
@@ -27,12 +27,12 @@ export interface Debouncer {
   /** Registers a call for `key`. Returns its number, which is greater than all earlier ones. */
   join(key: string, waitMs: number): Promise<number>;
   /** Returns what a call must do. It is safe to repeat: the call gets the same reply. */
-  ask(call: DebouncedCall): Promise<DebounceAnswer>;
+  poll(call: DebouncedCall): Promise<DebounceReply>;
 }
 
 /** How soon a call polls again to see whether the last call of its burst has run. */
-export const SOON_MS = 20;
+export const DEBOUNCE_REPOLL_MS = 20;
 /** A call stops waiting if a later call of its process polls at most this long after it would. */
-export const NEAR_MS = 5;
+export const DEBOUNCE_TOLERANCE_MS = 5;
 /** How long the server remembers a burst, in addition to a few debounce intervals. */
-export const REMEMBER_MS = 10_000;
+export const BURST_MEMORY_MS = 10_000;

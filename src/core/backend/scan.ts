@@ -3,7 +3,7 @@
 import type { Backend } from "./backend.ts";
 
 /** Yields the keys that match a glob pattern. Without `scanPages()`, each page has one key. */
-export async function* pagesOf(
+export async function* scanInPages(
   backend: Backend,
   pattern: string,
   isForeignIncluded: boolean,

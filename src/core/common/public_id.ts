@@ -4,12 +4,14 @@ import { canHash } from "../util/hash.ts";
 import { sha256 } from "../util/sha256.ts";
 
 /** This many digits distinguish 10 million holds, but don't help anyone guess an owner. */
-const DIGITS = 12;
+const ID_DIGITS = 12;
 
 /**
  * Returns a short hash of the owner, which is different for each hold and safe to show. Returns
  * `undefined` if the runtime has no hash function, for example in Jest's jsdom.
  */
-export async function publicIdOf(owner: string): Promise<string | undefined> {
-  return canHash() ? (await sha256(owner)).slice(0, DIGITS) : undefined;
+export async function hashToPublicId(
+  owner: string,
+): Promise<string | undefined> {
+  return canHash() ? (await sha256(owner)).slice(0, ID_DIGITS) : undefined;
 }

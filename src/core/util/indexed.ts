@@ -2,7 +2,7 @@
  * Lists whose entries store their own index, so that removing an entry needs no search.
  *
  * They replace `Set`, because V8 keeps the removed entries of a busy set alive until the next full
- * garbage collection. `busy_map.ts` has the measured cost.
+ * garbage collection. `high_churn_map.ts` has the measured cost.
  */
 
 /** An entry that can be in one such list at a time. */
@@ -12,13 +12,16 @@ export interface Indexed {
 }
 
 /** Appends `entry` to `list`. */
-export function insert<T extends Indexed>(list: T[], entry: T): void {
+export function appendIndexed<T extends Indexed>(list: T[], entry: T): void {
   entry.index = list.length;
   list.push(entry);
 }
 
 /** Removes `entry`, and moves the last entry into its slot. Returns whether it was in the list. */
-export function remove<T extends Indexed>(list: T[], entry: T): boolean {
+export function tryRemoveIndexed<T extends Indexed>(
+  list: T[],
+  entry: T,
+): boolean {
   const { index } = entry;
   if (index < 0) return false;
   entry.index = -1;

@@ -1,7 +1,7 @@
 /** Finds the entries of a list by name, using an index if the list is long. */
 
 /** Up to this length, a linear search costs less than maintaining a map. */
-const SHORT = 64;
+const MAX_LINEAR_SEARCH_LENGTH = 64;
 
 /**
  * An index for one list. The code that changes the list must call `add()` and `remove()`. The map
@@ -23,7 +23,7 @@ export class Lookup<T, Name = string> {
     isWanted: (entry: T) => boolean = () => true,
   ): T | undefined {
     if (this.#byName === undefined) {
-      if (this.#list.length <= SHORT) {
+      if (this.#list.length <= MAX_LINEAR_SEARCH_LENGTH) {
         return this.#list.find((it) =>
           this.#nameOf(it) === name && isWanted(it)
         );
@@ -46,7 +46,9 @@ export class Lookup<T, Name = string> {
 
   /** Records that `entry` was removed from the list. */
   remove(entry: T): void {
-    if (this.#list.length < SHORT / 2) this.#byName = undefined;
+    if (this.#list.length < MAX_LINEAR_SEARCH_LENGTH / 2) {
+      this.#byName = undefined;
+    }
     if (this.#byName === undefined) return;
     const name = this.#nameOf(entry);
     const entries = this.#byName.get(name)!;

@@ -1,13 +1,15 @@
 /** Attaches state to objects that have no member for it, such as clients. */
 
-/** Returns a function that calls `make` once for each object, and caches the result. */
-export function perObject<Key extends object, Value>(
-  make: (key: Key) => Value,
+/** Returns a function that calls `createValue` once for each object, and caches the result. */
+export function memoizePerObject<Key extends object, Value>(
+  createValue: (key: Key) => Value,
 ): (key: Key) => Value {
-  const all = new WeakMap<Key, Value>();
+  const cache = new WeakMap<Key, Value>();
   return (key) => {
-    let value = all.get(key);
-    if (value === undefined && !all.has(key)) all.set(key, value = make(key));
+    let value = cache.get(key);
+    if (value === undefined && !cache.has(key)) {
+      cache.set(key, value = createValue(key));
+    }
     return value!;
   };
 }

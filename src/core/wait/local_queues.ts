@@ -3,7 +3,7 @@
 import type { Refusal } from "../backend/backend.ts";
 import { Lookup } from "../util/lookup.ts";
 import { isRefusedLogin } from "../common/retries.ts";
-import type { Start } from "../common/settings.ts";
+import type { CallStartInfo } from "../common/settings.ts";
 import type { LockSettings } from "../hold/grant.ts";
 import type { HeldLock } from "../hold/held_lock.ts";
 import {
@@ -27,13 +27,13 @@ export interface WaitOptions {
   /** The label of the lock. */
   readonly label?: string | undefined;
   /** The start of the call. Default: now. */
-  readonly start?: Start | undefined;
+  readonly start?: CallStartInfo | undefined;
 }
 
 /** One waiting call. */
 export interface WaitingCall extends Waiter {
   readonly settings: LockSettings;
-  readonly start: Start;
+  readonly start: CallStartInfo;
   readonly waitMs: number;
   /** When the call gives up. `extra_wait.ts` can postpone this once. */
   deadline: number;

@@ -144,8 +144,8 @@ for (const { name, open } of worlds) {
       // After this long, the last call would otherwise count as dead.
       await sleep(300);
       assertEquals([
-        await debouncer.ask({ key, number: first, waitMs: 1, nextMs: 30 }),
-        await debouncer.ask({ key, number: last, waitMs: 1 }),
+        await debouncer.poll({ key, number: first, waitMs: 1, nextMs: 30 }),
+        await debouncer.poll({ key, number: last, waitMs: 1 }),
       ], ["done", "run"]);
     },
   );
@@ -205,7 +205,7 @@ for (const { name, open } of worlds) {
       const two = await debouncer!.join("twice", 0);
       assert(two > one && Number.isSafeInteger(two));
       const poll = (number: number) =>
-        debouncer!.ask({ key: "twice", number, waitMs: 0 });
+        debouncer!.poll({ key: "twice", number, waitMs: 0 });
       assertEquals([await poll(two), await poll(two)], ["run", "run"]);
       assertEquals(await poll(one), "done");
     },
@@ -216,7 +216,7 @@ for (const { name, open } of worlds) {
     const [key, waitMs] = [`spaced on ${name}`, 60_000];
     const poll = async (nextMs?: number) => {
       const number = await debouncer!.join(key, waitMs);
-      return debouncer!.ask({ key, number, waitMs, nextMs });
+      return debouncer!.poll({ key, number, waitMs, nextMs });
     };
     assertEquals(await poll(), "run");
     const inMs = Number(await poll());
@@ -230,7 +230,7 @@ for (const { name, open } of worlds) {
       const { on, pass } = withFakeTime(world, key);
       const { debouncer } = on;
       const join = () => debouncer!.join(key, waitMs);
-      const poll = (number: number) => debouncer!.ask({ key, number, waitMs });
+      const poll = (number: number) => debouncer!.poll({ key, number, waitMs });
       const first = await join();
       await pass(1.5 * waitMs);
       const last = await join();
@@ -250,7 +250,7 @@ for (const { name, open } of worlds) {
     const patient = await debouncer!.join(key, waitMs);
     const late = await debouncer!.join(key, 0);
     const poll = (number: number, nextMs?: number) =>
-      debouncer!.ask({ key, number, waitMs, nextMs });
+      debouncer!.poll({ key, number, waitMs, nextMs });
     assertEquals(await poll(patient, 0), "done");
     // Redis treats a call in the future as one that has just joined, however late the poll is.
     await shiftBurst(key, WAIT_MS);
@@ -368,7 +368,7 @@ test("memory() removes finished bursts", async () => {
   assert(other > number);
   // A call still runs if its burst has been removed.
   assertEquals(
-    await debouncer!.ask({ key: "second", number, waitMs: 10 }),
+    await debouncer!.poll({ key: "second", number, waitMs: 10 }),
     "run",
   );
 });
@@ -388,8 +388,8 @@ test("on Redis, a steady stream of calls keeps running, and leaves only a key th
   // The server chooses each run at some time between the poll and its reply.
   const chosen: { sentAt: number; repliedAt: number }[] = [];
   const debouncer = resolveBackend(opened.client).debouncer!;
-  const { ask } = debouncer;
-  debouncer.ask = async (call) => {
+  const { poll: ask } = debouncer;
+  debouncer.poll = async (call) => {
     const sentAt = performance.now();
     const reply = await ask.call(debouncer, call);
     if (reply === "run") chosen.push({ sentAt, repliedAt: performance.now() });
@@ -419,7 +419,7 @@ test("setting the server's clock back delays no call by more than one wait", asy
   const debouncer = resolveBackend(opened.client, allFeatures).debouncer!;
   const [key, waitMs, hourMs] = ["set back", WAIT_MS, 3_600_000];
   const join = () => debouncer.join(key, waitMs);
-  const poll = (number: number) => debouncer.ask({ key, number, waitMs });
+  const poll = (number: number) => debouncer.poll({ key, number, waitMs });
   assertEquals(await poll(await join()), "run");
   for (const isBeforeCalls of [true, false]) {
     if (isBeforeCalls) await shiftBurst(key, hourMs);

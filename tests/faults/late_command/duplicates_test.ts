@@ -65,7 +65,7 @@ test("a copy of an extension that waits for replicas does not shorten a later le
   const claim = { ...claimOf("moved"), ttlMs: 10_000 };
   await backend.tryAcquire(claim);
   copies.length = 0;
-  await assertRejects(() => backend.confirm([claim], 1, 10));
+  await assertRejects(() => backend.confirmOnReplicas([claim], 1, 10));
   const [extension] = copies;
   await backend.extend([{ ...claim, ttlMs: 60_000 }], true);
   await extension();
@@ -101,7 +101,7 @@ test("a debounced call that arrives twice counts once", async () => {
   await copies[0]();
   const call = { key: "burst", number, waitMs: 0, nextMs: undefined };
   // The call runs only if it is still the last of its burst.
-  assertEquals(await backend.debouncer.ask(call), "run");
+  assertEquals(await backend.debouncer.poll(call), "run");
 });
 
 test("a late release does not free a lock that the same owner has acquired again", async () => {
@@ -147,7 +147,7 @@ test("the clean-up of an attempt does not release the lock of the next attempt",
   isReady = false;
   const lock = await acquireLock(backend, "again", { waitMs: 10_000 });
   isReady = true;
-  await backend.discarded();
+  await backend.waitForDiscards();
   assertEquals(await server.command("EXISTS", "again"), 1);
   assert(await lock.release());
   await timersEnd();
@@ -234,7 +234,7 @@ test("an attempt that is rejected late does not release the next hold of its own
   assert((await backend.tryAcquire(claim)).granted);
   reject!();
   await late;
-  await backend.discarded();
+  await backend.waitForDiscards();
   assertEquals(await backend.release(claim), "done");
   close();
   await timersEnd();

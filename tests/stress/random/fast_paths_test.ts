@@ -11,7 +11,7 @@ import {
   RELEASE_SOON,
   RELEASE_TO_NEXT,
 } from "../../../src/backends/redis/lua/queue_scripts.ts";
-import { SEVERAL } from "../../../src/core/common/owners.ts";
+import { SEVERAL_HOLDERS } from "../../../src/core/common/owners.ts";
 import { useRedis } from "../../support/servers.ts";
 import { test } from "../../support/test.ts";
 import { seededRandom } from "../../support/random.ts";
@@ -141,11 +141,17 @@ function scheduleOf(seed: number) {
   const owners = members.map((member) => member.replace(/^\d+ \d /, ""));
   const now = START_MS;
   const setup: (string | number)[][] = [];
-  const holder = pick([undefined, owners[0], owners[0], pick(OTHERS), SEVERAL]);
+  const holder = pick([
+    undefined,
+    owners[0],
+    owners[0],
+    pick(OTHERS),
+    SEVERAL_HOLDERS,
+  ]);
   if (holder !== undefined) {
     setup.push(["SET", 1, holder, ...random() < 0.2 ? [] : ["PX", 20_000]]);
   }
-  if (holder === SEVERAL) {
+  if (holder === SEVERAL_HOLDERS) {
     setup.push(["ZADD", 4, now + 20_000, owners[0], now - 20_000, owners[1]]);
     setup.push(["PEXPIRE", 4, 20_000]);
   }

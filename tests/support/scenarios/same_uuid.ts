@@ -26,6 +26,6 @@ export async function assertUuidIsReusable(
   fails = "clean-ups";
   await until("the lock is acquired", () => lock.acquire({ uuid }));
   fails = "none";
-  await on.discarded!();
+  await on.waitForDiscards!();
   assertEquals(await lock.release(), true);
 }

@@ -52,7 +52,7 @@ export async function worksAgain(
 /** Whether the client has finished all its clean-ups. It doesn't wait for them. */
 function isCleanedUp(on: LockTarget): Promise<boolean> {
   return Promise.race([
-    resolveBackend(on).discarded!().then(() => true),
+    resolveBackend(on).waitForDiscards!().then(() => true),
     settle().then(() => false),
   ]);
 }

@@ -12,9 +12,9 @@
  */
 
 import { type Backend, clockOf } from "../../../core/backend/backend.ts";
-import { withReplyLimit } from "../../../core/backend/timeout.ts";
+import { withReplyTimeout } from "../../../core/backend/timeout.ts";
 import { pause } from "../../../core/util/clock.ts";
-import { perObject } from "../../../core/util/per_object.ts";
+import { memoizePerObject } from "../../../core/util/per_object.ts";
 
 /** A waiting call of this process, with the time of its next poll. */
 interface WaitingCall {
@@ -22,7 +22,9 @@ interface WaitingCall {
 }
 
 /** The waiting calls of this process by backend and key, in their order of arrival. */
-const waitingCallsOf = perObject(() => new Map<string, Set<WaitingCall>>());
+const waitingCallsOf = memoizePerObject(() =>
+  new Map<string, Set<WaitingCall>>()
+);
 
 /**
  * Adds a call to the burst of `key`, and waits for at least `waitMs`. It then calls `run` if the
@@ -45,13 +47,23 @@ export async function debounceAndRunIfChosen(
   localCalls.add(call);
   try {
     const pendingJoin = debouncer.join(key, waitMs);
-    const number = await withReplyLimit(backend, "debounce", key, pendingJoin);
+    const number = await withReplyTimeout(
+      backend,
+      "debounce",
+      key,
+      pendingJoin,
+    );
     for (let pauseMs = waitMs;;) {
       call.pollsAt = clock.now() + pauseMs;
       await pause(clock, pauseMs);
       const nextMs = msUntilLaterCallPolls(localCalls, call, clock.now());
-      const pendingPoll = debouncer.ask({ key, number, waitMs, nextMs });
-      const reply = await withReplyLimit(backend, "debounce", key, pendingPoll);
+      const pendingPoll = debouncer.poll({ key, number, waitMs, nextMs });
+      const reply = await withReplyTimeout(
+        backend,
+        "debounce",
+        key,
+        pendingPoll,
+      );
       if (reply === "done") return;
       if (reply === "run") break;
       pauseMs = reply;

@@ -2,7 +2,7 @@
 
 import { clientOf, type LockTarget } from "../../../api/connect.ts";
 import { isBackend } from "../../../core/backend/backend.ts";
-import { perObject } from "../../../core/util/per_object.ts";
+import { memoizePerObject } from "../../../core/util/per_object.ts";
 
 /** A wrapper, and the lock that it uses for one request. */
 export interface MiddlewareCall {
@@ -12,7 +12,7 @@ export interface MiddlewareCall {
 }
 
 /** The wrappers whose handlers are running with each request. */
-const runningCallsOf = /* @__PURE__ */ perObject((_: Request) =>
+const runningCallsOf = /* @__PURE__ */ memoizePerObject((_: Request) =>
   new Set<MiddlewareCall>()
 );
 

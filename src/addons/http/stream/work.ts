@@ -1,6 +1,6 @@
 /** Tracks the work of `streamWithLock()`: when it has to stop, and what the lock still waits for. */
 
-import { checkOnRead, onAbort } from "../../../core/util/aborts.ts";
+import { beforeEachSignalRead, onAbort } from "../../../core/util/aborts.ts";
 
 const TOO_LATE_MESSAGE =
   "holdUntil() was called after the lock's release, so this work has no lock. Call it before the body ends";
@@ -32,7 +32,7 @@ export class StreamWork {
     callerSignal: AbortSignal | undefined,
   ): void {
     // Reading `aborted` of a lock's signal detects a loss during a pause, before any timer does.
-    checkOnRead(this.signal, () => lockSignal.aborted);
+    beforeEachSignalRead(this.signal, () => lockSignal.aborted);
     onAbort(lockSignal, () => this.abort(lockSignal.reason));
     if (callerSignal === undefined) return;
     const abortWithCallerReason = () => this.abort(callerSignal.reason);

@@ -2,7 +2,7 @@
 
 import type { LockTarget } from "../../../api/connect.ts";
 import { LockError, LockLostError } from "../../../core/common/errors.ts";
-import { startWithin } from "../../../core/util/platform.ts";
+import { startWithWaitUntil } from "../../../core/util/platform.ts";
 import { runOnce } from "../../../api/once.ts";
 import type { StoredEntry, WorkRun } from "./run.ts";
 import type { SharedSettings } from "./settings.ts";
@@ -65,7 +65,7 @@ export function runOrFindResult<R>(job: Job<R>): Promise<JobOutcome<R>> {
       attemptUntilDecided(job, onRun)
         .then(resolve, reject)
         .finally(() => clearTimeout(timer));
-    startWithin(job.settings.waitUntil, start);
+    startWithWaitUntil(job.settings.waitUntil, start);
   });
 }
 

@@ -4,9 +4,11 @@
  */
 
 /** Returns the command, unless the key contains NUL, which no argument of a program can contain. */
-export function freeCommand(key: string): string | undefined {
+export function formatFreeCommand(key: string): string | undefined {
   if (key.includes("\0")) return undefined;
-  return `lock-cli free ${key.startsWith("-") ? "-- " : ""}${toWord(key)}`;
+  return `lock-cli free ${key.startsWith("-") ? "-- " : ""}${
+    toShellArgument(key)
+  }`;
 }
 
 /**
@@ -16,17 +18,19 @@ export function freeCommand(key: string): string | undefined {
 const UNPRINTABLE = /[\p{Cc}\xa0\u2028\u2029\u202e]/u;
 
 /** Writes `text` as one word that sh, bash, zsh and fish all read as that text. */
-function toWord(text: string): string {
+function toShellArgument(text: string): string {
   // zsh expands a leading `=`, and fish a leading `%`.
   if (/^(?![=%])[\w@%+=:,./-]+$/.test(text)) return text;
   // A shell drops the line breaks at the end of a command's output, so printf can't write those.
   const body = text.replace(/\n+$/, "");
-  const word = UNPRINTABLE.test(body) ? toPrintf(body) : quote(body);
-  return word + quote(text.slice(body.length)) || "''";
+  const argument = UNPRINTABLE.test(body)
+    ? toPrintfSubstitution(body)
+    : singleQuote(body);
+  return argument + singleQuote(text.slice(body.length)) || "''";
 }
 
 /** A backslash stays outside the quotes, because fish treats it as an escape inside them too. */
-function quote(text: string): string {
+function singleQuote(text: string): string {
   return text.replace(
     /(['\\])|[^'\\]+/g,
     (part, special) => special ? `\\${part}` : `'${part}'`,
@@ -34,12 +38,13 @@ function quote(text: string): string {
 }
 
 /** Lets printf write the text, because the shells have no escapes in common. */
-function toPrintf(text: string): string {
-  const toOctal = (byte: number) => `\\${byte.toString(8).padStart(3, "0")}`;
+function toPrintfSubstitution(text: string): string {
+  const toOctalEscape = (byte: number) =>
+    `\\${byte.toString(8).padStart(3, "0")}`;
   const format = text.replace(
     /^-|[^\p{L}\w @:,./-]/gu,
     (character) =>
-      [...new TextEncoder().encode(character)].map(toOctal).join(""),
+      [...new TextEncoder().encode(character)].map(toOctalEscape).join(""),
   );
   return `"$(printf '${format}')"`;
 }

@@ -9,30 +9,33 @@ export function byId<T extends HTMLElement = HTMLElement>(id: string): T {
 }
 
 /** Creates an HTML element. Attributes whose value is `false` are left out. */
-export function make(
+export function createElement(
   name: string,
   attributes: Record<string, string | boolean | undefined> = {},
   ...children: Child[]
 ): HTMLElement {
   const element = document.createElement(name);
-  setAll(element, attributes);
-  element.append(...present(children));
+  setAttributes(element, attributes);
+  element.append(...withoutEmptyChildren(children));
   return element;
 }
 
 /** Creates an SVG element. */
-export function draw(
+export function createSvgElement(
   name: string,
   attributes: Record<string, string | number>,
   ...children: Child[]
 ): SVGElement {
   const element = document.createElementNS("http://www.w3.org/2000/svg", name);
-  setAll(element, attributes);
-  element.append(...present(children));
+  setAttributes(element, attributes);
+  element.append(...withoutEmptyChildren(children));
   return element;
 }
 
-function setAll(element: Element, attributes: Record<string, unknown>): void {
+function setAttributes(
+  element: Element,
+  attributes: Record<string, unknown>,
+): void {
   for (const [name, value] of Object.entries(attributes)) {
     if (value !== undefined && value !== false) {
       element.setAttribute(name, value === true ? "" : String(value));
@@ -40,7 +43,7 @@ function setAll(element: Element, attributes: Record<string, unknown>): void {
   }
 }
 
-function present(children: readonly Child[]): (Node | string)[] {
+function withoutEmptyChildren(children: readonly Child[]): (Node | string)[] {
   return children.filter((child) =>
     child !== undefined && child !== false && child !== ""
   ) as (Node | string)[];
@@ -51,44 +54,53 @@ function present(children: readonly Child[]): (Node | string)[] {
  * keep their focus and selection. Elements are matched by `id` if they have one, and
  * otherwise by position.
  */
-export function fill(parent: Element, ...children: Child[]): void {
-  const wanted = present(children).map((child) =>
+export function patchChildren(parent: Element, ...children: Child[]): void {
+  const wanted = withoutEmptyChildren(children).map((child) =>
     typeof child === "string" ? new Text(child) : child
   );
   // Remove the elements that are gone first, so that those after them need not move.
   const ids = new Set(wanted.map((child) => (child as Element).id));
-  for (const old of [...parent.children]) {
-    if (old.id !== "" && !ids.has(old.id)) old.remove();
+  for (const existing of [...parent.children]) {
+    if (existing.id !== "" && !ids.has(existing.id)) existing.remove();
   }
   for (const [i, child] of wanted.entries()) {
-    const here = parent.childNodes[i] ?? null;
+    const nodeAtPosition = parent.childNodes[i] ?? null;
     const id = child instanceof Element ? child.id : "";
-    const old = id === "" ? here : document.getElementById(id);
-    if (old === null || old.nodeName !== child.nodeName) {
-      parent.insertBefore(child, here);
+    const existing = id === "" ? nodeAtPosition : document.getElementById(id);
+    if (existing === null || existing.nodeName !== child.nodeName) {
+      parent.insertBefore(child, nodeAtPosition);
       continue;
     }
     // An element loses the focus when it moves, so move the others around it.
-    if (old.parentNode === parent && old.contains(document.activeElement)) {
-      while (parent.childNodes[i] !== old) {
+    if (
+      existing.parentNode === parent &&
+      existing.contains(document.activeElement)
+    ) {
+      while (parent.childNodes[i] !== existing) {
         parent.append(parent.childNodes.item(i));
       }
-    } else if (old !== here) parent.insertBefore(old, here);
-    update(old, child);
+    } else if (existing !== nodeAtPosition) {
+      parent.insertBefore(existing, nodeAtPosition);
+    }
+    patchNode(existing, child);
   }
   while (parent.childNodes.length > wanted.length) parent.lastChild?.remove();
 }
 
-function update(old: Node, wanted: Node): void {
-  if (!(old instanceof Element && wanted instanceof Element)) {
-    if (old.nodeValue !== wanted.nodeValue) old.nodeValue = wanted.nodeValue;
+function patchNode(existing: Node, wanted: Node): void {
+  if (!(existing instanceof Element && wanted instanceof Element)) {
+    if (existing.nodeValue !== wanted.nodeValue) {
+      existing.nodeValue = wanted.nodeValue;
+    }
     return;
   }
-  for (const { name } of [...old.attributes]) {
-    if (!wanted.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name } of [...existing.attributes]) {
+    if (!wanted.hasAttribute(name)) existing.removeAttribute(name);
   }
   for (const { name, value } of wanted.attributes) {
-    if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+    if (existing.getAttribute(name) !== value) {
+      existing.setAttribute(name, value);
+    }
   }
-  fill(old, ...wanted.childNodes);
+  patchChildren(existing, ...wanted.childNodes);
 }

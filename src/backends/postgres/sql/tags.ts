@@ -9,13 +9,13 @@
  * nothing with a tag for another name.
  */
 
-import { generateId } from "../../../core/backend/results.ts";
+import { generateResultId } from "../../../core/backend/results.ts";
 import { wrongReplyError } from "../failure.ts";
 import { SELECT_ON_PRIMARY } from "../text.ts";
 
 /** Generates the tag for one call of the statement `name`. */
 export function generateTag(name: string): string {
-  return `${name}:${generateId()}`;
+  return `${name}:${generateResultId()}`;
 }
 
 /**

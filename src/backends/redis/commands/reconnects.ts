@@ -2,10 +2,10 @@
  * Reports a client's reconnects to any number of listeners, using only one listener on the client.
  */
 
-import { perObject } from "../../../core/util/per_object.ts";
+import { memoizePerObject } from "../../../core/util/per_object.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 
-const getOrCreateReconnectTracker = perObject((redis: RedisAdapter) => {
+const getOrCreateReconnectTracker = memoizePerObject((redis: RedisAdapter) => {
   const reconnects = { count: 0, listeners: new Set<() => void>() };
   redis.onReady?.(() => {
     reconnects.count++;

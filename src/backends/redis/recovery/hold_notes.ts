@@ -8,8 +8,8 @@
  */
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
-import { mapKeyOf } from "../../../core/backend/map_key.ts";
-import { leaseIn } from "../../../core/common/owner_lease.ts";
+import { toMapKey } from "../../../core/backend/map_key.ts";
+import { decodeOwnerLease } from "../../../core/common/owner_lease.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 import {
   findProcessName,
@@ -41,9 +41,9 @@ export class HoldNotes {
   add(claims: readonly (Hold & Partial<Claim>)[]): void {
     const now = systemClock.now();
     const missing = claims.filter((claim) => {
-      const notedAt = this.#noted.get(mapKeyOf(claim)) ?? -Infinity;
+      const notedAt = this.#noted.get(toMapKey(claim)) ?? -Infinity;
       const { heldMs = 0, owner, ttlMs } = claim;
-      const leaseMs = leaseIn(owner)?.leaseMs;
+      const leaseMs = decodeOwnerLease(owner)?.leaseMs;
       const isOther = leaseMs !== undefined && ttlMs !== leaseMs;
       const isNeeded = heldMs > SHORT_MS || (heldMs > 0 && isOther);
       return isNeeded && now - notedAt > NOTE_MS / 2;
@@ -54,8 +54,8 @@ export class HoldNotes {
       this.#noted.delete(name);
     }
     for (const claim of missing) {
-      this.#noted.delete(mapKeyOf(claim));
-      this.#noted.set(mapKeyOf(claim), now);
+      this.#noted.delete(toMapKey(claim));
+      this.#noted.set(toMapKey(claim), now);
     }
     const name = findProcessName() ?? "";
     this.#send(missing.map((claim) => [
@@ -67,7 +67,7 @@ export class HoldNotes {
 
   /** Removes the note of a hold that is about to be released. */
   remove(hold: Hold): void {
-    if (this.#noted.size > 0 && this.#noted.delete(mapKeyOf(hold))) {
+    if (this.#noted.size > 0 && this.#noted.delete(toMapKey(hold))) {
       this.#send([[hold, "", ""]]);
     }
   }

@@ -7,11 +7,11 @@
  */
 
 import type { Grant, Hold, Refusal } from "../../../core/backend/backend.ts";
-import { perObject } from "../../../core/util/per_object.ts";
+import { memoizePerObject } from "../../../core/util/per_object.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 
 /** The attempts of a client's custom owners that are in flight, and whose grant would be valid. */
-const attemptsOf = perObject(() => new Set<Hold>());
+const attemptsOf = memoizePerObject(() => new Set<Hold>());
 
 /** Settles like `attempt`, but with a refusal if `refuseAttempts()` names its owner in the meantime. */
 export async function unlessPassedOn(

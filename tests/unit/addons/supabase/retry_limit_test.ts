@@ -1,13 +1,13 @@
 /** A request whose token is too new is repeated for less time than its caller waits. */
 import { assertEquals } from "@std/assert";
 
-import { leaseDigits } from "../../../../src/core/common/owner_lease.ts";
+import { encodeOwnerLease } from "../../../../src/core/common/owner_lease.ts";
 import { generateOwner } from "../../../../src/core/common/owners.ts";
 import { retryLimitMs } from "../../../../src/addons/supabase/retry_limit.ts";
 import { test } from "../../../support/test.ts";
 
 const ownerFor = (ttlMs: number) =>
-  generateOwner(undefined, undefined, false, 0, leaseDigits(ttlMs, true));
+  generateOwner(undefined, undefined, false, 0, encodeOwnerLease(ttlMs, true));
 
 test("a request is repeated for half of its shortest lease at most", () => {
   const claims = [{ owner: ownerFor(60_000) }, { owner: ownerFor(2_000) }];

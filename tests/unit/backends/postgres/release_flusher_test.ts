@@ -90,7 +90,7 @@ testInFakeTime(
       await backend.release({ key: "a", owner });
       // Another process may hold the lock with this owner by now.
       await backend.release({ key: "b", owner: "chosen" });
-      await backend.discarded();
+      await backend.waitForDiscards();
       return repeated;
     }
     for (const code of ["57P03", "XX000", "0A000", "53300", "40001"]) {
@@ -146,7 +146,7 @@ testInFakeTime(
     await backend.release({ key: "first", owner: "o" });
     await until("a flush is in flight", () => flushes.length === 1);
     await backend.release({ key: "last", owner: "o" });
-    const ending = backend.discarded();
+    const ending = backend.waitForDiscards();
     for (const finish of flushes) {
       finish();
       await settle();
@@ -222,7 +222,7 @@ test("a slow flush at shutdown leaves no timer, although the regular flush has s
   using clock = installFakeTime();
   const backend = new PostgresBackend(echoing(port));
   await backend.release({ key: "k", owner });
-  const ending = backend.discarded();
+  const ending = backend.waitForDiscards();
   await clock.tickAsync(100);
   assertEquals(replies.length, 2);
   replies[0]("[]");

@@ -167,7 +167,7 @@ test("a refusal does not wait for the clean-up on a server that hangs", async ()
   const it = new Quorum();
   const never = new Promise<never>(() => {});
   for (const [i, { on }] of it.servers.entries()) {
-    on.discarded = () => i === 2 ? never : Promise.resolve();
+    on.waitForDiscards = () => i === 2 ? never : Promise.resolve();
   }
   await it.taken(0, 1);
   it.are("well", "well", "frozen");

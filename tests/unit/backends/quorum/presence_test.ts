@@ -54,7 +54,7 @@ test("a first server that only replies to other calls counts as unresponsive", a
   const clock = new FakeClock();
   const servers = remoteServers(clock);
   const [first] = servers;
-  Object.defineProperty(first, "heardAt", { get: () => clock.now() });
+  Object.defineProperty(first, "lastReplyAt", { get: () => clock.now() });
   first.tryAcquire = first.inquire = first.queue!.enqueue = never;
   const call = withLock(redlock(servers), "k", () => "done", LONG);
   await clock.advance(2_500);

@@ -141,7 +141,7 @@ testQuorum(
     const acquiring = q.acquire();
     await q.clock.advance(LIMIT_MS / 2);
     for (const { on } of q.servers.slice(0, 2)) {
-      Object.assign(on, { heardAt: q.clock.now() });
+      Object.assign(on, { lastReplyAt: q.clock.now() });
     }
     await q.clock.advance(LIMIT_MS - 1);
     assertEquals(await now(acquiring), "pending");

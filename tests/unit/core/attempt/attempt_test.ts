@@ -113,7 +113,7 @@ for (const keys of ["a", ["a", "b"]]) {
     on.discard = (claim) => {
       discarded = discarded.then(settle).then(() => server.discard(claim));
     };
-    on.discarded = () => discarded;
+    on.waitForDiscards = () => discarded;
     await assertRejects(
       () => acquireLock(on, keys, { ttl: 1 }),
       LockBackendError,

@@ -33,7 +33,7 @@ function start(more: Partial<Backend> = {}) {
   const clock = new FakeClock();
   const on: Backend = Object.assign(memory({ clock }), more);
   const server = { replicas: 1, queries: 0, open: 0, mostOpen: 0 };
-  on.confirm = async (claims) => {
+  on.confirmOnReplicas = async (claims) => {
     server.queries++;
     server.mostOpen = Math.max(server.mostOpen, ++server.open);
     const verdicts = await on.extend(claims, true);
@@ -91,7 +91,7 @@ test("a Cluster gets a few requests at a time, and only one while its replicas a
 
 test("a master without replicas doesn't delay the calls for another master", async () => {
   const { clock, on, call, many } = start({ masterOf: (key) => key[0] });
-  on.confirm = async ([{ key }], _replicas, ms) => {
+  on.confirmOnReplicas = async ([{ key }], _replicas, ms) => {
     const isAlone = key.startsWith("alone");
     await new Promise<void>((go) =>
       clock.setTimer(go, isAlone ? ms + 100 : 30)
@@ -117,8 +117,8 @@ test("a deleted lock doesn't fail the other calls that share its request", async
 
 test("a forbidden key doesn't fail the other calls that share its request", async () => {
   const { clock, on, many } = start();
-  const confirm = on.confirm!;
-  on.confirm = (claims, ...rest) =>
+  const confirm = on.confirmOnReplicas!;
+  on.confirmOnReplicas = (claims, ...rest) =>
     claims.some(({ key }) => key === "k2")
       ? Promise.reject(new LockBackendError("k2", "no", undefined, "NOPERM"))
       : confirm(claims, ...rest);
@@ -129,8 +129,9 @@ test("a forbidden key doesn't fail the other calls that share its request", asyn
 
 test("a request without a reply delays later requests only briefly", async () => {
   const { clock, on, call } = start();
-  const { confirm } = on;
-  on.confirm = () => (on.confirm = confirm, new Promise(() => {}));
+  const { confirmOnReplicas: confirm } = on;
+  on.confirmOnReplicas =
+    () => (on.confirmOnReplicas = confirm, new Promise(() => {}));
   const all = Promise.all([call("a"), call("b", { waitMs: 5_000 })]);
   await clock.advance(2_000);
   assertEquals((await all)[1], true);
@@ -151,9 +152,9 @@ test("if a lock expires before replicas confirm it, a waiter acquires it again a
 
 test("the request to the replicas is repeated if the process was blocked past its timeout", async () => {
   const { clock, on, many } = start();
-  const confirm = on.confirm!;
+  const confirm = on.confirmOnReplicas!;
   // Like node-redis, write the command in a later turn of the event loop.
-  on.confirm = async (...args) => {
+  on.confirmOnReplicas = async (...args) => {
     await new Promise<void>((go) => clock.setTimer(go, 0));
     return confirm(...args);
   };
@@ -216,7 +217,7 @@ test("a lock that is acquired again is not held before its replicas have it", as
 test("replicas are not blamed for a request that the server refuses", async () => {
   const { clock, on, call } = start();
   const text = 'Cannot replicate "k": the server replied with ASK';
-  on.confirm = () =>
+  on.confirmOnReplicas = () =>
     Promise.reject(new LockBackendError("k", text, undefined, "ASK"));
   const message = call("k");
   await clock.advance(2_000);
@@ -232,7 +233,9 @@ testInFakeTime(
     const world = memory();
     let isGone = false;
     const on = withMethods(world, {
-      async confirm([{ key, owner }]: { key: string; owner: string }[]) {
+      async confirmOnReplicas(
+        [{ key, owner }]: { key: string; owner: string }[],
+      ) {
         if (isGone) return 1;
         isGone = true;
         await world.release({ key, owner });
@@ -257,7 +260,9 @@ testInFakeTime(
     const world = memory();
     const owners: string[] = [];
     const on = withMethods(world, {
-      async confirm([{ key, owner }]: { key: string; owner: string }[]) {
+      async confirmOnReplicas(
+        [{ key, owner }]: { key: string; owner: string }[],
+      ) {
         owners.push(owner);
         if (owners.length > 2) return 1;
         await world.release({ key, owner });
@@ -280,7 +285,7 @@ test("a call that is cancelled while it waits for replicas ends within a second"
   const world = memory({ clock });
   const waits: number[] = [];
   const on = withMethods(world, {
-    confirm: (_claims: unknown, _replicas: number, ms: number) => {
+    confirmOnReplicas: (_claims: unknown, _replicas: number, ms: number) => {
       waits.push(ms);
       return waits.length < 12
         ? new Promise((go) => clock.setTimer(() => go(0), ms))
@@ -318,7 +323,7 @@ for (
     const clock = new FakeClock();
     const confirmed = [0, 1];
     const on = withMethods(memory({ clock }), {
-      confirm: () => Promise.resolve(confirmed.shift() ?? 0),
+      confirmOnReplicas: () => Promise.resolve(confirmed.shift() ?? 0),
     });
     let outcome: unknown;
     void acquireLock(on, "k", { ttl, waitMs, replicas: 2 })
@@ -338,7 +343,8 @@ test("a request to the replicas is repeated only after a transient failure", asy
     const error = new LockBackendError("k", "Cannot ask", undefined, reply);
     let queries = 0;
     const on = withMethods(memory({ clock }), {
-      confirm: () => ++queries > 1 ? Promise.resolve(1) : Promise.reject(error),
+      confirmOnReplicas: () =>
+        ++queries > 1 ? Promise.resolve(1) : Promise.reject(error),
     });
     const acquiring = acquireLock(on, "k", { replicas: 1 })
       .catch((error) => error);
@@ -356,7 +362,10 @@ test("a request to the replicas is repeated only after a transient failure", asy
 
 test("a missing confirmation is reported in time, even if the server is unresponsive", async () => {
   const clock = new FakeClock();
-  const on = withMethods(memory({ clock }), { confirm: never, release: never });
+  const on = withMethods(memory({ clock }), {
+    confirmOnReplicas: never,
+    release: never,
+  });
   let outcome: unknown;
   void acquireLock(on, "k", { ttl: 60, replicas: 1 }).catch((error) =>
     outcome = error
@@ -369,7 +378,7 @@ test("a lock that is acquired again is confirmed by its replicas, too", async ()
   const clock = new FakeClock();
   let confirmed = 1;
   const on: Backend = Object.assign(memory({ clock }), {
-    confirm: () => Promise.resolve(confirmed),
+    confirmOnReplicas: () => Promise.resolve(confirmed),
   });
   const lock = await acquireLock(on, "k", { ttl: 10, replicas: 1 });
   await lock.release();
@@ -397,7 +406,7 @@ test("a call whose locks are never confirmed releases the last one, and then nam
   const { clock, on, call } = start({ queue: undefined });
   const { release } = on;
   on.release = (hold) => pause(clock, 10).then(() => release.call(on, hold));
-  on.confirm = () => pause(clock, 30).then(() => "absent");
+  on.confirmOnReplicas = () => pause(clock, 30).then(() => "absent");
   const outcome = call("k", { waitMs: 20 })
     .then(async (message) => [message, (await inspectLock(on, "k")).held]);
   await clock.advance(6_000);

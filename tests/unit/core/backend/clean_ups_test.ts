@@ -35,7 +35,7 @@ async function giveUp(
 test("the process stays alive while a request is withdrawn", async () => {
   const clock = new FakeClock();
   const on = memory({ clock });
-  await giveUp(clock, on, () => on.discarded = never);
+  await giveUp(clock, on, () => on.waitForDiscards = never);
 });
 
 test("the process stays alive while a quorum's turn is released", async () => {

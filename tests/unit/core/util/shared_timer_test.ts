@@ -9,8 +9,8 @@ test("a timer that is set again fires only at the new time", async () => {
   const clock = new FakeClock();
   const firedAt: number[] = [];
   const timer = new SharedTimer(clock, () => firedAt.push(clock.now()));
-  timer.set(100);
-  timer.set(300);
+  timer.setDueAt(100);
+  timer.setDueAt(300);
   await clock.advance(1_000);
   assertEquals(firedAt, [300]);
 });
@@ -18,7 +18,7 @@ test("a timer that is set again fires only at the new time", async () => {
 test("a timer has to be set again once fake timers have replaced its own", () => {
   const clock = Object.assign(new FakeClock(), { timers: "real" });
   const timer = new SharedTimer(clock, () => {});
-  timer.set(100);
+  timer.setDueAt(100);
   assertEquals([timer.isTooLateFor(50), timer.isTooLateFor(200)], [
     true,
     false,
@@ -32,8 +32,8 @@ test("after a stall, the backup of a dead timer fires once replies have been rea
   const order: string[] = [];
   const neverFire = () => () => {};
   const timer = new SharedTimer(clock, () => order.push("backup"), neverFire);
-  timer.set(0);
-  const end = timer.backUp();
+  timer.setDueAt(0);
+  const end = timer.startBackup();
   // This runs in the same turn of the event loop, before anything is read.
   clock.setTimer(() => order.push("timer"), 300);
   clock.stall(1_000);

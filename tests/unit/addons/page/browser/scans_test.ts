@@ -2,12 +2,12 @@
 import { assert, assertEquals } from "@std/assert";
 
 import {
-  countOf,
-  emptySummary,
-  keysToKeep,
-  scanLineOf,
+  createScanNoticeIfNeeded,
+  firstKeysThatFitUrl,
+  formatLockCount,
+  summarizeEmptyList,
   withNewestScan,
-  withScanAge,
+  withScanAgeIfRare,
 } from "../../../../../src/addons/page/browser/scans.ts";
 import type { View } from "../../../../../src/addons/page/view.ts";
 import { test } from "../../../../support/test.ts";
@@ -33,7 +33,7 @@ function view(more: Partial<View> = {}): View {
 }
 
 test("the summary of a search gives no advice on options", () => {
-  assertEquals(emptySummary(view(), "invoice"), [
+  assertEquals(summarizeEmptyList(view(), "invoice"), [
     "No locks match your search",
     'This page shows only keys that match "lock:*".',
   ]);
@@ -41,7 +41,7 @@ test("the summary of a search gives no advice on options", () => {
 
 test("an empty list is final only after a scan", () => {
   const wordsOf = (more: Partial<View>) => {
-    return [emptySummary(view(more), "")[0], countOf(view(more))];
+    return [summarizeEmptyList(view(more), "")[0], formatLockCount(view(more))];
   };
   assertEquals(wordsOf({}), ["No locks found", "0 locks"]);
   assertEquals(wordsOf({ hasScanned: false }), [
@@ -60,7 +60,8 @@ test("an empty list is final only after a scan", () => {
 });
 
 test("the headline gives the age of a scan that is rare or old, unless it has failed", () => {
-  const headlineOf = (more: Partial<View>) => withScanAge("Locks", view(more));
+  const headlineOf = (more: Partial<View>) =>
+    withScanAgeIfRare("Locks", view(more));
   assertEquals(headlineOf({}), "Locks (last scan 2 s ago)");
   assertEquals(
     headlineOf({ scanPauseMs: 4_500, scanAgeMs: 8 * MIN }),
@@ -87,7 +88,7 @@ test("another process's newer scan counts only while the page shows all the lock
 
 test("a list with results also states its age, because it may lack a newer lock", () => {
   const old = view({ total: 600, scanAgeMs: 8 * MIN, nextScanMs: 4 * MIN });
-  assertEquals(scanLineOf(old), {
+  assertEquals(createScanNoticeIfNeeded(old), {
     text:
       "The last scan for new locks started 8 min ago. The next scan starts in 4 min.",
     action: "Scan now",
@@ -97,30 +98,36 @@ test("a list with results also states its age, because it may lack a newer lock"
 
 test("on a small server, the page mentions scans only after one has failed", () => {
   const small = { scanPauseMs: 4_500, nextScanMs: 100 };
-  assertEquals(scanLineOf(view(small)), undefined);
-  assertEquals(scanLineOf(view({ ...small, hasScanned: false })), undefined);
+  assertEquals(createScanNoticeIfNeeded(view(small)), undefined);
+  assertEquals(
+    createScanNoticeIfNeeded(view({ ...small, hasScanned: false })),
+    undefined,
+  );
   const failure = {
     hasScanned: false,
     scanAgeMs: undefined,
     scanError: "down",
   };
-  assertEquals(scanLineOf(view({ ...small, ...failure, nextScanMs: 4_000 })), {
-    text: "The next scan starts in 4 s.",
-    action: "Scan now",
-    isEnabled: true,
-  });
+  assertEquals(
+    createScanNoticeIfNeeded(view({ ...small, ...failure, nextScanMs: 4_000 })),
+    {
+      text: "The next scan starts in 4 s.",
+      action: "Scan now",
+      isEnabled: true,
+    },
+  );
 });
 
 test("the page doesn't mention a frequent scan just because the next poll is late", () => {
   const late = view({ scanPauseMs: 19_000, scanAgeMs: 21_000, nextScanMs: 0 });
-  assertEquals(scanLineOf(late), undefined);
-  assertEquals(withScanAge("No locks found", late), "No locks found");
+  assertEquals(createScanNoticeIfNeeded(late), undefined);
+  assertEquals(withScanAgeIfRare("No locks found", late), "No locks found");
 });
 
 test("long keys don't make the URL of a poll too long", () => {
   const keys = Array.from({ length: 50 }, (_, i) => `${i}${"ü".repeat(50)}`);
   const rows = keys.map((key) => ({ key, held: true, ageMs: 0 }));
-  const kept = keysToKeep(view({ rows }));
+  const kept = firstKeysThatFitUrl(view({ rows }));
   assertEquals(kept[0], keys[0]);
   assert(encodeURIComponent(kept.join()).length < 2_000);
 });

@@ -4,14 +4,20 @@ import { assertEquals } from "@std/assert";
 
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
 import { Leftovers } from "../../../../../src/backends/redis/recovery/leftovers.ts";
-import { leaseDigits } from "../../../../../src/core/common/owner_lease.ts";
+import { encodeOwnerLease } from "../../../../../src/core/common/owner_lease.ts";
 import { generateOwner } from "../../../../../src/core/common/owners.ts";
 import { settle } from "../../../../support/time/fake_clock.ts";
 import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
 
 const ownerFor = (ttl: number) =>
-  generateOwner(undefined, undefined, false, 0, leaseDigits(ttl * 1_000, true));
+  generateOwner(
+    undefined,
+    undefined,
+    false,
+    0,
+    encodeOwnerLease(ttl * 1_000, true),
+  );
 
 /** A server that has missed all releases. Each command waits for `before`. */
 function forgetful(

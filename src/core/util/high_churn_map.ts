@@ -14,7 +14,7 @@
 const MIN_DELETIONS = 256;
 
 /** The members of `Map` that the library needs. */
-export class BusyMap<Key, Value> {
+export class HighChurnMap<Key, Value> {
   #map = new Map<Key, Value>();
   #deletions = 0;
 

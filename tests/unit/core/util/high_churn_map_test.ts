@@ -1,11 +1,11 @@
 /** A busy map keeps its entries while it replaces its storage. */
 import { assertEquals } from "@std/assert";
 
-import { BusyMap } from "../../../../src/core/util/busy_map.ts";
+import { HighChurnMap } from "../../../../src/core/util/high_churn_map.ts";
 import { test } from "../../../support/test.ts";
 
 test("an entry stays, however many others come and go", () => {
-  const map = new BusyMap<number, string>();
+  const map = new HighChurnMap<number, string>();
   map.set(0, "stays");
   for (let key = 1; key < 5_000; key++) {
     map.set(key, "goes");
