@@ -23,7 +23,7 @@ import {
   runIdempotent,
 } from "@dreamer/utils/lock/idempotency";
 import { memory } from "@dreamer/utils/lock/memory";
-import { rememberedResults } from "../../src/backends/redis/features/results.ts";
+import { storedResultsFeature } from "../../src/backends/redis/features/results.ts";
 import { resolveBackend } from "../../src/api/connect.ts";
 import { useBackends } from "../support/backends.ts";
 import { wrong } from "../support/errors.ts";
@@ -77,7 +77,7 @@ function intercept(
   name: "read" | "write",
   around: (send: () => Promise<unknown>) => Promise<unknown>,
 ) {
-  const results = resolveBackend(on, rememberedResults).results!;
+  const results = resolveBackend(on, storedResultsFeature).results!;
   const original = results[name];
   results[name] = wrong((...args: unknown[]) => {
     results[name] = wrong(original);

@@ -18,13 +18,13 @@ import { toMapKey } from "../../core/backend/map_key.ts";
 import { isFailure } from "./quorum.ts";
 
 /** The votes that are still to come for one owner and key. */
-interface OpenVotes {
+interface PendingVotes {
   /** How many replies are still missing. */
-  open: number;
+  missingReplies: number;
   /** Whether to keep a late vote. This is false after a release or a failed attempt. */
   isWanted: boolean;
   /** The release in progress, if there is one. */
-  release?: OpenRelease | undefined;
+  release?: PendingRelease | undefined;
 }
 
 /** A server's reply to a claim, or its error. */
@@ -33,7 +33,7 @@ type VoteOutcome = Grant | Refusal | LockBackendError;
 type FollowUp = (verdict: Verdict | LockBackendError) => void;
 
 /** A release that is in progress while votes are still to come. */
-export interface OpenRelease {
+export interface PendingRelease {
   /** The verdict of each server that has replied so far. */
   readonly verdicts: (Verdict | LockBackendError | undefined)[];
   /** For each server, the functions that clean up late votes once its verdict has arrived. */
@@ -41,75 +41,84 @@ export interface OpenRelease {
 }
 
 /** Tracks the votes that are still to come from the servers of one quorum, for all its locks. */
-export class Votes {
+export class VoteTracker {
   readonly #servers: readonly Backend[];
   /** The open votes by owner and key. This is empty while no reply is missing. */
-  readonly #open = new Map<string, OpenVotes>();
+  readonly #pendingByHold = new Map<string, PendingVotes>();
 
   constructor(servers: readonly Backend[]) {
     this.#servers = servers;
   }
 
   /** Expects `count` more replies for the owner and key of a hold. */
-  expect(hold: Hold, count: number): OpenVotes {
-    const name = toMapKey(hold);
-    const votes = this.#open.get(name) ?? { open: 0, isWanted: true };
-    this.#open.set(name, votes);
-    votes.open += count;
-    return votes;
+  expectReplies(hold: Hold, count: number): PendingVotes {
+    const mapKey = toMapKey(hold);
+    const pendingVotes = this.#pendingByHold.get(mapKey) ??
+      { missingReplies: 0, isWanted: true };
+    this.#pendingByHold.set(mapKey, pendingVotes);
+    pendingVotes.missingReplies += count;
+    return pendingVotes;
   }
 
   /** Expects the votes of all servers for a new hold. Its owner may have held the lock before. */
-  begin(claim: Claim): OpenVotes {
-    const votes = this.expect(claim, this.#servers.length);
-    votes.isWanted = true;
-    votes.release = undefined;
-    return votes;
+  startExpectingVotes(claim: Claim): PendingVotes {
+    const pendingVotes = this.expectReplies(claim, this.#servers.length);
+    pendingVotes.isWanted = true;
+    pendingVotes.release = undefined;
+    return pendingVotes;
   }
 
   /** Records that one expected reply has arrived. */
-  settle(hold: Hold, votes: OpenVotes): void {
-    if (--votes.open === 0) this.#open.delete(toMapKey(hold));
+  markReplyReceived(hold: Hold, pendingVotes: PendingVotes): void {
+    if (--pendingVotes.missingReplies === 0) {
+      this.#pendingByHold.delete(toMapKey(hold));
+    }
   }
 
   /** Handles a server's reply to `claim`, and releases a vote that is no longer wanted. */
-  receive(
+  keepOrReleaseVote(
     claim: Claim,
-    votes: OpenVotes,
+    pendingVotes: PendingVotes,
     outcome: VoteOutcome,
-    index: number,
+    serverIndex: number,
   ): void {
-    if (!votes.isWanted && mayBeGranted(outcome)) {
-      const { release } = votes;
+    if (!pendingVotes.isWanted && mayBeGranted(outcome)) {
+      const { release } = pendingVotes;
       // The release usually reaches the server right after the claim, and removes the vote. But if
       // the client has several connections or resends commands, the server may execute the claim
       // after the release.
-      const isBehind = release && release.verdicts[index] === undefined;
-      if (isBehind) this.#followUp(claim, release, index);
-      else this.#servers[index]!.discard(claim);
+      const isReleasePending = release &&
+        release.verdicts[serverIndex] === undefined;
+      if (isReleasePending) {
+        this.#discardIfReleaseMissesVote(claim, release, serverIndex);
+      } else this.#servers[serverIndex]!.discard(claim);
     }
-    this.settle(claim, votes);
+    this.markReplyReceived(claim, pendingVotes);
   }
 
   /**
    * Waits for the server's verdict on `release`, and discards a late vote that it didn't remove.
    */
-  #followUp(claim: Claim, release: OpenRelease, index: number): void {
-    const votes = this.expect(claim, 1);
-    (release.followUps[index] ??= []).push((verdict) => {
-      this.settle(claim, votes);
+  #discardIfReleaseMissesVote(
+    claim: Claim,
+    release: PendingRelease,
+    serverIndex: number,
+  ): void {
+    const pendingVotes = this.expectReplies(claim, 1);
+    (release.followUps[serverIndex] ??= []).push((verdict) => {
+      this.markReplyReceived(claim, pendingVotes);
       // Either the owner has requested the lock again, or the failed release cleans up by itself.
-      if (votes.isWanted || isFailure(verdict)) return;
-      if (verdict !== "done") this.#servers[index]!.discard(claim);
+      if (pendingVotes.isWanted || isFailure(verdict)) return;
+      if (verdict !== "done") this.#servers[serverIndex]!.discard(claim);
     });
   }
 
   /** Marks any further votes for a hold as unwanted, so that they are released when they arrive. */
-  refuse(hold: Hold, release?: OpenRelease): void {
-    const votes = this.#open.get(toMapKey(hold));
-    if (votes === undefined) return;
-    votes.isWanted = false;
-    votes.release = release;
+  markLateVotesUnwanted(hold: Hold, release?: PendingRelease): void {
+    const pendingVotes = this.#pendingByHold.get(toMapKey(hold));
+    if (pendingVotes === undefined) return;
+    pendingVotes.isWanted = false;
+    pendingVotes.release = release;
   }
 
   /**
@@ -117,12 +126,18 @@ export class Votes {
    * after a majority has confirmed the lock, so that the lock can survive the loss of another
    * server. This doesn't change the known end of the lease.
    */
-  reclaim(claim: Claim, { isWanted }: OpenVotes, index: number): void {
+  reacquireInBackground(
+    claim: Claim,
+    { isWanted }: PendingVotes,
+    serverIndex: number,
+  ): void {
     if (!isWanted) return;
-    const votes = this.expect(claim, 1);
-    this.#servers[index]!.tryAcquire({ ...claim, isVote: true })
+    const pendingVotes = this.expectReplies(claim, 1);
+    this.#servers[serverIndex]!.tryAcquire({ ...claim, isVote: true })
       .catch(() => new LockBackendError(claim.key, ""))
-      .then((outcome) => this.receive(claim, votes, outcome, index));
+      .then((outcome) =>
+        this.keepOrReleaseVote(claim, pendingVotes, outcome, serverIndex)
+      );
   }
 }
 

@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import { acquireLock } from "@dreamer/utils/lock";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { slotOf } from "../../../src/backends/redis/clients/slots.ts";
-import { INDEX } from "../../../src/backends/redis/lua/queue_index.ts";
+import { QUEUE_INDEX_KEY } from "../../../src/backends/redis/lua/queue_index.ts";
 import {
   checkListing,
   checkRelease,
@@ -81,7 +81,7 @@ test("while a master hangs, the page says why its list is incomplete, until a sc
   await using it = await allClusterClients[0].open(own.urls);
   await own.commandFor("lock:a", "SET", "lock:a", "theirs", "EX", 600);
   // Every request reads the index of queues, so only the scan can wait for this master.
-  const hanging = own.masters[slotOf(INDEX) < 8_192 ? 2 : 0];
+  const hanging = own.masters[slotOf(QUEUE_INDEX_KEY) < 8_192 ? 2 : 0];
   const page = lockPage(it.client);
   hanging.freeze();
   try {

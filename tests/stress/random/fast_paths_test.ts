@@ -7,8 +7,8 @@ import { assert, assertEquals } from "@std/assert";
 
 import {
   ENQUEUE,
-  ENQUEUE_SOON,
-  RELEASE_SOON,
+  ENQUEUE_FAST_PATHS,
+  RELEASE_FAST_PATHS,
   RELEASE_TO_NEXT,
 } from "../../../src/backends/redis/lua/queue_scripts.ts";
 import { SEVERAL_HOLDERS } from "../../../src/core/common/owners.ts";
@@ -81,8 +81,8 @@ local redis = {call = call, pcall = call}
 local whole = ${functions(ENQUEUE.lua, RELEASE_TO_NEXT.lua)}
 local general = ${
   functions(
-    ENQUEUE.lua.replace(ENQUEUE_SOON, ""),
-    RELEASE_TO_NEXT.lua.replace(RELEASE_SOON, ""),
+    ENQUEUE.lua.replace(ENQUEUE_FAST_PATHS, ""),
+    RELEASE_TO_NEXT.lua.replace(RELEASE_FAST_PATHS, ""),
   )
 }
 local function run(scripts, lock, queue, fence, holders)

@@ -21,7 +21,7 @@ export function direct(
       server.command("EVAL", lua, keys.length, ...keys, ...args),
     ...changes,
   });
-  backend.add(allFeatures);
+  backend.addFeature(allFeatures);
   return backend as unknown as Whole;
 }
 

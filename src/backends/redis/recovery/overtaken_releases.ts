@@ -11,16 +11,16 @@ import { memoizePerObject } from "../../../core/util/per_object.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 
 /** The attempts of a client's custom owners that are in flight, and whose grant would be valid. */
-const attemptsOf = memoizePerObject(() => new Set<Hold>());
+const pendingAttemptsOf = memoizePerObject(() => new Set<Hold>());
 
-/** Settles like `attempt`, but with a refusal if `refuseAttempts()` names its owner in the meantime. */
-export async function unlessPassedOn(
+/** Settles like `attempt`, but with a refusal if `invalidatePendingAttempts()` names its owner in the meantime. */
+export async function refuseIfLockPassedOn(
   redis: RedisAdapter,
   { key, owner }: Hold,
   attempt: Promise<Grant | Refusal>,
 ): Promise<Grant | Refusal> {
   const hold = { key, owner };
-  const attempts = attemptsOf(redis).add(hold);
+  const attempts = pendingAttemptsOf(redis).add(hold);
   try {
     const result = await attempt;
     return result.granted && !attempts.has(hold) ? { granted: false } : result;
@@ -30,11 +30,11 @@ export async function unlessPassedOn(
 }
 
 /** Call this when sending the command that passes the lock of this owner to a waiter. */
-export function refuseAttempts(
+export function invalidatePendingAttempts(
   redis: RedisAdapter,
   { key, owner }: Hold,
 ): void {
-  const attempts = attemptsOf(redis);
+  const attempts = pendingAttemptsOf(redis);
   for (const hold of attempts) {
     if (hold.key === key && hold.owner === owner) attempts.delete(hold);
   }

@@ -5,7 +5,7 @@ import * as acquire from "../../../../src/backends/redis/lua/acquire.ts";
 import * as leases from "../../../../src/backends/redis/lua/lease_scripts.ts";
 import * as queue from "../../../../src/backends/redis/lua/queue_scripts.ts";
 import * as release from "../../../../src/backends/redis/lua/release.ts";
-import { FIND } from "../../../../src/backends/redis/recovery/leftovers.ts";
+import { FIND } from "../../../../src/backends/redis/recovery/orphans.ts";
 import { startRedis } from "../../../support/redis/server.ts";
 import { hashOf } from "../../simulation/redis/server.ts";
 import { RedisSite } from "../../simulation/redis/site.ts";

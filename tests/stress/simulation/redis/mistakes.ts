@@ -17,7 +17,7 @@ export const REDIS_MISTAKES = {
   ],
   "a replica is believed": [/if refusal then/, "if false then"],
   "a release that a failover lost is not repeated": [
-    /onReconnect\(\w+, \(\) => this.search\(\)\)/,
+    /onReconnect\(\w+, \(\) => this.startOrphanSearch\(\)\)/,
     "",
   ],
   "an attempt without an answer is not cleaned up": [
@@ -25,7 +25,7 @@ export const REDIS_MISTAKES = {
     "isVote && false && mayHaveExecuted(",
   ],
   "a release that was sent twice counts as a loss": [
-    /return epoch === .*resendCount\?\.\(\)/,
+    /return resendCountBefore === .*resendCount\?\.\(\)/,
     "return true",
   ],
   "a result isn't read under the lock": [

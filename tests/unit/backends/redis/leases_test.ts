@@ -3,7 +3,10 @@ import { assertEquals } from "@std/assert";
 
 import type { RedisAdapter } from "../../../../src/backends/redis/clients/adapter.ts";
 import { createCommandAdapter } from "../../../../src/backends/redis/clients/command.ts";
-import { extend, shorten } from "../../../../src/backends/redis/leases.ts";
+import {
+  extendLeases,
+  shortenLease,
+} from "../../../../src/backends/redis/leases.ts";
 import { generateOwner } from "../../../../src/core/common/owners.ts";
 import { testInFakeTime } from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
@@ -19,7 +22,7 @@ testInFakeTime(
     const cluster = { ...port, isCluster: true };
     const owner = generateOwner(undefined, undefined, false, 2);
     const claim = { key: "k", owner, ttlMs: 9_000 };
-    assertEquals(await extend(cluster, [claim], "exactly"), [
+    assertEquals(await extendLeases(cluster, [claim], "exactly"), [
       "done",
     ]);
   },
@@ -46,7 +49,7 @@ for (const text of NO_TIME) {
     };
     const claim = { key: "k", owner: "me", ttlMs: 500 };
     assertEquals(
-      await shorten(port, claim, Promise.resolve(false)),
+      await shortenLease(port, claim, Promise.resolve(false)),
       { verdict: "done", leftMs: 500 },
     );
     assertEquals(sent.at(-1), ["me", "500"]);

@@ -3,7 +3,7 @@ import FakeTimers from "@sinonjs/fake-timers";
 import { assertEquals } from "@std/assert";
 
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
-import { Leftovers } from "../../../../../src/backends/redis/recovery/leftovers.ts";
+import { OrphanCleaner } from "../../../../../src/backends/redis/recovery/orphans.ts";
 import { encodeOwnerLease } from "../../../../../src/core/common/owner_lease.ts";
 import { generateOwner } from "../../../../../src/core/common/owners.ts";
 import { settle } from "../../../../support/time/fake_clock.ts";
@@ -25,7 +25,7 @@ function forgetful(
   before: () => unknown = () => {},
 ) {
   const released: string[] = [];
-  const leftovers = new Leftovers({
+  const leftovers = new OrphanCleaner({
     setIfAbsent: () => Promise.reject(new Error("not asked for")),
     async eval(lua, keys) {
       await before();
@@ -37,9 +37,10 @@ function forgetful(
   return {
     leftovers,
     release: (hold: { key: string; owner: string; ttlMs?: number }) =>
-      leftovers.beginRelease(hold)("done"),
+      leftovers.prepareRelease(hold)("done"),
     /** Returns the keys that were released again since the last call. */
-    repeated: () => leftovers.done().then(() => released.splice(0).sort()),
+    repeated: () =>
+      leftovers.waitForCleanUps().then(() => released.splice(0).sort()),
   };
 }
 
@@ -53,7 +54,7 @@ test("a release is repeated for as long as its lease could last, however long th
       release({ key: `${ttl} s, extended`, owner, ttlMs: 900_000 });
     }
     clock.tick(40_000);
-    leftovers.search();
+    leftovers.startOrphanSearch();
   } finally {
     clock.uninstall();
   }
@@ -69,9 +70,9 @@ testInFakeTime(
   async () => {
     const { leftovers, release, repeated } = forgetful();
     const owner = ownerFor(30);
-    leftovers.spare([{ key: "again", owner, isChosen: true }]);
+    leftovers.cancelCleanUpsFor([{ key: "again", owner, isChosen: true }]);
     for (const key of ["again", "other"]) release({ key, owner });
-    leftovers.search();
+    leftovers.startOrphanSearch();
     assertEquals(await repeated(), ["other"]);
   },
 );
@@ -84,11 +85,11 @@ testInFakeTime(
       const { leftovers, release, repeated } = forgetful();
       const owner = ownerFor(600);
       release({ key: "again", owner });
-      leftovers.search();
+      leftovers.startOrphanSearch();
       for (let i = 0; i < others; i++) {
-        leftovers.spare([{ key: `${i}`, owner, isChosen: true }]);
+        leftovers.cancelCleanUpsFor([{ key: `${i}`, owner, isChosen: true }]);
       }
-      leftovers.spare([{ key: "again", owner, isChosen: true }]);
+      leftovers.cancelCleanUpsFor([{ key: "again", owner, isChosen: true }]);
       assertEquals(await repeated(), []);
     }
   },
@@ -106,7 +107,7 @@ testInFakeTime(
     release({ key: "a", owner });
     const rounds = [];
     for (master of ["first", undefined, "second", "second", "first"]) {
-      leftovers.spare([{ key: "a", owner: ownerFor(600) }]);
+      leftovers.cancelCleanUpsFor([{ key: "a", owner: ownerFor(600) }]);
       rounds.push(await repeated());
     }
     assertEquals(rounds, [[], [], ["a"], [], ["a"]]);
@@ -126,7 +127,7 @@ testInFakeTime("releases are repeated one command at a time", async () => {
     );
     const owner = ownerFor(600);
     for (let i = 0; i < 150; i++) release({ key: `${i}`, owner });
-    leftovers.search();
+    leftovers.startOrphanSearch();
     assertEquals([(await repeated()).length, most], [150, 1]);
   }
 });
@@ -139,7 +140,7 @@ testInFakeTime(
       if (refusals-- > 0) throw new Error("LOADING Redis is loading");
     });
     release({ key: "k", owner: ownerFor(600) });
-    leftovers.search();
+    leftovers.startOrphanSearch();
     assertEquals(await repeated(), ["k"]);
   },
 );

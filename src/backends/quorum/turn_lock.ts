@@ -27,33 +27,33 @@ import type { WaitOptions } from "../../core/wait/local_queues.ts";
 import { waitManagerOf } from "../../core/wait/wait_manager.ts";
 import { setWaitStrategy } from "../../core/wait/wait.ts";
 import {
-  deprioritize,
   isServerUnavailable,
-  sortByPresence,
-  unlessUnresponsive,
-  wasUnresponsive,
-  whilePresent,
-} from "./presence.ts";
-import { type Quorum, timeoutOf } from "./quorum.ts";
+  markUnresponsive,
+  rejectIfUnresponsive,
+  sortUnresponsiveLast,
+  wasRecentlyUnresponsive,
+  withAbortIfUnresponsive,
+} from "./responsiveness.ts";
+import { type Quorum, serverTimeoutOf } from "./quorum.ts";
 
 /** How long to wait for the reply to the release of a turn. */
-const RELEASE_MS = 500;
+const TURN_RELEASE_TIMEOUT_MS = 500;
 /** The first pause between two attempts, while the lock's holder is one that had no turn. */
-const FIRST_MS = 3;
+const FIRST_PAUSE_MS = 3;
 /** The longest pause. A server reserves the lock for the waiter with the turn for longer. */
-const LAST_MS = 100;
+const MAX_PAUSE_MS = 100;
 /**
  * The pause between two attempts doubles each time. Once it is longer than this, the holder must be
  * a process that takes no turns, because it never waits. The waiter then has the servers reserve
- * the lock for it (see `quorum_member.ts`).
+ * the lock for it (see `quorum_server.ts`).
  */
-const SOON_MS = 10;
+const RESERVE_AFTER_PAUSE_MS = 10;
 
 /**
  * The lease of a turn, which is renewed. It is short, because an abandoned turn keeps all waiters
  * from a lock that may be free. Losing a turn affects only the order.
  */
-const TURN_MS = 3_000;
+const TURN_TTL_MS = 3_000;
 const TURN_SETTINGS: LockSettings = {
   autoExtend: true,
   fencing: false,
@@ -62,15 +62,15 @@ const TURN_SETTINGS: LockSettings = {
 };
 
 /** Returns the key of the turn for `key`. */
-export const turnOf = (key: string): string => `${key}:turn`;
+export const turnKeyOf = (key: string): string => `${key}:turn`;
 
 /** Makes all waiters of `quorum` take turns on one of its servers. */
-export function takeTurns(quorum: Quorum): void {
+export function installTurnWaitStrategy(quorum: Quorum): void {
   setWaitStrategy(quorum, (wanted, settings, options) => {
     const registry = registryOf(quorum);
     // Count the wait as an attempt, so that releaseAll() waits until the turn is released.
     registry.addPendingTask();
-    return waitForTurn(quorum, wanted, settings, options)
+    return waitForTurnThenLock(quorum, wanted, settings, options)
       .finally(() => registry.removePendingTask());
   });
 }
@@ -80,7 +80,7 @@ export function takeTurns(quorum: Quorum): void {
  * again, because the next waiter may reach one. If it kept trying without the turn, it would split
  * the votes.
  */
-async function waitForTurn(
+async function waitForTurnThenLock(
   quorum: Quorum,
   wanted: OwnerlessClaim,
   settings: LockSettings,
@@ -88,33 +88,54 @@ async function waitForTurn(
 ): Promise<HeldLock | Refusal> {
   const { clock } = quorum;
   const until = clock.now() + options.waitMs;
-  const leftMs = () => Math.max(0, until - clock.now());
-  const wasJustThere = registryOf(quorum).hasServerRepliedRecently(clock.now());
+  const remainingWaitMs = () => Math.max(0, until - clock.now());
+  const hadRecentReply = registryOf(quorum).hasServerRepliedRecently(
+    clock.now(),
+  );
   for (let hasFailed = false;; hasFailed = true) {
-    const taken = await acquireTurn(quorum, wanted, settings, options, leftMs);
-    const { turn, refusal } = taken;
+    const turnResult = await waitForTurnLock(
+      quorum,
+      wanted,
+      settings,
+      options,
+      remainingWaitMs,
+    );
+    const { turn, refusal } = turnResult;
     try {
       // Without the turn, still try once, because only the quorum knows whether the lock is taken.
-      const rest = { ...options, waitMs: refusal ? 0 : leftMs() };
-      const hadReply = wasJustThere || taken.wasQueued || hasFailed;
-      const result = await pollQuorum(quorum, wanted, settings, rest, hadReply);
+      const pollOptions = {
+        ...options,
+        waitMs: refusal ? 0 : remainingWaitMs(),
+      };
+      const hadReply = hadRecentReply || turnResult.wasQueued || hasFailed;
+      const result = await pollQuorumForLock(
+        quorum,
+        wanted,
+        settings,
+        pollOptions,
+        hadReply,
+      );
       if (result instanceof HeldLock) {
-        result.setGrantingQueue(queueReturnOf(quorum, turn));
+        result.setGrantingQueue(createTurnReleaseHooks(quorum, turn));
         return result;
       }
-      await releaseTurn(turn);
+      await releaseTurnQuietly(turn);
       if (result !== undefined) return refusal ?? result;
     } catch (error) {
       // Wait for the release, because the process may exit right after the error.
-      await waitBrieflyForCleanUp(clock, () => releaseTurn(turn));
+      await waitBrieflyForCleanUp(clock, () => releaseTurnQuietly(turn));
       throw error;
     }
-    await pause(clock, Math.min(LAST_MS, leftMs()), settings.signal);
+    await pause(
+      clock,
+      Math.min(MAX_PAUSE_MS, remainingWaitMs()),
+      settings.signal,
+    );
   }
 }
 
 /** Returns the hooks that release `turn` when the hold on `quorum` is over. */
-function queueReturnOf(
+function createTurnReleaseHooks(
   quorum: Quorum,
   turn: HeldLock | undefined,
 ): GrantingQueue {
@@ -124,14 +145,17 @@ function queueReturnOf(
       const releasing = quorum.release(claim);
       // Release both concurrently. The caller may close the client as soon as the lock is released,
       // and the turn would then stay on its server.
-      const [verdict] = await Promise.all([releasing, releaseTurn(turn)]);
+      const [verdict] = await Promise.all([
+        releasing,
+        releaseTurnQuietly(turn),
+      ]);
       return verdict;
     },
     detach() {
       // Count the release as an attempt, so that releaseAll() waits for it.
       const registry = registryOf(quorum);
       registry.addPendingTask();
-      void releaseTurn(turn).finally(() => registry.removePendingTask());
+      void releaseTurnQuietly(turn).finally(() => registry.removePendingTask());
     },
   };
 }
@@ -141,51 +165,54 @@ function queueReturnOf(
  * out, and neither a `turn` nor a `refusal` if no server could be used. `wasQueued` says whether
  * the caller waited in a queue.
  */
-async function acquireTurn(
+async function waitForTurnLock(
   quorum: Quorum,
   { key, ttlMs }: OwnerlessClaim,
   settings: LockSettings,
   options: WaitOptions,
-  leftMs: () => number,
+  remainingWaitMs: () => number,
 ): Promise<{ turn?: HeldLock; refusal?: Refusal; wasQueued: boolean }> {
-  const turn = { key: turnOf(key), ttlMs: Math.min(ttlMs, TURN_MS) };
+  const turn = { key: turnKeyOf(key), ttlMs: Math.min(ttlMs, TURN_TTL_MS) };
   const { signal } = settings;
   const turnSettings = { ...TURN_SETTINGS, signal };
-  const timeoutMs = timeoutOf(quorum);
+  const timeoutMs = serverTimeoutOf(quorum);
   // How long a server may take beyond `waitMs`. It leaves time to try the other servers before the
   // call times out.
   const replyMs = replyTimeoutMs(quorum, ttlMs) / 4;
   let wasQueued = false;
-  for (const server of sortByPresence(quorum.servers)) {
-    const inTime = <T>(request: Promise<T>) =>
+  for (const server of sortUnresponsiveLast(quorum.servers)) {
+    const withServerTimeout = <T>(request: Promise<T>) =>
       runOrTimeOut(
         quorum.clock,
-        leftMs() + replyMs,
-        () => unlessUnresponsive(server, turn.key, timeoutMs, request),
+        remainingWaitMs() + replyMs,
+        () => rejectIfUnresponsive(server, turn.key, timeoutMs, request),
       );
     try {
       // A minimal client has to be probed to find out whether it has queues.
       const queue = server.queue ??
         (server.findQueue &&
-          await inTime(rejectOnAbort(signal!, server.findQueue(turn.key))));
+          await withServerTimeout(
+            rejectOnAbort(signal!, server.findQueue(turn.key)),
+          ));
       if (queue === undefined) {
         // The server has no queues, or has not replied to the probe.
-        deprioritize(server);
+        markUnresponsive(server);
         continue;
       }
       const claim = createClaimWithNewOwner(turn, options.label, turnSettings);
       if (!queue.isSubscribed) {
-        const trying = attemptToAcquire(
+        const pendingAttempt = attemptToAcquire(
           server,
           claim,
           turnSettings,
           (result) => result,
         );
-        const result = await inTime(trying)
+        const result = await withServerTimeout(pendingAttempt)
           .catch((error) => {
             // If the turn is granted after all, release it, or it would block the other waiters.
-            trying.then(
-              (late) => void (late instanceof HeldLock && releaseTurn(late)),
+            pendingAttempt.then(
+              (late) =>
+                void (late instanceof HeldLock && releaseTurnQuietly(late)),
               () => {},
             );
             throw error;
@@ -193,13 +220,19 @@ async function acquireTurn(
         if (result instanceof HeldLock) return { turn: result, wasQueued };
       }
       wasQueued = true;
-      const rest = { ...options, waitMs: leftMs(), replyMs };
+      const waitOptions = { ...options, waitMs: remainingWaitMs(), replyMs };
       const wait = (signal: AbortSignal) =>
         waitManagerOf(server, queue).waitForLock(turn, {
           ...turnSettings,
           signal,
-        }, rest);
-      const result = await whilePresent(server, claim, timeoutMs, signal, wait);
+        }, waitOptions);
+      const result = await withAbortIfUnresponsive(
+        server,
+        claim,
+        timeoutMs,
+        signal,
+        wait,
+      );
       if (result instanceof HeldLock) return { turn: result, wasQueued };
       return { refusal: result, wasQueued };
     } catch (error) {
@@ -207,7 +240,7 @@ async function acquireTurn(
       // Continue with the next server, which makes the order approximate. For that reason, other
       // calls avoid this server only if it was given its whole timeout.
       if (replyMs >= timeoutMs && isServerUnavailable(error)) {
-        deprioritize(server);
+        markUnresponsive(server);
       }
     }
   }
@@ -221,7 +254,7 @@ async function acquireTurn(
  * it.
  * @returns `undefined` if no majority replied, and there is time left to wait for one.
  */
-async function pollQuorum(
+async function pollQuorumForLock(
   quorum: Quorum,
   wanted: OwnerlessClaim,
   settings: LockSettings,
@@ -230,13 +263,13 @@ async function pollQuorum(
 ): Promise<HeldLock | Refusal | undefined> {
   const { clock } = quorum;
   const until = clock.now() + waitMs;
-  let last: Refusal | undefined;
-  let pauseMs = FIRST_MS;
+  let lastRefusal: Refusal | undefined;
+  let pauseMs = FIRST_PAUSE_MS;
   try {
-    for (;; pauseMs = Math.min(pauseMs * 2, LAST_MS)) {
+    for (;; pauseMs = Math.min(pauseMs * 2, MAX_PAUSE_MS)) {
       // Each attempt uses a new owner. The clean-up after one attempt may reach a server late, and
       // must not remove a vote of the next attempt.
-      const hasTurn = pauseMs > SOON_MS;
+      const hasTurn = pauseMs > RESERVE_AFTER_PAUSE_MS;
       const claim = {
         ...createClaimWithNewOwner(wanted, label, settings),
         hasTurn,
@@ -249,38 +282,43 @@ async function pollQuorum(
           (result) => result,
         );
         if (result instanceof HeldLock) return result;
-        last = result;
+        lastRefusal = result;
       } catch (error) {
         // A caller that has had a reply before also waits for unreachable servers to come back.
-        const wasThere = hadReply || last !== undefined;
+        const wasReachable = hadReply || lastRefusal !== undefined;
         const isRetryable = isSafeToRetry(error) ||
-          (wasThere && hasNoReply(error) && !isPermanentError(error) &&
+          (wasReachable && hasNoReply(error) && !isPermanentError(error) &&
             !quorum.isClosed?.());
-        const isOver = settings.signal?.aborted || clock.now() >= until;
-        if (!isRetryable || isOver) throw error;
+        const isWaitOver = settings.signal?.aborted || clock.now() >= until;
+        if (!isRetryable || isWaitOver) throw error;
         return undefined;
       }
-      const leftMs = until - clock.now();
-      if (leftMs <= 0) return last;
-      const { retryAfterMs = Infinity } = last;
+      const remainingWaitMs = until - clock.now();
+      if (remainingWaitMs <= 0) return lastRefusal;
+      const { retryAfterMs = Infinity } = lastRefusal;
       const nextMs = pauseMs * (0.5 + Math.random());
-      const ms = Math.min(nextMs, retryAfterMs + 1, leftMs);
+      const ms = Math.min(nextMs, retryAfterMs + 1, remainingWaitMs);
       await pause(clock, ms, settings.signal);
     }
   } finally {
-    if (pauseMs > SOON_MS) {
+    if (pauseMs > RESERVE_AFTER_PAUSE_MS) {
       for (const server of quorum.servers) server.finishTurn?.(wanted.key);
     }
   }
 }
 
 /** Passes the turn to the next waiter. Resolves when that is done, or has timed out. */
-async function releaseTurn(turn: HeldLock | undefined): Promise<void> {
+async function releaseTurnQuietly(turn: HeldLock | undefined): Promise<void> {
   if (turn === undefined) return;
   const { backend, claim } = turn;
-  const isUnresponsive = wasUnresponsive(backend);
+  const isUnresponsive = wasRecentlyUnresponsive(backend);
   const releasing = turn.ownership.releaseUnlessReleased();
-  const released = unlessUnresponsive(backend, claim.key, RELEASE_MS, releasing)
+  const released = rejectIfUnresponsive(
+    backend,
+    claim.key,
+    TURN_RELEASE_TIMEOUT_MS,
+    releasing,
+  )
     // Retry in the background, or the next waiter would have to wait until the turn expires.
     .catch(() => turn.ownership.releaseInBackground());
   if (!isUnresponsive) await released;

@@ -19,46 +19,47 @@ import type { RedisAdapter } from "../clients/adapter.ts";
 import { derivedKey } from "../commands/keys.ts";
 import { runScript } from "../commands/script.ts";
 import { isSharded } from "../commands/split.ts";
-import { NOTE, NOTE_MS } from "../lua/held_since.ts";
+import { METADATA_TTL_MS, WRITE_METADATA } from "../lua/held_since.ts";
 
 /**
  * If a lock is extended by its usual lease within this time, we don't record the start of its hold in
  * a note. Its reported start can therefore be off by this much.
  */
-const SHORT_MS = 1_000;
+const MIN_HELD_MS = 1_000;
 
 /** Writes and removes the notes for the locks of one client. */
-export class HoldNotes {
+export class HoldMetadata {
   readonly #redis: RedisAdapter;
   /** When each hold was noted, oldest first. The entry of a lost lock stays for an hour. */
-  readonly #noted = new Map<string, number>();
+  readonly #writtenAt = new Map<string, number>();
 
   constructor(redis: RedisAdapter) {
     this.#redis = redis;
   }
 
   /** Writes a note for each extended hold in `claims` that needs one and has no recent one. */
-  add(claims: readonly (Hold & Partial<Claim>)[]): void {
+  writeIfDue(claims: readonly (Hold & Partial<Claim>)[]): void {
     const now = systemClock.now();
-    const missing = claims.filter((claim) => {
-      const notedAt = this.#noted.get(toMapKey(claim)) ?? -Infinity;
+    const dueClaims = claims.filter((claim) => {
+      const writtenAt = this.#writtenAt.get(toMapKey(claim)) ?? -Infinity;
       const { heldMs = 0, owner, ttlMs } = claim;
       const leaseMs = decodeOwnerLease(owner)?.leaseMs;
-      const isOther = leaseMs !== undefined && ttlMs !== leaseMs;
-      const isNeeded = heldMs > SHORT_MS || (heldMs > 0 && isOther);
-      return isNeeded && now - notedAt > NOTE_MS / 2;
+      const hasDifferentLease = leaseMs !== undefined && ttlMs !== leaseMs;
+      const isNeeded = heldMs > MIN_HELD_MS ||
+        (heldMs > 0 && hasDifferentLease);
+      return isNeeded && now - writtenAt > METADATA_TTL_MS / 2;
     });
-    if (missing.length === 0) return;
-    for (const [name, notedAt] of this.#noted) {
-      if (now - notedAt < NOTE_MS) break;
-      this.#noted.delete(name);
+    if (dueClaims.length === 0) return;
+    for (const [name, writtenAt] of this.#writtenAt) {
+      if (now - writtenAt < METADATA_TTL_MS) break;
+      this.#writtenAt.delete(name);
     }
-    for (const claim of missing) {
-      this.#noted.delete(toMapKey(claim));
-      this.#noted.set(toMapKey(claim), now);
+    for (const claim of dueClaims) {
+      this.#writtenAt.delete(toMapKey(claim));
+      this.#writtenAt.set(toMapKey(claim), now);
     }
     const name = findProcessName() ?? "";
-    this.#send(missing.map((claim) => [
+    this.#sendInBackground(dueClaims.map((claim) => [
       claim,
       claim.heldMs!.toFixed(),
       mayStoreProcessName(claim) ? name : "",
@@ -66,24 +67,28 @@ export class HoldNotes {
   }
 
   /** Removes the note of a hold that is about to be released. */
-  remove(hold: Hold): void {
-    if (this.#noted.size > 0 && this.#noted.delete(toMapKey(hold))) {
-      this.#send([[hold, "", ""]]);
+  removeIfWritten(hold: Hold): void {
+    if (this.#writtenAt.size > 0 && this.#writtenAt.delete(toMapKey(hold))) {
+      this.#sendInBackground([[hold, "", ""]]);
     }
   }
 
   /** Sends the notes without waiting for the reply, because a missing note does no harm. */
-  #send(notes: readonly (readonly [Hold, string, string])[]): void {
+  #sendInBackground(
+    records: readonly (readonly [Hold, string, string])[],
+  ): void {
     const groups = isSharded(this.#redis)
-      ? notes.map((note) => [note])
-      : [notes];
+      ? records.map((record) => [record])
+      : [records];
     for (const group of groups) {
       const keys = group.flatMap(([{ key }]) => [
         key,
         derivedKey(this.#redis, key, "since"),
       ]);
-      const args = group.flatMap(([{ owner }, ...note]) => [owner, ...note]);
-      runScript(this.#redis, NOTE, keys, args).catch(() => {});
+      const args = group.flatMap((
+        [{ owner }, ...record],
+      ) => [owner, ...record]);
+      runScript(this.#redis, WRITE_METADATA, keys, args).catch(() => {});
     }
   }
 }

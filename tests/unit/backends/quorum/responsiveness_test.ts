@@ -2,7 +2,7 @@
 import { assertEquals } from "@std/assert";
 
 import { acquireLock, redlock, withLock } from "@dreamer/utils/lock";
-import { wasUnresponsive } from "../../../../src/backends/quorum/presence.ts";
+import { wasRecentlyUnresponsive } from "../../../../src/backends/quorum/responsiveness.ts";
 import { pause } from "../../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
@@ -45,7 +45,10 @@ for (const isSubscribed of [false, true]) {
     const { clock, first, call } = scene();
     const delayed = call(0.3, 100);
     await clock.advance(300);
-    assertEquals([await delayed, wasUnresponsive(first)], ["done", false]);
+    assertEquals([await delayed, wasRecentlyUnresponsive(first)], [
+      "done",
+      false,
+    ]);
     await clock.advance(10_000);
   });
 }
@@ -78,7 +81,7 @@ test("a short wait on a slow server is refused, and doesn't mark that server as 
   const refused = acquireLock(redlock(servers), "k", { waitMs: 100 })
     .catch((error) => error.name);
   await clock.advance(2_000);
-  assertEquals([await refused, wasUnresponsive(first)], [
+  assertEquals([await refused, wasRecentlyUnresponsive(first)], [
     "LockNotAcquiredError",
     false,
   ]);

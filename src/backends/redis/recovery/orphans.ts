@@ -5,8 +5,8 @@
  * until the server confirms it or the lease is over. Every hold has its own owner, so this never
  * takes a lock from anyone else. Two methods apply the remedy:
  *
- * - `discard()`: a command for the owner got no reply, or its caller has given up.
- * - `search()`: another server may have taken over without having seen the latest releases.
+ * - `removeOwnerInBackground()`: a command for the owner got no reply, or its caller has given up.
+ * - `startOrphanSearch()`: another server may have taken over without having seen the latest releases.
  *
  * Anything that is left behind in another way expires with its lease.
  */
@@ -39,15 +39,19 @@ import {
   runScript,
   runScriptWithFullText,
 } from "../commands/script.ts";
-import { memberOf, QUEUE_MS, RELEASE_TO_NEXT } from "../lua/queue_scripts.ts";
-import { RELEASE_ALONE, releaseCommand } from "../lua/release.ts";
-import { HoldNotes } from "./hold_notes.ts";
-import { type Ended, MissedReleases } from "./missed_releases.ts";
+import {
+  QUEUE_TTL_MS,
+  RELEASE_TO_NEXT,
+  toQueueMember,
+} from "../lua/queue_scripts.ts";
+import { buildReleaseCommand, RELEASE_WITHOUT_QUEUE } from "../lua/release.ts";
+import { HoldMetadata } from "./hold_metadata.ts";
+import { type FinishedHold, RecentReleases } from "./missed_releases.ts";
 
 /**
  * Finishes a release. Takes the server's verdict, and returns the verdict to report to the caller.
  */
-export type EndRelease = (verdict: Verdict) => Verdict;
+export type FinishRelease = (verdict: Verdict) => Verdict;
 
 /**
  * How many owners one script looks for. The script blocks the server, and on Redis 7.0 with
@@ -73,24 +77,31 @@ return found`,
 });
 
 /** Tracks and removes what one client may have left on its server. */
-export class Leftovers {
+export class OrphanCleaner {
   /** The notes that the client has left on the server. A possible test double gets none. */
-  readonly notes: HoldNotes | undefined;
+  readonly holdMetadata: HoldMetadata | undefined;
   readonly #redis: RedisAdapter;
   readonly #cleanUps: CleanUps;
-  readonly #missed = new MissedReleases();
-  readonly #follow: (key: string) => void;
+  readonly #recentReleases = new RecentReleases();
+  readonly #checkForFailover: (key: string) => void;
   /** The latest search: the holds that it still has to look for, and a promise for its end. */
-  #search: { readonly due: Claim[]; readonly done: Promise<void> } | undefined;
+  #latestSearch:
+    | { readonly due: Claim[]; readonly whenDone: Promise<void> }
+    | undefined;
   /** Whether we have already sent the full text of `RELEASE_TO_NEXT`. */
-  #hasSentText = false;
+  #hasSentQueueScript = false;
 
   constructor(redis: RedisAdapter) {
     this.#redis = redis;
     this.#cleanUps = new CleanUps(() => this.#isClosed);
-    this.#follow = createFailoverDetector(redis, () => this.search());
-    this.notes = mayBeTestDouble(redis) ? undefined : new HoldNotes(redis);
-    onReconnect(redis, () => this.search());
+    this.#checkForFailover = createFailoverDetector(
+      redis,
+      () => this.startOrphanSearch(),
+    );
+    this.holdMetadata = mayBeTestDouble(redis)
+      ? undefined
+      : new HoldMetadata(redis);
+    onReconnect(redis, () => this.startOrphanSearch());
   }
 
   /** After QUIT, sending more commands would only make the client report a closed connection. */
@@ -105,9 +116,13 @@ export class Leftovers {
    *
    * @returns A promise to await before sending the request, if a clean-up may be in flight.
    */
-  spare(holds: readonly Ended[]): Promise<unknown> | undefined {
-    this.#follow(holds[0]!.key);
-    for (const hold of holds) if (hold.isChosen) this.#missed.reuse(hold);
+  cancelCleanUpsFor(
+    holds: readonly FinishedHold[],
+  ): Promise<unknown> | undefined {
+    this.#checkForFailover(holds[0]!.key);
+    for (const hold of holds) {
+      if (hold.isChosen) this.#recentReleases.recordOwnerReuse(hold);
+    }
     if (this.#cleanUps.isEmpty) return undefined;
     const inFlight = holds.flatMap((hold) =>
       this.#cleanUps.cancel(toMapKey(hold)) ?? []
@@ -117,51 +132,57 @@ export class Leftovers {
 
   /**
    * Records that `hold` is about to be released, and returns the function to call with the server's
-   * verdict. Only that function marks the hold as finished. If `search()` saw it earlier, it could
+   * verdict. Only that function marks the hold as finished. If `startOrphanSearch()` saw it earlier, it could
    * remove the lock before the release arrives, and the release would report a loss.
    */
-  beginRelease(hold: Hold): EndRelease {
-    this.notes?.remove(hold);
-    const epoch = this.#redis.resendCount?.();
+  prepareRelease(hold: Hold): FinishRelease {
+    this.holdMetadata?.removeIfWritten(hold);
+    const resendCountBefore = this.#redis.resendCount?.();
     return (verdict) => {
       if (verdict === "done") {
         this.markFinished(hold);
         return verdict;
       }
-      this.#markFinishedAndRemoveFormerOwner(hold);
-      this.withdraw(hold);
+      this.#markFinishedAndRemovePreviousOwner(hold);
+      this.dequeueInBackground(hold);
       // If the client sent the release twice, the first copy may have freed the lock.
-      return epoch === this.#redis.resendCount?.() ? verdict : "unclear";
+      return resendCountBefore === this.#redis.resendCount?.()
+        ? verdict
+        : "unclear";
     };
   }
 
-  /** Records that a hold or a request has finished, so that `search()` looks for it. */
+  /** Records that a hold or a request has finished, so that `startOrphanSearch()` looks for it. */
   markFinished(hold: Hold): void {
-    this.#follow(hold.key);
-    this.#missed.add(hold);
+    this.#checkForFailover(hold.key);
+    this.#recentReleases.recordFinished(hold);
   }
 
   /**
    * Finishes a hold whose owner the server may not know. If we have changed the lock's owner, the
    * server may have missed that change, and still have the lock under the former owner.
    */
-  #markFinishedAndRemoveFormerOwner(hold: Hold): void {
-    const former = this.#missed.findFormerHold(hold);
+  #markFinishedAndRemovePreviousOwner(hold: Hold): void {
+    const previousHold = this.#recentReleases.findPreviousHold(hold);
     this.markFinished(hold);
-    if (former !== undefined) void this.#removeAgain(former);
+    if (previousHold !== undefined) {
+      void this.#removeUnlessOwnerReused(previousHold);
+    }
   }
 
   /** Records that the lock of `hold` now belongs to `owner`. */
-  rename(hold: Hold, owner: string): void {
-    this.#missed.rename(hold, owner);
+  recordOwnerChange(hold: Hold, newOwner: string): void {
+    this.#recentReleases.recordOwnerChange(hold, newOwner);
   }
 
   /**
    * Removes a hold's request from the queue, after the server has said that it doesn't have the
    * hold. A server that took over before it learned of the grant still has that request.
    */
-  withdraw(hold: Hold): void {
-    if (memberFor(hold) !== "") void this.#removeAgain(hold);
+  dequeueInBackground(hold: Hold): void {
+    if (queueMemberOrEmpty(hold) !== "") {
+      void this.#removeUnlessOwnerReused(hold);
+    }
   }
 
   /**
@@ -169,33 +190,33 @@ export class Leftovers {
    *
    * @param pending The owner's last command, if it has no reply yet. That command may reach the
    * server after the clean-up, so the clean-up is repeated afterwards.
-   * @param member The owner's member of the queue, or an empty string if it has none.
+   * @param queueMember The owner's member of the queue, or an empty string if it has none.
    */
-  discard(
+  removeOwnerInBackground(
     claim: Claim,
     pending?: Promise<unknown>,
-    member: string = memberFor(claim),
+    queueMember: string = queueMemberOrEmpty(claim),
   ): void {
-    this.notes?.remove(claim);
-    void this.#remove(claim, member, pending);
-    this.#markFinishedAndRemoveFormerOwner(claim);
+    this.holdMetadata?.removeIfWritten(claim);
+    void this.#removeWithRetries(claim, queueMember, pending);
+    this.#markFinishedAndRemovePreviousOwner(claim);
   }
 
   /**
    * Removes recently finished holds from the server. Called when another server may have taken
    * over.
    */
-  search(): void {
+  startOrphanSearch(): void {
     // Stop the previous search, because the new one covers its holds too.
-    this.#search?.due.splice(0);
-    const due = this.#missed.recent();
-    this.#search = { due, done: this.#searchFor(due) };
+    this.#latestSearch?.due.splice(0);
+    const due = this.#recentReleases.listPossibleOrphans();
+    this.#latestSearch = { due, whenDone: this.#findAndRemoveOrphans(due) };
   }
 
   /** See `Backend.waitForDiscards()`. */
-  async done(limitMs?: number): Promise<void> {
+  async waitForCleanUps(limitMs?: number): Promise<void> {
     // A caller without a limit may be about to exit the process, so wait for the search too.
-    if (limitMs === undefined) await this.#search?.done;
+    if (limitMs === undefined) await this.#latestSearch?.whenDone;
     await this.#cleanUps.waitUntilEmpty(limitMs);
   }
 
@@ -204,18 +225,18 @@ export class Leftovers {
    * at a time, so that renewals are not held up. Each command goes through `CleanUps`, which
    * retries it while the server is not ready.
    */
-  async #searchFor(due: Claim[]): Promise<void> {
+  async #findAndRemoveOrphans(due: Claim[]): Promise<void> {
     // In a Cluster, one script can't read keys in different slots.
     const batchSize = this.#redis.isCluster ? 1 : MAX_PER_SCRIPT;
     while (due.length > 0 && !this.#isClosed) {
-      const some = due.splice(0, batchSize);
-      const forMs = Math.max(...some.map(({ ttlMs }) => ttlMs));
+      const batch = due.splice(0, batchSize);
+      const forMs = Math.max(...batch.map(({ ttlMs }) => ttlMs));
       await this.#cleanUps.startWithRetries(
         `search ${due.length}`,
         forMs,
         async () => {
-          const found = await find(this.#redis, some);
-          for (const hold of found) await this.#removeAgain(hold);
+          const found = await findHoldsOnServer(this.#redis, batch);
+          for (const hold of found) await this.#removeUnlessOwnerReused(hold);
         },
       );
     }
@@ -224,29 +245,31 @@ export class Leftovers {
   /**
    * Removes the owner of a finished hold, unless the same owner may have acquired the lock again.
    */
-  async #removeAgain(hold: Hold): Promise<void> {
-    const claim = this.#missed.toRepeat(hold);
-    if (claim !== undefined) await this.#remove(claim, memberFor(claim));
+  async #removeUnlessOwnerReused(hold: Hold): Promise<void> {
+    const claim = this.#recentReleases.toClaimIfSafeToRemove(hold);
+    if (claim !== undefined) {
+      await this.#removeWithRetries(claim, queueMemberOrEmpty(claim));
+    }
   }
 
   /** Starts the clean-up for `claim`, and resolves after its first try. */
-  #remove(
+  #removeWithRetries(
     claim: Claim,
-    member: string,
+    queueMember: string,
     pending?: Promise<unknown>,
   ): Promise<void> {
     const { ttlMs } = claim;
     // A request can still be granted as long as its queue exists.
-    const forMs = member === "" ? ttlMs : ttlMs + QUEUE_MS;
+    const forMs = queueMember === "" ? ttlMs : ttlMs + QUEUE_TTL_MS;
     return this.#cleanUps.startWithRetries(toMapKey(claim), forMs, async () => {
-      await this.#send(claim, member);
+      await this.#sendRemoval(claim, queueMember);
       if (pending === undefined) return;
       // Wait only briefly for the pending command. If its reply comes later, that reply triggers
       // another clean-up.
       await runOrTimeOut(systemClock, CLEAN_UP_WAIT_MS, () => pending).catch(
         () => {},
       );
-      await this.#send(claim, member);
+      await this.#sendRemoval(claim, queueMember);
     });
   }
 
@@ -255,25 +278,32 @@ export class Leftovers {
    * may be closed right afterwards, and could then not resend it after a NOSCRIPT. The queue's
    * script is long, so we send its text only the first time.
    */
-  async #send(hold: Hold, member: string): Promise<void> {
+  async #sendRemoval(hold: Hold, queueMember: string): Promise<void> {
     if (this.#isClosed) return;
     const redis = this.#redis;
     const { key, owner } = hold;
-    const isAlone = member === "" && permitsOf(owner) === 0;
-    const release = () =>
-      runScriptWithFullText(redis, ...releaseCommand(redis, hold));
+    const isPlainLock = queueMember === "" && permitsOf(owner) === 0;
+    const sendPlainRelease = () =>
+      runScriptWithFullText(redis, ...buildReleaseCommand(redis, hold));
     try {
-      if (isAlone && await release() !== "wanted") return;
-      const send = this.#hasSentText ? runScript : runScriptWithFullText;
-      this.#hasSentText = true;
+      if (isPlainLock && await sendPlainRelease() !== "wanted") return;
+      const runQueueScript = this.#hasSentQueueScript
+        ? runScript
+        : runScriptWithFullText;
+      this.#hasSentQueueScript = true;
       const keys = withSlotMoveGuardKey(redis, lockAndDerivedKeys(redis, key));
-      await send(redis, RELEASE_TO_NEXT, keys, [owner, "", "", member]);
+      await runQueueScript(redis, RELEASE_TO_NEXT, keys, [
+        owner,
+        "",
+        "",
+        queueMember,
+      ]);
     } catch (cause) {
       if (!isCrossSlotError(toBackendError("release", key, cause, redis))) {
         throw cause;
       }
       // A key prefix has put the queue on another shard, so only the lock itself can be left.
-      await runScriptWithFullText(redis, RELEASE_ALONE, [key], [owner]);
+      await runScriptWithFullText(redis, RELEASE_WITHOUT_QUEUE, [key], [owner]);
     }
   }
 }
@@ -282,13 +312,13 @@ export class Leftovers {
  * Returns those of `holds` that the server still has. If the server refuses to read their keys in
  * one command, it returns all of them, so that each gets a clean-up of its own.
  */
-async function find(
+async function findHoldsOnServer(
   redis: RedisAdapter,
   holds: readonly Claim[],
 ): Promise<readonly Claim[]> {
   const keys = holds
     .flatMap(({ key }) => [key, derivedKey(redis, key, "line")]);
-  const args = holds.flatMap((hold) => [hold.owner, memberFor(hold)]);
+  const args = holds.flatMap((hold) => [hold.owner, queueMemberOrEmpty(hold)]);
   try {
     const found = await runScript(redis, FIND, keys, args);
     return holds.filter((_, i) => found.includes(i));
@@ -302,14 +332,14 @@ async function find(
 /**
  * Reconstructs the queue member of a generated owner. Returns an empty string if it never queued.
  */
-function memberFor({ key, owner }: Hold): string {
+function queueMemberOrEmpty({ key, owner }: Hold): string {
   const lease = decodeOwnerLease(owner);
   if (lease === undefined || !hasInbox(owner)) return "";
   const fencing = hasFencingToken(owner);
-  return memberOf({ key, owner, ttlMs: lease.leaseMs, fencing });
+  return toQueueMember({ key, owner, ttlMs: lease.leaseMs, fencing });
 }
 
-/** Returns the `Leftovers` of a client, which all backends of that client share. */
-export const leftoversOf = memoizePerObject((redis: RedisAdapter) =>
-  new Leftovers(redis)
+/** Returns the `OrphanCleaner` of a client, which all backends of that client share. */
+export const orphanCleanerOf = memoizePerObject((redis: RedisAdapter) =>
+  new OrphanCleaner(redis)
 );

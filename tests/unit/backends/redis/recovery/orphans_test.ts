@@ -9,7 +9,7 @@ import {
 } from "@dreamer/utils/lock";
 import { generatedOwner } from "../../../../support/owner.ts";
 import type { RedisAdapter } from "../../../../../src/backends/redis/clients/adapter.ts";
-import { Leftovers } from "../../../../../src/backends/redis/recovery/leftovers.ts";
+import { OrphanCleaner } from "../../../../../src/backends/redis/recovery/orphans.ts";
 import { settle } from "../../../../support/time/fake_clock.ts";
 import {
   installFakeTime,
@@ -154,9 +154,10 @@ function withOneAway(masters: Partial<RedisAdapter>) {
       return isAway ? Promise.reject(new Error("away")) : Promise.resolve(1);
     },
   };
-  const leftovers = new Leftovers(port);
+  const leftovers = new OrphanCleaner(port);
   const claimOf = (key: string) => ({ key, owner: "me", ttlMs: 60_000 });
-  const discard = (key: string) => leftovers.discard(claimOf(key));
+  const discard = (key: string) =>
+    leftovers.removeOwnerInBackground(claimOf(key));
   for (let i = 0; i < 100; i++) discard(`{a}${i}`);
   return {
     clock,

@@ -18,34 +18,36 @@ import {
 import { abortReasonOf, onAbort, type Signal } from "../../core/util/aborts.ts";
 import { setReplyTimer } from "../../core/util/clock.ts";
 import { memoizePerObject } from "../../core/util/per_object.ts";
-import { leftToReplyMs, recordReply } from "./quorum.ts";
+import { recordReplyTime, remainingReplyTimeMs } from "./quorum.ts";
 
 /** How often to poll a server on which someone waits. */
-const PAUSE_MS = 1_000;
+const POLL_INTERVAL_MS = 1_000;
 /** How long an unresponsive server stays the last choice for a turn. */
 const AVOIDED_MS = 10_000;
 
 /** When each server was last found unresponsive, by its clock. */
-const avoidedAt = new WeakMap<Backend, number>();
+const unresponsiveAt = new WeakMap<Backend, number>();
 
 /** Whether `server` was unresponsive recently. */
-export function wasUnresponsive(server: Backend): boolean {
+export function wasRecentlyUnresponsive(server: Backend): boolean {
   const passedMs = clockOf(server).now() -
-    (avoidedAt.get(server) ?? -Infinity);
+    (unresponsiveAt.get(server) ?? -Infinity);
   return passedMs < AVOIDED_MS;
 }
 
 /** Returns `servers` in the order in which to try them for a turn. */
-export function sortByPresence(
+export function sortUnresponsiveLast(
   servers: readonly Backend[],
 ): readonly Backend[] {
-  const present = servers.filter((server) => !wasUnresponsive(server));
-  return [...present, ...servers.filter((it) => !present.includes(it))];
+  const responsive = servers.filter((server) =>
+    !wasRecentlyUnresponsive(server)
+  );
+  return [...responsive, ...servers.filter((it) => !responsive.includes(it))];
 }
 
 /** Makes `server` the last choice for turns, for a while. */
-export function deprioritize(server: Backend): void {
-  avoidedAt.set(server, clockOf(server).now());
+export function markUnresponsive(server: Backend): void {
+  unresponsiveAt.set(server, clockOf(server).now());
 }
 
 /** Whether `error` shows that its server is unresponsive, is not ready, or refuses the login. */
@@ -55,41 +57,43 @@ export function isServerUnavailable(error: unknown): boolean {
 }
 
 /**
- * Settles like `attempt`, but rejects if `server` doesn't reply within `limitMs`. An attempt can
+ * Settles like `request`, but rejects if `server` doesn't reply within `limitMs`. An attempt can
  * take two replies, and the limit applies to each.
  */
-export async function unlessUnresponsive<T>(
+export async function rejectIfUnresponsive<T>(
   server: Backend,
   key: string,
   limitMs: number,
-  attempt: Promise<T>,
+  request: Promise<T>,
 ): Promise<T> {
   const clock = clockOf(server);
   // A backlog of commands for turns delays the votes of this server, too.
-  attempt.then(() => recordReply(server), () => {});
-  let cancel = () => {};
+  request.then(() => recordReplyTime(server), () => {});
+  let cancelTimer = () => {};
   const timeout = new Promise<never>((_, reject) => {
-    const giveUp = () => reject(timeoutError(server, "wait for", key, limitMs));
-    cancel = setReplyTimer(clock, () => {
+    const rejectWithTimeout = () =>
+      reject(timeoutError(server, "wait for", key, limitMs));
+    cancelTimer = setReplyTimer(clock, () => {
       // Extend the limit only once. Otherwise a slow server's replies to earlier requests would
       // extend it forever.
-      const leftMs = leftToReplyMs(server, limitMs);
-      if (leftMs > 0) cancel = setReplyTimer(clock, giveUp, leftMs);
-      else giveUp();
+      const leftMs = remainingReplyTimeMs(server, limitMs);
+      if (leftMs > 0) {
+        cancelTimer = setReplyTimer(clock, rejectWithTimeout, leftMs);
+      } else rejectWithTimeout();
     }, limitMs);
   });
   try {
-    return await Promise.race([attempt, timeout]);
+    return await Promise.race([request, timeout]);
   } catch (error) {
-    if (isServerUnavailable(error)) deprioritize(server);
+    if (isServerUnavailable(error)) markUnresponsive(server);
     throw error;
   } finally {
-    cancel();
+    cancelTimer();
   }
 }
 
 /** A waiter on a server. */
-interface Caller {
+interface Waiter {
   /** The hold to inquire about when polling the server. */
   readonly hold: Hold;
   readonly limitMs: number;
@@ -101,31 +105,39 @@ interface Caller {
  * removes the caller. While there are callers, the server is polled, with one request for all of
  * them.
  */
-const watchOf = memoizePerObject((server: Backend) => {
-  const callers = new Set<Caller>();
-  let cancel = () => {};
-  const pollLater = () => {
-    cancel();
-    cancel = clockOf(server).setTimer(() => void poll(), PAUSE_MS);
+const serverWatcherOf = memoizePerObject((server: Backend) => {
+  const waiters = new Set<Waiter>();
+  let cancelTimer = () => {};
+  const scheduleNextPoll = () => {
+    cancelTimer();
+    cancelTimer = clockOf(server).setTimer(
+      () => void checkResponsiveness(),
+      POLL_INTERVAL_MS,
+    );
   };
-  const poll = async () => {
-    const [first] = callers;
+  const checkResponsiveness = async () => {
+    const [first] = waiters;
     const { hold, limitMs } = first!;
     try {
-      await unlessUnresponsive(server, hold.key, limitMs, server.inquire(hold));
+      await rejectIfUnresponsive(
+        server,
+        hold.key,
+        limitMs,
+        server.inquire(hold),
+      );
     } catch (error) {
       if (isServerUnavailable(error)) {
-        deprioritize(server);
-        for (const { onTimeout } of [...callers]) onTimeout();
+        markUnresponsive(server);
+        for (const { onTimeout } of [...waiters]) onTimeout();
       }
     }
-    if (callers.size > 0) pollLater();
+    if (waiters.size > 0) scheduleNextPoll();
   };
-  return (caller: Caller) => {
-    if (callers.add(caller).size === 1) pollLater();
+  return (waiter: Waiter) => {
+    if (waiters.add(waiter).size === 1) scheduleNextPoll();
     return () => {
-      callers.delete(caller);
-      if (callers.size === 0) cancel();
+      waiters.delete(waiter);
+      if (waiters.size === 0) cancelTimer();
     };
   };
 });
@@ -136,25 +148,27 @@ const watchOf = memoizePerObject((server: Backend) => {
  *
  * @param hold The turn that the caller waits for.
  */
-export async function whilePresent<T>(
+export async function withAbortIfUnresponsive<T>(
   server: Backend,
   hold: Hold,
   limitMs: number,
   signal: Signal | undefined,
   wait: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
-  const end = new AbortController();
-  const ignore = signal &&
-    onAbort(signal, () => end.abort(abortReasonOf(signal)));
+  const controller = new AbortController();
+  const stopForwardingAbort = signal &&
+    onAbort(signal, () => controller.abort(abortReasonOf(signal)));
   const onTimeout = () =>
-    end.abort(timeoutError(server, "wait for", hold.key, limitMs));
-  const caller = { hold, limitMs, onTimeout };
+    controller.abort(timeoutError(server, "wait for", hold.key, limitMs));
+  const waiter = { hold, limitMs, onTimeout };
   // A backend that runs inside this process always replies.
-  const remove = server.isLocal ? undefined : watchOf(server)(caller);
+  const stopWatching = server.isLocal
+    ? undefined
+    : serverWatcherOf(server)(waiter);
   try {
-    return await wait(end.signal);
+    return await wait(controller.signal);
   } finally {
-    remove?.();
-    ignore?.();
+    stopWatching?.();
+    stopForwardingAbort?.();
   }
 }

@@ -1,0 +1,21 @@
+/** Marks the texts in a script's reply, so that no client parses them as JSON. */
+
+import { UnexpectedReply } from "../../commands/script.ts";
+
+/**
+ * Defines `prefix`, which puts `=` before every owner in a list. The owners are `step` entries apart.
+ * A custom owner, or one from another library, may be valid JSON, which Upstash's client would
+ * otherwise parse.
+ */
+export const ADD_TEXT_PREFIX = `local function mark(list, step)
+  for i = 1, #list, step do list[i] = "=" .. list[i] end
+  return list
+end
+`;
+
+/** Removes `prefix` from the start of a reply, and throws if it is missing. */
+export function stripPrefixOrThrow(prefix: string, reply: unknown): string {
+  const text = String(reply);
+  if (!text.startsWith(prefix)) throw new UnexpectedReply();
+  return text.slice(prefix.length);
+}

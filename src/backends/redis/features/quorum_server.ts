@@ -1,0 +1,41 @@
+/**
+ * Makes a Redis backend one server of a quorum. The quorum raises its fencing tokens and releases
+ * its locks through these members.
+ *
+ * A release reserves the lock for the waiter that has the turn (see `quorum/turn_lock.ts`). Otherwise
+ * callers that take no turns could keep that waiter from the lock.
+ */
+
+import { mayBeTestDouble } from "../clients/adapter.ts";
+import type { Feature } from "../backend.ts";
+import { orphanCleanerOf } from "../recovery/orphans.ts";
+import { RESERVATION_OWNER } from "../lua/reservations.ts";
+import {
+  acquireAsTurnHolder,
+  releaseOrReserveForTurn,
+} from "../quorum_turns.ts";
+import { tokenRaisingFeature } from "./fencing.ts";
+
+/** Adds what a backend needs to be one server of a quorum. */
+export const quorumServerFeature: Feature = (redis, backend) => {
+  const fencingMethods = tokenRaisingFeature(redis, backend);
+  // A client that may be a test double gets no queue, so it gets no reservations either.
+  if (mayBeTestDouble(redis)) return fencingMethods;
+  return {
+    ...fencingMethods,
+    acquireAsTurnHolder,
+    async releaseAsMember(hold) {
+      const finishRelease = orphanCleanerOf(redis).prepareRelease(hold);
+      const verdict = await releaseOrReserveForTurn(redis, hold);
+      return verdict === "wanted"
+        ? await backend.release(hold)
+        : finishRelease(verdict);
+    },
+    finishTurn(key) {
+      // If this fails, the reservation expires soon anyway.
+      releaseOrReserveForTurn(redis, { key, owner: RESERVATION_OWNER }).catch(
+        () => {},
+      );
+    },
+  };
+};
