@@ -127,7 +127,7 @@ async function postgresStore(closing: AsyncDisposableStack): Promise<Store> {
   const call: typeof adapter.call = (...args) =>
     overWire(() => adapter.call(...args));
   const connect = () =>
-    new PostgresBackend({ ...adapter, callFunction: call }) as unknown as Whole;
+    new PostgresBackend({ ...adapter, call }) as unknown as Whole;
   const prepare = () => query(`SELECT setval('clock', ${clock.ms})`);
   const sweep = () => query(`SELECT dreamer_lock.sweep('{"idleMs": 0}')`);
   return {
