@@ -1,20 +1,21 @@
 /**
- * Lets callers wait for a value, and forgets those that stop waiting. A shared promise can't do
- * that: until it settles, it keeps every callback alive, along with the context of its request.
+ * Lets callers wait for a value, without keeping those in memory that stop waiting. A shared
+ * promise can't do that: until it settles, it keeps the callback of every caller alive, along with
+ * the context of that caller's HTTP request.
  */
 
 import type { Backend } from "../../core/backend/backend.ts";
 import { withTimeoutFallback } from "../../core/backend/timeout.ts";
 import { rejectOnAbort, type Signal } from "../../core/util/aborts.ts";
 
-/** A point that an attempt reaches once, with a value. */
+/** A value that callers can wait for, and that is set once by `open()`. */
 export class Latch<T> {
   readonly #backend: Backend;
   /** Created for the first waiter, because most attempts have none. */
   #waiters: Set<(value: T) => void> | undefined;
   #opened: { readonly value: T } | undefined;
 
-  /** @param backend Its clock measures the time limits. */
+  /** @param backend The backend whose clock measures the time limit of `waitAtMost()`. */
   constructor(backend: Backend) {
     this.#backend = backend;
   }
@@ -26,9 +27,10 @@ export class Latch<T> {
   }
 
   /**
-   * Resolves to the value. After `limitMs`, it calls `onTimeout` and resolves to `undefined`.
+   * Resolves to the value once the latch is open. If `limitMs` passes first, it calls `onTimeout`
+   * and resolves to `undefined`.
    *
-   * @throws The signal's reason, or the error of `onTimeout`.
+   * @throws The signal's reason, or the error that `onTimeout` throws.
    */
   async waitAtMost(
     limitMs: number,
@@ -48,7 +50,8 @@ export class Latch<T> {
       );
     } finally {
       this.#waiters?.delete(resolve);
-      // This removes our listener from the signal, which may outlive the call.
+      // Settle the promise, so that our abort listener is removed from `signal`, which may live
+      // much longer than this call.
       resolve(undefined);
     }
   }

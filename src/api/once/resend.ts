@@ -1,10 +1,13 @@
-/** Keeps the retries of a large request from queuing up behind its first copy. */
+/** Retries a large request without sending it again while it is still on its way to the server. */
 
 /**
- * Returns a function that makes one attempt to get the reply to `send`. A timeout doesn't show
- * whether the last copy is lost, or still on its way over a slow link, where another copy would only
- * delay renewals. So while a copy is pending, an attempt keeps waiting for it, and sends the next one
- * only if a later request overtakes it.
+ * Returns a function to call for each attempt at a large request. That function calls `send`,
+ * unless an earlier request may still be on its way.
+ *
+ * After a timeout, we don't know whether the request was lost or is still crossing a slow link. On
+ * a slow link, a duplicate would only delay the lock's renewals. So while a request is pending, the
+ * next attempt sends a small probe instead. If the probe finishes first, we assume that the request
+ * was lost, and send it again.
  *
  * @param probe Sends a small request, and resolves once that has succeeded or failed.
  */
@@ -12,7 +15,7 @@ export function createDeduplicatingSender<T>(
   send: () => Promise<T>,
   probe: () => Promise<void>,
 ): () => Promise<T> {
-  /** The reply to the last copy, unless that has failed. */
+  /** The promise of the request that we sent last, or `undefined` if that request has failed. */
   let latestReply: Promise<T> | undefined;
   const sendAndTrackReply = () => {
     const reply = latestReply = send();
@@ -27,7 +30,8 @@ export function createDeduplicatingSender<T>(
       probe().then(() => true),
     ]);
     if (!isOvertaken) return await reply;
-    // The probe of an earlier attempt may have led to a new copy already.
+    // An earlier attempt may have sent the request again while we waited for our probe. If so, wait
+    // for the reply to that request instead of sending yet another.
     if (latestReply === reply) latestReply = undefined;
     return await (latestReply ?? sendAndTrackReply());
   };

@@ -1,10 +1,13 @@
-/** Writes and reads the text of a stored result: a JSON value, or the reason why there is none. */
+/**
+ * Converts between a result of `once()` and the text that the server stores. That text is the
+ * result as JSON, or an error message if the result was not a JSON value.
+ */
 
 import type { StoredResult } from "../../core/backend/results.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
 import { toJSONTextOrThrow } from "./json.ts";
 
-/** The prefix of an error message that is stored instead of a result. JSON never starts with it. */
+/** Marks a stored text as an error message. No JSON text starts with this character. */
 const ERROR_PREFIX = "!";
 
 /** Returns the text to store for `value`. Throws a `TypeError` if that is not a JSON value. */
@@ -12,12 +15,14 @@ export function toResultTextOrThrow(key: string, value: unknown): string {
   return toJSONTextOrThrow(`store the result of "${key}"`, value);
 }
 
-/** Returns the text to store for an error of `toResultTextOrThrow()`. */
+/** Returns the text to store in place of a result for which `toResultTextOrThrow()` has thrown. */
 export function toStoredErrorText({ message }: TypeError): string {
   return ERROR_PREFIX + JSON.stringify(message);
 }
 
-/** Returns the stored result if it is newer than the one with the id `oldResultId`. */
+/**
+ * Returns the text of `stored`, unless `stored` is still the old result with the id `oldResultId`.
+ */
 export function findNewResultText(
   stored: StoredResult | undefined,
   oldResultId: string | undefined,
