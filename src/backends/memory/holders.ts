@@ -12,7 +12,7 @@ export interface StoredHolder {
   readonly fencingToken?: number | undefined;
 }
 
-/** When the first and the last lease end. */
+/** The earliest and the latest expiry among the leases of a lock's holders. */
 interface LeaseEnds {
   readonly first: number;
   readonly last: number;
@@ -42,7 +42,7 @@ export class Holders extends Map<string, StoredHolder> {
     this.set(owner, { ...this.get(owner)!, expiresAt });
   }
 
-  /** Passes the hold of `oldOwner` to `newOwner`, if there is one. */
+  /** Replaces the holder `oldOwner` with `newOwner`. Does nothing if `oldOwner` is not a holder. */
   changeOwner(oldOwner: string, newOwner: string): void {
     const holder = this.get(oldOwner);
     if (this.delete(oldOwner)) this.set(newOwner, holder!);
