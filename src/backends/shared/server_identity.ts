@@ -1,4 +1,7 @@
-/** Refuses a proxy that switches between servers, such as one that picks each tenant's client. */
+/**
+ * Detects and rejects a client that is really a proxy object for several clients with different
+ * servers, such as one that picks each tenant's client.
+ */
 
 import type { Backend } from "../../core/backend/backend.ts";
 import { throwWrongType } from "../../core/common/checks.ts";
@@ -15,28 +18,38 @@ const ADDRESS_OPTIONS = [
 /** Matches the user and password of a URL, before its host or in its query. */
 const CREDENTIALS = /(?<=\/\/)[^/]*@|(?<=[?&](?:user|password)=)[^&]*/g;
 
-/** Matches the end of a user's name by which Supabase's pooler picks the project. */
+/** Matches the suffix of a user name that tells Supabase's pooler which project to connect to. */
 const SUPABASE_PROJECT = /\.[a-z]{20}(?=$|[:@&])/;
 
-/** Where the client of a backend has led so far. */
+/** The servers to which the client of a backend has pointed so far. */
 interface ServerIdentity {
   readonly client: { readonly options?: unknown };
-  /** Its latest accepted options. A real client always returns the same object. */
+  /**
+   * The client's `options` at the last check that passed. A real client always has the same object.
+   */
   options: unknown;
-  /** The accepted addresses. The last one is in use. */
+  /** The addresses that the client has had, in their order. The last one is in use. */
   readonly addresses: string[];
-  /** For each Sentinel so far, the name of its group: see `assignSentinelGroup()`. */
+  /**
+   * Maps the address of each Sentinel that we have seen to its group: see `assignSentinelGroup()`.
+   */
   readonly groups: Map<string, string>;
 }
 
 const identities = new WeakMap<Backend, ServerIdentity>();
 
-/** The first two databases that the connections of a pool without options have reached. */
+/**
+ * For a pool without `options`, the first two databases that its connections have reached. A second
+ * one shows that the pool switches between databases.
+ */
 const databasesOf = /* @__PURE__ */ memoizePerObject((_: object) =>
   new Set<unknown>()
 );
 
-/** Leaves out the user and password, because a proxy may replace its client to rotate them. */
+/**
+ * Returns a string that identifies the server, database and key prefix in a client's options. It
+ * leaves out the user and password, because a proxy may replace its client only to rotate them.
+ */
 function formatAddress(
   options: unknown,
   groups: ServerIdentity["groups"],
@@ -57,7 +70,10 @@ function formatAddress(
   return [parts, project, assignSentinelGroup(sentinels, groups)].join();
 }
 
-/** Gives lists of Sentinels the same name if they overlap, because Sentinels come and go. */
+/**
+ * Returns a name for a list of Sentinels, and records it in `groups`. A list that overlaps an
+ * earlier one gets the same name, because Sentinels come and go while the server stays the same.
+ */
 function assignSentinelGroup(
   sentinels: string[],
   groups: ServerIdentity["groups"],
@@ -68,9 +84,10 @@ function assignSentinelGroup(
   return group;
 }
 
-/** Remembers where `client` leads, for `assertSameServer()`. */
+/** Remembers which server `client` points to, so that `assertSameServer()` can detect a switch. */
 export function recordServerIdentity(backend: Backend, client: object): void {
-  // On such a platform, requests share no backend, so each can have its own server.
+  // On platforms such as Cloudflare Workers, requests don't share a backend, so each request may
+  // have its own server.
   if (isRequestScopedPlatform || identities.has(backend)) return;
   const { options } = client as ServerIdentity["client"];
   const groups = new Map<string, string>();
@@ -79,8 +96,9 @@ export function recordServerIdentity(backend: Backend, client: object): void {
 }
 
 /**
- * Notes the database of a connection, because a wrapper without options shows it nowhere else. The
- * host doesn't count, because one pool may follow a failover.
+ * Records the database that a connection of `pool` has reached. For a wrapper without `options`,
+ * this is the only way to notice a switch. We don't record the host, because a real pool may reach
+ * another host after a failover.
  */
 export function recordPoolDatabase(pool: object, database: unknown): void {
   if ((pool as ServerIdentity["client"]).options !== undefined) return;
@@ -90,8 +108,8 @@ export function recordPoolDatabase(pool: object, database: unknown): void {
 
 /**
  * Throws if the backend's client switches between servers, as a proxy does that picks each tenant's
- * client. The callers of a backend share commands and runs of `once()`, so a key would be locked on
- * two servers, and one tenant would get another's result.
+ * client. All callers of a backend share its commands and the results of `once()`. With such a
+ * proxy, a key would be locked on two servers, and one tenant would get another tenant's result.
  */
 export function assertSameServer(backend: Backend): void {
   const identity = identities.get(backend);
@@ -105,8 +123,9 @@ export function assertSameServer(backend: Backend): void {
 }
 
 /**
- * Whether the backend may go where its client leads now. If so, it updates `identity`. Moving on to a
- * new address is harmless while no call is in progress, for example to the next test's database.
+ * Returns whether the backend may use the server that its client points to now, and if so, records
+ * that server in `identity`. A switch to a new address is harmless while no call is in progress,
+ * for example to the next test's database. A switch back to an earlier address is never accepted.
  */
 function tryAcceptCurrentServer(
   identity: ServerIdentity,
