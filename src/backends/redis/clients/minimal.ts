@@ -29,7 +29,7 @@ export interface MinimalClient {
   eval(script: string, keyCount: number, ...args: string[]): Promise<unknown>;
 }
 
-/** Creates the adapter for an object that has only these members. */
+/** Creates the adapter for an object that has only `set`, `get`, `del` and `eval`. */
 export function createMinimalAdapter(client: MinimalClient): RedisAdapter {
   return {
     // These functions are async, because a test double may throw or return a plain value.

@@ -12,7 +12,7 @@ export function hashTagOf(key: string): string {
   return to > from + 1 ? key.slice(from + 1, to) : key;
 }
 
-/** Returns the slot of `key`, which follows from the CRC-16/XMODEM of its tag. */
+/** Returns the Cluster slot of `key`, which follows from the CRC-16/XMODEM of its hash tag. */
 export function slotOf(key: string): number {
   let crc = 0;
   for (const byte of new TextEncoder().encode(hashTagOf(key))) {
@@ -24,11 +24,14 @@ export function slotOf(key: string): number {
   return crc % SLOT_COUNT;
 }
 
-/** For each slot found so far, the smallest number whose base-36 form hashes to that slot. */
+/**
+ * The hash tags that `hashTagForSlot()` has found so far. Each is the smallest number whose base-36
+ * form hashes to its slot.
+ */
 const tagsBySlot = new Map<number, string>();
 let nextNumber = 0;
 
-/** Returns a hash tag for `slot`, which is the same in every process. */
+/** Returns a hash tag that puts a key into `slot`. Every process computes the same tag. */
 export function hashTagForSlot(slot: number): string {
   for (; !tagsBySlot.has(slot); nextNumber++) {
     const tag = nextNumber.toString(36);

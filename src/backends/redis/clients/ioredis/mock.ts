@@ -12,8 +12,8 @@ export interface IoredisMockClient extends Omit<MinimalClient, "del"> {
 }
 
 /**
- * Creates the adapter for an `ioredis-mock` client. Its waiters poll, because the mock's clock can
- * run backwards and it does not delete empty queues.
+ * Creates the adapter for an `ioredis-mock` client. Waiters poll instead of using a wait queue,
+ * because the mock's clock can run backwards, and the mock does not delete empty queues.
  */
 export function createIoredisMockAdapter(
   client: IoredisMockClient,
