@@ -1,4 +1,4 @@
-/** Tracks which master of a Cluster serves a key, as far as the client knows. */
+/** Detects failovers in a Cluster, from changes in the client's map of slots to masters. */
 
 import { clusterKeyPrefixOf, type RedisAdapter } from "../clients/adapter.ts";
 import { slotOf } from "../clients/slots.ts";
@@ -9,10 +9,10 @@ export function slotOfPrefixedKey(redis: RedisAdapter, key: string): number {
 }
 
 /**
- * Detects a failover of a master that we have used. Clients have no event for that.
+ * Detects when a Cluster master that we have used is replaced. Clients have no event for that.
  *
- * @returns A function that calls `onMasterReplaced` for each known master that was replaced, and then
- * starts to track the master of `key`.
+ * @returns A function to call with each key that we use. It calls `onMasterReplaced` for each
+ * remembered master that has since been replaced, and then remembers the master of `key`.
  */
 export function createFailoverDetector(
   redis: RedisAdapter,

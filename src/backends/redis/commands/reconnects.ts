@@ -14,7 +14,10 @@ const getOrCreateReconnectTracker = memoizePerObject((redis: RedisAdapter) => {
   return reconnects;
 });
 
-/** Returns a number that grows each time the client connects. It stays 0 without `onReady`. */
+/**
+ * Returns a number that grows each time the client connects. It stays 0 if the client doesn't
+ * report its connections.
+ */
 export function connectionCountOf(redis: RedisAdapter): number {
   return getOrCreateReconnectTracker(redis).count;
 }
