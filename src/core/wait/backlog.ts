@@ -1,26 +1,29 @@
 /** Distinguishes a command that is still queued in a busy client from one that got lost. */
 
-/** For this long after a reply, the client counts as working through its commands. */
+/** For this long after a reply, we assume that the client is still working through its backlog. */
 const RECENT_REPLY_MS = 500;
 
 /**
- * Numbers the commands of one kind that go through one client. Resending a command that is still in
- * the client's backlog would only make the backlog longer, until renewals are late too.
+ * Numbers the commands that request a lock, to tell whether one is still in the client's backlog.
+ * Resending such a command would only make the backlog longer, until lock renewals are late too.
  */
 export class ClientBacklog {
   #sentCount = 0;
-  /** For each master, the highest number that got a reply, and the time of the last reply. */
+  /**
+   * For each master of a Cluster (or the only server), the highest command number that got a reply,
+   * and the time of the last reply.
+   */
   readonly #lastReplies = new Map<
     unknown,
     { commandNumber: number; at: number }
   >();
 
-  /** Returns the number for a command that is being sent. */
+  /** Counts a command that is being sent, and returns its number. */
   registerCommand(): number {
     return ++this.#sentCount;
   }
 
-  /** Records that command number `commandNumber` got its reply at `now`. */
+  /** Records that a command got its reply at `now`. */
   recordReply(commandNumber: number, now: number, master?: unknown): void {
     const highestNumber = this.#lastReplies.get(master)?.commandNumber ?? 0;
     this.#lastReplies.set(master, {
@@ -29,7 +32,10 @@ export class ClientBacklog {
     });
   }
 
-  /** Whether command `commandNumber` is still in the backlog: only earlier commands are getting replies. */
+  /**
+   * Whether the command is probably still in the client's backlog. We assume so if its server has
+   * replied recently, but only to earlier commands.
+   */
   isCommandWaiting(
     commandNumber: number,
     now: number,

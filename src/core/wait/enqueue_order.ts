@@ -1,24 +1,27 @@
 /**
- * Makes the calls of one process enter a key's queue in the order in which they were made, even if
- * the client's commands can overtake each other on the connections of a pool.
+ * Makes the calls of one process enter the server's queue for a key in the order in which they were
+ * made. Without this, their commands could overtake each other on the connections of a pool.
  *
- * Only one command at a time adds entries to the queue of a key. Later entries wait for its reply,
- * and are then sent together.
+ * For each key, only one enqueue command is in progress at a time. Later queue entries are held
+ * back until its reply arrives, and are then sent together.
  */
 
 import type { LocalQueue } from "./local_queues.ts";
 import { HEARTBEAT_MS } from "./queue_entry.ts";
 
-/** A command that adds entries to the queue of one key. */
+/** A command that adds entries to the server's queue for one key. */
 interface EnqueueCommand {
   readonly sentAt: number;
-  /** The queues that are in the command (`true`), or wait for its reply (`false`). */
+  /**
+   * The local queues whose entry is in the command (`true`), or is held back behind it (`false`).
+   */
   readonly queues: Map<LocalQueue, boolean>;
 }
 
 /**
- * Whether the command's connection may be dead. A queue repeats its request if the reply is overdue,
- * but only if its caller waits for that long, so the command's age counts too.
+ * Whether the reply to `command` is overdue, so that its connection may be dead. That is so if
+ * `queue` is already repeating a request that it sent with the command or behind it. But `queue`
+ * only repeats its request if its caller waits for that long, so we also check the command's age.
  */
 function isCommandOverdue(
   command: EnqueueCommand,
@@ -28,7 +31,10 @@ function isCommandOverdue(
   return command.queues.has(queue) || now - command.sentAt >= HEARTBEAT_MS;
 }
 
-/** Tracks the commands that add entries to the server's queues. */
+/**
+ * Tracks each key's enqueue command in progress, and the queue entries that are held back behind
+ * it.
+ */
 export class EnqueueOrder {
   readonly #commandsByKey = new Map<string, EnqueueCommand>();
   readonly #resend: (queue: LocalQueue) => void;
@@ -38,7 +44,11 @@ export class EnqueueOrder {
     this.#resend = resend;
   }
 
-  /** Passes `send` those of `entries` that don't have to wait for an earlier command. */
+  /**
+   * Calls `send` with the entries that can be sent now. It holds back any entry whose key has an
+   * earlier enqueue command in progress, and has that entry resent when the command settles or is
+   * overdue.
+   */
   sendOrHoldBack<T extends { readonly queue: LocalQueue }>(
     entries: readonly T[],
     now: number,
@@ -47,7 +57,8 @@ export class EnqueueOrder {
     const newCommands = new Map<string, EnqueueCommand>();
     const overdueCommands = new Map<string, EnqueueCommand>();
     const entriesToSend = entries.filter(({ queue }) => {
-      // An entry with a ticket already has its position.
+      // A ticket is the number that orders the server's queue. An entry that already has one can't
+      // be overtaken, so it needn't wait.
       if (queue.entry?.ticket !== undefined) return true;
       const { key } = queue;
       const earlier = this.#commandsByKey.get(key);
@@ -70,7 +81,10 @@ export class EnqueueOrder {
     );
   }
 
-  /** Lets the waiting entries go. If the command is overdue, its entries go again, ahead of them. */
+  /**
+   * Forgets `commands`, and has the entries that were held back behind them sent. If the commands
+   * are overdue, their own entries are sent again too, ahead of those that were held back.
+   */
   #unblockHeldBackEntries(
     commands: ReadonlyMap<string, EnqueueCommand>,
     outcome: "settled" | "overdue",

@@ -1,22 +1,28 @@
 /**
- * Keeps a lock in use when calls for it arrive faster than it can be passed on.
+ * Gives waiters a little extra time when a lock is in so much demand that nobody would get it.
  *
- * The queue then grows until the first waiter is always about to give up. Its grant crosses its
- * withdrawal, which passes the lock to the next waiter, who is about to give up too. Letting
- * everyone wait longer by the same time would change nothing. So each waiter gets a random extra
- * time from an exponential distribution: however long the first waiter has already waited, it is
- * then likely to stay for another round trip.
+ * If calls arrive faster than the lock can be passed on, the server's queue grows until the first
+ * waiter is always about to give up. The server grants the lock to that waiter, but the waiter has
+ * already sent its withdrawal. The withdrawal passes the lock to the next waiter, which is about to
+ * give up too, and so on.
+ *
+ * Letting everyone wait longer by the same time would change nothing. So each waiter gets a random
+ * extra time from an exponential distribution. However long the first waiter has already waited, it
+ * is then likely to stay for another round trip.
  */
 
 import type { LocalQueue } from "./local_queues.ts";
 import type { QueueEntry } from "./queue_entry.ts";
 
-/** How long to remember a grant that arrived too late. */
+/** How long to remember a grant that arrived after its waiter had given up. */
 const REMEMBERED_MS = 5_000;
-/** The mean extra wait, in round trips. About one in this many grants then goes unused. */
+/**
+ * The mean extra wait, in round trips. About one in this many grants then still arrives after its
+ * waiter has given up.
+ */
 const MEAN_ROUND_TRIPS = 4;
 
-/** The last grant for a key that arrived too late. */
+/** The last grant for a key that arrived after its waiter had given up. */
 interface LateGrant {
   readonly owner: string;
   readonly forgetAt: number;
@@ -24,7 +30,9 @@ interface LateGrant {
   readonly isRepeated: boolean;
 }
 
-/** Tracks the keys whose grants arrive too late for the waiters of this process. */
+/**
+ * Tracks the keys whose grants arrive after their waiters have given up, and extends later waits.
+ */
 export class ExtraWait {
   /** How long the last reply to a waiter took, in milliseconds. */
   roundTripMs = 0;
@@ -37,7 +45,8 @@ export class ExtraWait {
   }
 
   /**
-   * Records a grant to `entry` as too late, if the entry was withdrawn without holding the lock.
+   * Records that the server granted the lock to `entry` too late. It does nothing unless we had
+   * already withdrawn the entry without ever using the lock.
    */
   recordGrantIfTooLate(key: string, entry: QueueEntry, now: number): void {
     const { owner, state, requests } = entry;
@@ -56,7 +65,8 @@ export class ExtraWait {
   }
 
   /**
-   * Postpones the deadlines that are due, once each, if grants for `key` keep arriving too late.
+   * Gives a random extra time to each waiter whose deadline has passed, but only once. It does
+   * nothing unless several recent grants for the key have arrived too late.
    */
   extendDeadlinesAfterLateGrants(
     { key, waiters }: LocalQueue,
@@ -67,9 +77,10 @@ export class ExtraWait {
     const idealMeanMs = MEAN_ROUND_TRIPS * Math.max(1, this.roundTripMs);
     for (const waiter of waiters) {
       if (waiter.deadline > now || waiter.hasExtraWait) continue;
-      // The extra wait has to fit within the call's time limit.
+      // Cap the extra wait, so that the call still finishes within its overall time limit.
       const maxMs = Math.min(waiter.waitMs, waiter.replyMs / 4);
-      // Keep the mean well below that cap, because all waiters that reach it get the same time.
+      // Keep the mean well below `maxMs`. All waiters that reach that cap get the same extra time,
+      // which doesn't help.
       const meanMs = Math.min(idealMeanMs, maxMs / 4);
       const extraMs = -Math.log(1 - this.#random()) * meanMs;
       waiter.deadline += Math.min(extraMs, maxMs);

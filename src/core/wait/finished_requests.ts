@@ -1,4 +1,7 @@
-/** Remembers the most recent finished requests of this process. */
+/**
+ * Remembers the most recent queue requests of this process that were released, withdrawn or
+ * replaced.
+ */
 
 import type { QueueEntry } from "./queue_entry.ts";
 
@@ -25,19 +28,25 @@ export class FinishedRequests {
 
   /** Remembers a request that was released, withdrawn or replaced. */
   addUnlessPlainAttempt(key: string, entry: QueueEntry): void {
-    // A plain attempt was never in the server's queue.
+    // A plain attempt never entered the server's queue, so the server can't grant it the lock
+    // later.
     if (!entry.isPlainAttempt) {
       this.#ringBuffer[this.#addedCount++ % MAX_REMEMBERED] = { key, entry };
     }
   }
 
-  /** Returns the finished request of `owner`, unless its grant at `serverTime` is already known. */
+  /**
+   * Returns the finished request of `owner`, for which a notification of a grant has arrived.
+   * Returns `undefined` if there is none, or if we have already handled the notification with this
+   * `serverTime`.
+   */
   findUnlessAlreadyNotified(
     owner: string,
     serverTime: number,
   ): FinishedRequest | undefined {
     const found = this.#ringBuffer.find(({ entry }) => entry.owner === owner);
-    // In a Cluster, each notification arrives several times, possibly after the hold has ended.
+    // In a Cluster, each notification arrives several times, and a copy may arrive after we have
+    // released the lock.
     return found?.entry.notifiedServerTime === serverTime ? undefined : found;
   }
 }

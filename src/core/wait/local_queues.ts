@@ -1,4 +1,7 @@
-/** Groups the waiting calls of this process by key, and decides which of them share a queue. */
+/**
+ * Groups the waiting calls of this process into local queues. The calls in one local queue want the
+ * same key, and share one entry in the server's queue.
+ */
 
 import type { Refusal } from "../backend/backend.ts";
 import { Lookup } from "../util/lookup.ts";
@@ -13,14 +16,17 @@ import {
   type Waiter,
 } from "./wait_state.ts";
 
-/** How many queues are created, at least, between two sweeps for idle queues. */
+/** We remove the idle queues after creating this many queues, or more if many are in use. */
 const MIN_QUEUES_BETWEEN_SWEEPS = 64;
 
 /** How long and in what way a call waits. */
 export interface WaitOptions {
   /** How many milliseconds to wait. `Infinity` means until the call's signal aborts. */
   readonly waitMs: number;
-  /** How much longer the first reply may take. Default: 4 seconds, or the lease if that is less. */
+  /**
+   * How long after `waitMs` the server's first reply may still arrive, in milliseconds. Default: 4
+   * seconds, or the lease if that is less.
+   */
   readonly replyMs?: number | undefined;
   /** How many waiters in this process can use one grant in a row. */
   readonly localTurns: number;
@@ -30,37 +36,50 @@ export interface WaitOptions {
   readonly start?: CallStartInfo | undefined;
 }
 
-/** One waiting call. */
+/** One call that is waiting for a lock. */
 export interface WaitingCall extends Waiter {
   readonly settings: LockSettings;
   readonly start: CallStartInfo;
   readonly waitMs: number;
   /** When the call gives up. `extra_wait.ts` can postpone this once. */
   deadline: number;
+  /** Whether `extra_wait.ts` has already postponed `deadline`. */
   hasExtraWait?: boolean;
   resolve(reply: HeldLock | Refusal): void;
   reject(reason: unknown): void;
   removeAbortListener: (() => void) | undefined;
 }
 
-/** The calls that share one request on the server. */
+/** The waiting calls of this process that share one entry in the server's queue. */
 export interface LocalQueue extends LocalQueueState<WaitingCall> {
   /** Whether other calls can join this queue. */
   readonly isJoinable: boolean;
-  /** Other queues for the same key that are waiting for the reply to this one's plain attempt. */
+  /**
+   * Other local queues for the same key. They send no request until this queue's plain attempt has
+   * its reply, so that they can't overtake it.
+   */
   readonly followers: LocalQueue[];
-  /** Whether the queue's plain attempt is so recent that the queue needs no timer yet. */
+  /**
+   * Whether the queue has just sent a plain attempt, which doesn't join the server's queue. That
+   * attempt has a short timer of its own, so `WaitManager` needn't set its timer yet.
+   */
   hasRecentAttempt: boolean;
   /** Whether the queue will send its request with the next batch. */
   isInBatch: boolean;
-  /** The first refused login in the latest series of failed requests: see `password_rotation.ts`. */
+  /**
+   * When the server first refused our login, in the current series of failed requests: see
+   * `password_rotation.ts`.
+   */
   loginRefusedAt?: number | undefined;
 }
 
-/** The queues for one key. Some can be joined, and the others belong to a single caller. */
+/** The local queues for one key. Some can be joined, and the others belong to a single caller. */
 interface QueuesOfKey {
   readonly queues: LocalQueue[];
-  /** An index by label, because every call may have its own. Unjoinable queues are under `null`. */
+  /**
+   * An index of the queues by label. It avoids a linear search, because every call may have its own
+   * label. Queues that can't be joined are listed under `null`.
+   */
   readonly byLabel: Lookup<LocalQueue, string | undefined | null>;
 }
 
@@ -73,7 +92,7 @@ function isRetryingRefusedLogin({ failure, waiters }: LocalQueue): boolean {
   return failure !== undefined && waiters.length > 0 && isRefusedLogin(failure);
 }
 
-/** The queues of one process at one server. */
+/** All local queues of this process for one server. */
 export class LocalQueues {
   #byKey = new Map<string, QueuesOfKey>();
   #creationsUntilSweep = MIN_QUEUES_BETWEEN_SWEEPS;
@@ -81,7 +100,7 @@ export class LocalQueues {
   /** Returns the queues of all keys. */
   listAll(): LocalQueue[] {
     const allQueues: LocalQueue[] = [];
-    // Every tick calls this method, and flatMap() is slow in V8.
+    // Avoid flatMap(), which is slow in V8, because this method runs whenever the wait timer fires.
     for (const { queues } of this.#byKey.values()) {
       for (const queue of queues) allQueues.push(queue);
     }
@@ -93,7 +112,11 @@ export class LocalQueues {
     return this.#byKey.get(key)?.queues ?? [];
   }
 
-  /** Returns the queue for a caller to join. A caller that can't share a grant gets its own. */
+  /**
+   * Returns the local queue that a call should join. Calls with the same key and label share a
+   * queue, but a call with `fencing` or `localTurns: 0` gets its own, because it can't share a
+   * grant.
+   */
   findOrCreate(
     key: string,
     { localTurns, settings: { fencing, permits } }: WaitingCall,
@@ -102,7 +125,8 @@ export class LocalQueues {
   ): LocalQueue {
     const canShare = localTurns > 0 && !fencing;
     const joinable = canShare && this.#byKey.get(key)?.byLabel.find(label);
-    // A new call must learn of a wrong password immediately, which takes a request of its own.
+    // Don't join a queue whose logins are being refused, because it keeps retrying for a while. A
+    // new call must fail immediately if the password is wrong, so it needs a request of its own.
     if (joinable && !isRetryingRefusedLogin(joinable)) return joinable;
     const isJoinable = canShare && !joinable;
     if (this.#creationsUntilSweep-- === 0) this.removeIdle(now);
@@ -120,8 +144,9 @@ export class LocalQueues {
   }
 
   /**
-   * Removes a single caller's queue after its wait has finished. It is usually the first queue of
-   * its key, so the search is fast even among thousands.
+   * Removes the queue of a single caller, whose wait has finished. Does nothing for a queue that
+   * other calls can join. The queue is usually the first one for its key, so the search is fast
+   * even among thousands.
    */
   removeUnlessJoinable(queue: LocalQueue): void {
     if (queue.isJoinable) return;
@@ -132,7 +157,7 @@ export class LocalQueues {
     queuesOfKey.byLabel.remove(queue);
   }
 
-  /** Removes the idle queues. */
+  /** Removes the queues that are no longer in use: see `isQueueIdle()`. */
   removeIdle(now: number): void {
     let count = 0;
     const previousByKey = this.#byKey;

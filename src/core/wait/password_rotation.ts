@@ -1,9 +1,15 @@
-/** Lets queued callers outlast the rotation of a password, during which their logins are refused. */
+/**
+ * Keeps queued callers waiting while the server refuses their logins, because the password may just
+ * have been rotated.
+ */
 
 import type { LocalQueue } from "./local_queues.ts";
 import { HEARTBEAT_MS } from "./queue_entry.ts";
 
-/** How long a client has to fetch its new password. After that, it may need a restart. */
+/**
+ * How long we keep retrying, so that the client can fetch its new password. A client that takes
+ * longer may need a restart.
+ */
 const ROTATION_MS = 30_000;
 
 /**
@@ -15,10 +21,12 @@ export function planLoginRetryOrGiveUp(
   queue: LocalQueue,
   now: number,
 ): number | undefined {
-  // Without an earlier reply, nothing shows that the password was ever right.
+  // Give up unless the server has replied to this queue before, because otherwise nothing shows
+  // that the password was ever right.
   if (queue.refusal === undefined) return undefined;
   queue.loginRefusedAt ??= now;
   if (now - queue.loginRefusedAt >= ROTATION_MS) return undefined;
-  // All queues choose the same moments, so that they share one command and one login.
+  // Retry at the next multiple of `HEARTBEAT_MS`, so that all queues retry together and share one
+  // command and one login.
   return (Math.floor(now / HEARTBEAT_MS) + 1) * HEARTBEAT_MS;
 }
