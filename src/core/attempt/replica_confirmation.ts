@@ -1,4 +1,4 @@
-/** Waits until enough replicas have confirmed a lock. */
+/** Implements the option `replicas`: waits until enough replicas confirm that they have a lock. */
 
 import { clockOf } from "../backend/backend.ts";
 import { abortReasonOf, rejectOnAbort, type Signal } from "../util/aborts.ts";
@@ -14,16 +14,25 @@ const FIRST_PAUSE_MS = 10;
 const LONGEST_PAUSE_MS = 100;
 /** How long the first request waits for the replicas. The time doubles with each request. */
 const FIRST_REPLICA_WAIT_MS = 20;
-/** The longest wait of one request. It is short because it blocks the connection. */
+/**
+ * The longest time that one request waits for the replicas. It is short because the request blocks
+ * the connection in the meantime.
+ */
 const LONGEST_REPLICA_WAIT_MS = 320;
-/** How long the replicas get at least, even if the call has no `remainingWaitMs`. */
+/**
+ * The replicas get this long even if the call has no `waitMs`, unless that is more than a third of
+ * the lease.
+ */
 const MIN_CONFIRMATION_MS = 1_000;
-/** If the process notices the deadline this late, it was blocked. */
+/**
+ * If we notice the deadline this long after it has passed, we assume that the process was blocked.
+ */
 const BLOCKED_IF_LATE_MS = 20;
 
 /**
- * Resolves once `replicas` replicas have confirmed the locks. `remainingWaitMs` is the rest of the call's
- * wait. If the process is blocked past the deadline, the replicas get one short extra period.
+ * Resolves once `replicas` replicas have confirmed the locks. `remainingWaitMs` is what is left of
+ * the call's `waitMs`. If the process is blocked past the deadline, the replicas get one short
+ * extra period.
  *
  * @throws {LockReplicationError} As a rejection: too few replicas confirmed by the deadline, which
  * is at most a third of the lease away.
@@ -86,14 +95,17 @@ export async function waitForReplicaConfirmation(
       cause = undefined;
     } else {
       if (isPermanentError(outcome)) throw outcome;
-      // Once the server has replied, reaching the deadline is not a failure of the server.
+      // Remember the error as the cause to report. But if the server has replied to an earlier
+      // request, ignore the error for reaching our own deadline, which is not a failure of the
+      // server.
       if (outcome instanceof LockBackendError || mostConfirmed === undefined) {
         cause = outcome;
       }
     }
     await pause(clock, Math.min(pauseMs, deadline - clock.now()), signal);
     pauseMs = Math.min(pauseMs * 2, LONGEST_PAUSE_MS);
-    // If the process was blocked, the request may have been sent too late, or not at all.
+    // If the process was blocked past the deadline, our request may have been sent too late or not
+    // at all. So give the replicas a little more time, but only once.
     if (!wasBlocked && clock.now() > deadline + BLOCKED_IF_LATE_MS) {
       wasBlocked = true;
       deadline = clock.now() + Math.min(LONGEST_REPLICA_WAIT_MS, limitMs);
