@@ -1,6 +1,7 @@
 /**
- * Refuses the options of other lock libraries. The originals of `Lock` and `RedisMutex` ignore every
- * unknown option, so a lease or a wait from another library would silently have no effect.
+ * Throws for options that belong to other lock libraries. The original `Lock` and `RedisMutex`
+ * classes ignore unknown options. If ours did too, a lease or a wait written for another library
+ * would silently have no effect.
  */
 
 import { formatErrorPrefix } from "../../core/common/checks.ts";
@@ -9,17 +10,21 @@ import {
   type OptionPurpose,
 } from "../../core/common/foreign_options.ts";
 
-/** What a class offers for each purpose that must not be ignored. */
+/**
+ * What the user should write instead of another library's option, by the purpose of that option,
+ * such as waiting or renewal. An option whose purpose isn't listed is ignored.
+ */
 export type AdviceByPurpose = Partial<Record<OptionPurpose, string>>;
 
-/** The advice for a purpose that the class doesn't serve. */
+/** The advice to give if the class has no option of its own for a purpose. */
 export const USE_WITH_LOCK_ADVICE =
   'use withLock() from "@dreamer/utils/lock" instead';
 
 /**
- * Throws if `options` has an option of another library for which there is `advice`.
+ * Throws a `TypeError` if `options` contains another library's option, and `advice` has an entry
+ * for the purpose of that option.
  *
- * @param ownOptionNames The options that the class itself has for those purposes.
+ * @param ownOptionNames The class's own options for those purposes, which are accepted.
  */
 export function checkNoForeignOptions(
   action: string,

@@ -1,4 +1,4 @@
-/** Words the advice in errors for the options of a `RedisMutex`. */
+/** Makes error messages recommend the options that a `RedisMutex` has. */
 
 import { LockError } from "../../../core/common/errors.ts";
 import {
@@ -18,7 +18,10 @@ export const MUTEX_ADVICE: AdviceByPurpose = {
   loss: "use the signal that the mutex's withLock() passes to your function",
 };
 
-/** Makes an error about one of `keys` recommend `lockTimeout`, because a mutex has no `ttl`. */
+/**
+ * If `error` is about one of `keys` and advises the user to raise `ttl`, changes its message and
+ * stack to name `lockTimeout` instead, because a mutex has no `ttl` option.
+ */
 export function rewriteTtlAdviceInPlace(
   error: unknown,
   keys: readonly string[],

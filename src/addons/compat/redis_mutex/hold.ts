@@ -1,4 +1,7 @@
-/** Presents a held lock, and the error for a taken one, as `@trellisorg/distributed-lock` does. */
+/**
+ * Converts a held lock, and the error for a taken lock, to the forms that
+ * `@trellisorg/distributed-lock` uses.
+ */
 
 import {
   LockError,
@@ -43,7 +46,8 @@ export class LockedError extends LockNotAcquiredError {
     isHeldHere?: boolean,
     cause?: unknown,
   ) {
-    // Use the original's message even for a single resource, because programs may compare it.
+    // Use the message of `@trellisorg/distributed-lock` even for a single resource, because
+    // programs may compare it.
     const message =
       `One of ${resources} is currently acquired by another process.`;
     super(key, message, retryAfterMs, place, isHeldHere, cause);
@@ -51,7 +55,10 @@ export class LockedError extends LockNotAcquiredError {
   }
 }
 
-/** Creates the result of `lock()`. The results of its `extend()` share the same held lock. */
+/**
+ * Creates the object that `RedisMutex.lock()` returns. Its `extend()` returns a new such object for
+ * the same `lock`.
+ */
 export function toLockReturnValue(
   lock: DistributedLock,
   resources: readonly string[],
@@ -67,7 +74,8 @@ export function toLockReturnValue(
     try {
       await lock.extend();
     } catch (error) {
-      // `LOCK_NOT_HELD` follows an earlier attempt that got only some resources, and released them.
+      // We get `LOCK_NOT_HELD` if an earlier `extend()` tried to acquire the lost lock again, got
+      // only some of its resources, and released those.
       const isGone = error instanceof LockLostError ||
         (error instanceof LockError && error.code === "LOCK_NOT_HELD");
       if (!isGone) throw error;

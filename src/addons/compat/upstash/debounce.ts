@@ -1,14 +1,16 @@
 /**
- * Debounces calls across processes, so that the last call of a burst runs.
+ * Debounces calls across processes, so that the last call of a burst runs. A burst is a series of
+ * calls with the same key, and ends when no call has arrived for `waitMs`.
  *
- * Each call joins its burst on the server, waits, and then polls the server to learn what to do:
+ * Each call registers on the server, sleeps for `waitMs`, and then polls the server to learn
+ * whether it should run. The server follows these rules:
  *
- * - The last call runs, but no sooner than one wait after the previous run.
- * - Two waits after the burst started, a call runs even if others came after it. From then on, one
- *   call runs in every wait until the burst is over, which is one wait after its last call. So a
- *   burst that is shorter than one wait causes a single run, with the last arguments.
- * - The latest call of each process waits until a later call of another process has run, and runs
- *   instead if that process has died.
+ * - The last call runs, but no sooner than `waitMs` after the previous run.
+ * - Once a burst has lasted twice `waitMs`, a call runs even if others came after it. From then on,
+ *   one call runs every `waitMs` until the burst ends. So calls that all arrive within `waitMs`
+ *   cause a single run, with the last arguments.
+ * - If another process has made a later call, the latest call of this process waits until that call
+ *   has run. It runs instead if the other process has died.
  */
 
 import { type Backend, clockOf } from "../../../core/backend/backend.ts";
@@ -77,7 +79,10 @@ export async function debounceAndRunIfChosen(
   await run();
 }
 
-/** Returns the milliseconds until a call that arrived after `call` polls, if there is one. */
+/**
+ * Among the calls of this process that arrived after `call`, finds the one that polls the server
+ * next. Returns the milliseconds until that poll, or `undefined` if there is no later call.
+ */
 function msUntilLaterCallPolls(
   localCalls: ReadonlySet<WaitingCall>,
   call: WaitingCall,
