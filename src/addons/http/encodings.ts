@@ -1,9 +1,11 @@
 /**
- * Knows which encodings `fetch()` decompresses on each platform. A response doesn't show that,
- * because it keeps its `Content-Encoding` either way.
+ * Lists the encodings that `fetch()` decompresses on each runtime. We can't tell from the response,
+ * because it keeps its `Content-Encoding` header even after `fetch()` has decompressed the body.
  */
 
-/** Whether `fetch()` has decompressed the body, so that `Content-Encoding` no longer describes it. */
+/**
+ * Whether `fetch()` has decompressed the body, so that `Content-Encoding` no longer describes it.
+ */
 export function wasDecompressedByFetch(response: Response): boolean {
   const { url, headers } = response;
   const encoding = headers.get("Content-Encoding")?.toLowerCase();
@@ -27,7 +29,10 @@ export function wasDecompressedByFetch(response: Response): boolean {
   return encodings.every((name) => canFetchDecompress(name, response));
 }
 
-/** Some APIs also use the status 206 for a page of a list, which needs no request for a range. */
+/**
+ * Whether `response` is the reply to a request for a range of bytes. The status alone doesn't show
+ * that, because some APIs also send 206 for one page of a list.
+ */
 function isByteRangeResponse({ status, headers }: Response): boolean {
   return status === 206 && /^bytes /i.test(headers.get("Content-Range") ?? "");
 }
@@ -39,8 +44,9 @@ function canFetchDecompress(encoding: string, response: Response): boolean {
 }
 
 /**
- * Node's `fetch()` is the package undici, of which an application may have its own version. Up to
- * version 6, it has no zstd, and a response keeps its state under a symbol.
+ * Whether `response` comes from undici 6 or older, which can't decompress zstd. Node's `fetch()` is
+ * built on undici, and an application may install its own version. We recognize the old versions by
+ * the symbol under which a response keeps its state.
  */
 function isFromOldUndici(response: Response): boolean {
   return Object.getOwnPropertySymbols(response)

@@ -1,13 +1,17 @@
 /**
- * Describes where a 301, 307 or 308 sends its client, who can repeat the method, body and key there.
- * A 302 doesn't count, because handlers also send it after they have done their work.
+ * Finds the destination of a 301, 307 or 308 redirect. A client can follow these redirects with the
+ * same method, body and `Idempotency-Key`. A 302 doesn't count, because handlers also send it after
+ * they have done their work.
  *
- * A destination is a path with its query. It starts with a host only if the redirect changes that,
- * because each server may see another one. It never has a scheme, because a server behind a proxy
- * sees `http` where its client used `https`.
+ * A destination is a path with its query. It starts with a host only if the redirect changes the
+ * host, because each of the application's servers may see a different host name. It never has a
+ * scheme, because a server behind a proxy sees `http` where its client used `https`.
  */
 
-/** Returns the destination of the response to `url`, if it is such a redirect to another address. */
+/**
+ * If the response is a 301, 307 or 308 to an address other than the request's `url`, returns that
+ * destination. Otherwise returns `undefined`.
+ */
 export function findRedirectDestination(
   { status, headers }: Response,
   url: string,
@@ -26,7 +30,7 @@ export function findRedirectDestination(
     : pathAndQueryOf(to);
 }
 
-/** Whether a request for `url` has arrived at `destination`. */
+/** Whether `url` matches a `destination` that `findRedirectDestination()` has returned. */
 export function isUrlAtDestination(url: string, destination: string): boolean {
   const parsed = new URL(url);
   return [pathAndQueryOf(parsed), parsed.host + pathAndQueryOf(parsed)]

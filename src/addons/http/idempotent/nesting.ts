@@ -1,22 +1,28 @@
-/** Notices a `Request` object that reaches a second wrapper while the first one's handler has it. */
+/**
+ * Detects a route that is wrapped in `idempotent()` twice. The inner middleware then gets a
+ * `Request` object for which the handler of the outer middleware is still running.
+ */
 
 import { clientOf, type LockTarget } from "../../../api/connect.ts";
 import { isBackend } from "../../../core/backend/backend.ts";
 import { memoizePerObject } from "../../../core/util/per_object.ts";
 
-/** A wrapper, and the lock that it uses for one request. */
+/** One call of an `idempotent()` middleware: its handler, and the lock that it uses. */
 export interface MiddlewareCall {
   readonly handler: unknown;
   readonly target: LockTarget;
   readonly key: string;
 }
 
-/** The wrappers whose handlers are running with each request. */
+/** Returns the middleware calls whose handlers are currently running with a request. */
 const runningCallsOf = /* @__PURE__ */ memoizePerObject((_: Request) =>
   new Set<MiddlewareCall>()
 );
 
-/** Calls `run`, and remembers in the meantime that the handler of `call` has `request`. */
+/**
+ * Calls `run`. Until it settles, records that the handler of `call` is running with `request`, so
+ * that `isInsideOtherMiddleware()` can find it.
+ */
 export async function withNestingDetection<T>(
   request: Request,
   call: MiddlewareCall,
@@ -30,7 +36,10 @@ export async function withNestingDetection<T>(
   }
 }
 
-/** Whether another handler is running with this very object, under the lock that `call` needs. */
+/**
+ * Whether the handler of another middleware is running with the same `Request` object, under the
+ * same lock that `call` needs.
+ */
 export function isInsideOtherMiddleware(
   request: Request,
   call: MiddlewareCall,
@@ -41,7 +50,7 @@ export function isInsideOtherMiddleware(
   );
 }
 
-/** Returns the error that explains the 409 for such a request. */
+/** Returns the error for `onError` that explains why the inner middleware responded with 409. */
 export function nestedMiddlewareError(): Error {
   return new Error(
     "idempotent() responded with 409, because the handler of another wrapper " +

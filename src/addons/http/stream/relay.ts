@@ -2,13 +2,16 @@
 
 import { chunkSizeOf } from "../messages.ts";
 
-/** How far the work can run ahead of its client. */
+/** How many bytes we buffer for a slow client before we stop reading the source. */
 const BUFFER_BYTES = 1_000_000;
 
-/** The stream that a client reads. Once that stream has ended, further chunks are discarded. */
+/**
+ * Provides the response body that the HTTP client reads. Once that body has been closed, has failed
+ * or was cancelled, further chunks are discarded.
+ */
 export class ClientRelay {
   readonly #onClientGone: (reason: unknown) => void;
-  /** Is `undefined` once the client's stream has ended. */
+  /** The controller of `body`, or `undefined` once that stream has ended. */
   #clientController: ReadableStreamDefaultController<Uint8Array> | undefined;
   #sentBytes = 0;
   /** Resolves the promise of `sendAndWaitForRoom()`, if that is waiting for room in the buffer. */
@@ -44,7 +47,9 @@ export class ClientRelay {
     this.#clientController = undefined;
   }
 
-  /** Breaks off the client's stream, so that it doesn't take a part of the body for the whole. */
+  /**
+   * Fails the client's stream, so that the client doesn't mistake a partial body for a whole one.
+   */
   fail(reason: unknown): void {
     this.#clientController?.error(toDisconnectError(reason));
     this.#clientController = undefined;
@@ -74,7 +79,10 @@ export class ClientRelay {
   }
 }
 
-/** Servers pass `undefined` or a string as the reason when a client disconnects. */
+/**
+ * Returns `reason` if it is an object, and otherwise an `AbortError` that says that the client has
+ * left. When a client disconnects, servers cancel the body with `undefined` or a string.
+ */
 function toDisconnectError(reason: unknown): object {
   if (typeof reason === "object" && reason !== null) return reason;
   return new DOMException("The client has left", "AbortError");

@@ -1,11 +1,11 @@
-/** Tracks the work of `streamWithLock()`: when it has to stop, and what the lock still waits for. */
+/** Provides the `signal` and the `holdUntil()` that the callback of `streamWithLock()` gets. */
 
 import { beforeEachSignalRead, onAbort } from "../../../core/util/aborts.ts";
 
 const TOO_LATE_MESSAGE =
   "holdUntil() was called after the lock's release, so this work has no lock. Call it before the body ends";
 
-/** The work behind one response. */
+/** The user's work for one response: its signal, and the promises that delay the lock's release. */
 export class StreamWork {
   readonly #abortController = new AbortController();
   /** The promises from `holdUntil()` that `waitForPendingWork()` has not waited for yet. */
@@ -16,22 +16,25 @@ export class StreamWork {
   /** Tells the work to stop. */
   readonly signal: AbortSignal = this.#abortController.signal;
 
-  /** Whether `holdUntil()` has given `waitForPendingWork()` something to wait for. */
+  /** Whether a promise from `holdUntil()` has yet to be awaited. */
   get hasPendingWork(): boolean {
     return this.#pendingWork.length > 0;
   }
 
-  /** Aborts the signal. */
   abort(reason: unknown): void {
     this.#abortController.abort(reason);
   }
 
-  /** Makes the signal abort with the lock's, and until `waitForPendingWork()` also with the caller's. */
+  /**
+   * Makes `this.signal` abort when `lockSignal` or `callerSignal` aborts. `callerSignal` counts
+   * only until `waitForPendingWork()` has finished.
+   */
   followAbortSignals(
     lockSignal: AbortSignal,
     callerSignal: AbortSignal | undefined,
   ): void {
-    // Reading `aborted` of a lock's signal detects a loss during a pause, before any timer does.
+    // After the process was paused, the work may read its signal before any timer has noticed that
+    // the lease expired. Reading `lockSignal.aborted` checks the lease, so do that on each read.
     beforeEachSignalRead(this.signal, () => lockSignal.aborted);
     onAbort(lockSignal, () => this.abort(lockSignal.reason));
     if (callerSignal === undefined) return;
@@ -48,15 +51,22 @@ export class StreamWork {
     if (this.#isTooLateToHold) console.error(new Error(TOO_LATE_MESSAGE));
   }
 
-  /** Resolves when the lock may be released. Work that is still running can add more work. */
+  /**
+   * Waits for all promises passed to `holdUntil()`, including those that are added while it waits.
+   * After that, the lock may be released.
+   */
   async waitForPendingWork(lockSignal: AbortSignal): Promise<void> {
     while (this.#pendingWork.length > 0) await this.#pendingWork.shift();
-    // After a loss, the signal has already said that later work has no lock.
+    // From now on, `holdUntil()` logs an error, because its work would run without the lock. If the
+    // lock was lost, that isn't needed, because the aborted signal has already told the user.
     this.#isTooLateToHold = !lockSignal.aborted;
     this.#stopFollowingCaller();
   }
 
-  /** Logs an error that no caller can get, unless the signal has caused it. */
+  /**
+   * Logs an error that we can't throw to any caller, unless the error is only the result of
+   * `this.signal` having aborted.
+   */
   logUnexpectedError(error: unknown): void {
     const { aborted, reason } = this.signal;
     const isAbort = error === reason || Object(error).name === "AbortError";
