@@ -1,4 +1,4 @@
-/** Describes the state of an operation to the person who looks it up. */
+/** Defines what `inspectIdempotent()` returns, and builds it from a stored result. */
 
 import type { LockInfo } from "../../api/inspect.ts";
 import type { UnexpiredResult } from "../../api/once/find.ts";
@@ -67,7 +67,11 @@ export function toFinishedInfo(
   };
 }
 
-/** Unlike the result of a job, a response can have any type, and a compressed or malformed body. */
+/**
+ * Decodes a stored body to parsed JSON, text or bytes, according to its headers. Unlike a result of
+ * `runIdempotent()`, an HTTP response can have any content type, and a compressed or malformed
+ * body.
+ */
 function decodeBodyByContentType(
   headers: Map<string, string>,
   base64: string,
@@ -77,7 +81,8 @@ function decodeBodyByContentType(
   const bytes = base64ToBytes(base64);
   const encoding = headers.get("content-encoding") ?? "identity";
   if (encoding !== "identity") return bytes;
-  // Under Bun, text has no type. A retry gets it as text too.
+  // Under Bun, a response made from a string has no `Content-Type`. A retry gets such a body as
+  // text, so show it as text here too.
   if (type === undefined) return tryDecodeUtf8(bytes) ?? bytes;
   if (!TEXT_TYPE.test(type)) return bytes;
   const text = new TextDecoder().decode(bytes);

@@ -8,21 +8,27 @@ import type { StoredEntry, WorkRun } from "./run.ts";
 import type { SharedSettings } from "./settings.ts";
 import { appendUnstoredWarning } from "./unstored.ts";
 
-/** How long a caller waits for its result to be stored. The library keeps trying afterwards. */
+/**
+ * After the work has finished, how long we wait for its result to be stored before we give it to
+ * the caller anyway. The library then keeps trying to store it in the background.
+ */
 const STORE_TIMEOUT_MS = 5_000;
 
-/** A call that needs protection. */
+/** One call of `runIdempotent()`, or one request to an `idempotent()` middleware. */
 export interface Job<R> {
   readonly target: LockTarget;
   readonly identity: { readonly key: string };
   /** Runs the work, and prepares its result for storing. It must not reject. */
   readonly run: () => Promise<WorkRun<R>>;
   readonly settings: SharedSettings;
-  /** Called after a run whose result is to be replayed for `keepMs`. It must not reject. */
+  /**
+   * Called after the work has returned a result that retries should get for `keepMs`. It must not
+   * reject.
+   */
   readonly onFinalRun?: (keepMs: number) => Promise<void>;
 }
 
-/** What became of a call. Only in the first two cases has it run the work. */
+/** How a job ended. Only with `returned` and `threw` has this job run the work itself. */
 export type JobOutcome<R> =
   | { readonly type: "returned"; readonly result: R }
   | { readonly type: "threw"; readonly error: unknown }
@@ -33,15 +39,21 @@ export type JobOutcome<R> =
   /** The lock server has failed. */
   | { readonly type: "unavailable" };
 
-/** How a call of `once()` ended. The run that it describes may be that of another call. */
+/**
+ * How one call of `once()` ended. Concurrent calls in a process share one execution of the work, so
+ * this may describe the work of another job.
+ */
 type AttemptResult =
   | { readonly type: "found"; readonly entry: StoredEntry }
   | { readonly type: "busy" }
-  /** The run left nothing to store. */
+  /** The work threw, or returned a result that must not be replayed. */
   | { readonly type: "not-stored" }
   | { readonly type: "failed"; readonly error: unknown };
 
-/** Ends a run without a result, because `once()` would give any result to the waiting calls. */
+/**
+ * Thrown inside the callback of `once()` if the work has no result to replay. The callback can't
+ * just return, because `once()` would give any returned value to the waiting calls.
+ */
 class NothingToStore extends Error {}
 
 /** Returns the outcome of a call that has run the work. */
@@ -50,13 +62,17 @@ function toJobOutcome<R>(run: WorkRun<R>): JobOutcome<R> {
   return { type: "returned", result: run.result };
 }
 
-/** Runs the work, unless its key is in use. */
+/**
+ * Runs the job's work and stores its result, unless another call with the same key has stored a
+ * result or is still running. An error of the work and a failure of the lock server are returned as
+ * outcomes, not thrown.
+ */
 export function runOrFindResult<R>(job: Job<R>): Promise<JobOutcome<R>> {
   return new Promise((resolve, reject) => {
     let timer: ReturnType<typeof setTimeout> | undefined;
     const onRun = (run: WorkRun<R>) => {
       const resolveWithResult = () => resolve(toJobOutcome(run));
-      // A stalled lock server must not keep a result from its caller.
+      // If storing the result stalls, give the result to the caller anyway.
       if (run.type !== "threw") {
         timer = setTimeout(resolveWithResult, STORE_TIMEOUT_MS);
       }
@@ -69,7 +85,10 @@ export function runOrFindResult<R>(job: Job<R>): Promise<JobOutcome<R>> {
   });
 }
 
-/** Looks for another call with this key, and never runs the work. */
+/**
+ * Like `runOrFindResult()`, but never runs the work. Returns `undefined` if no call with this key
+ * has stored a result or is still running.
+ */
 export async function findWithoutRunning<R>(
   job: Job<R>,
 ): Promise<JobOutcome<R> | undefined> {
@@ -81,7 +100,12 @@ export async function findWithoutRunning<R>(
   return attempt.type === "not-stored" ? undefined : attempt;
 }
 
-/** @param onRun Gets the work's run before its result is stored. */
+/**
+ * Calls `once()` until this job has run the work itself, has found a stored result, has waited for
+ * `waitMs` in vain, or has failed.
+ *
+ * @param onRun Called when this job's work has finished, before its result is stored.
+ */
 async function attemptUntilDecided<R>(
   job: Job<R>,
   onRun: (run: WorkRun<R>) => void,
@@ -100,12 +124,16 @@ async function attemptUntilDecided<R>(
       return reportUnavailableOrThrow(job, attempt.error);
     }
     if (attempt.type !== "not-stored") return attempt;
-    // Calls in one process share a run. That one has left nothing to replay, so it is our turn.
+    // Our call joined another call of this process, whose work left no result to replay. Try again
+    // with the rest of the wait, so that our own work can run.
     waitMs = Math.max(0, deadline - performance.now());
   }
 }
 
-/** Calls `run` under the lock and stores its result, unless the key is in use. It never rejects. */
+/**
+ * Calls `run` under the lock and stores its result, unless another call with the same key has
+ * stored a result or is still running after `waitMs`. It never rejects.
+ */
 async function tryRunAndStore<R>(
   { target, identity, settings }: Job<R>,
   run: () => WorkRun<R> | Promise<WorkRun<R>>,
@@ -141,8 +169,9 @@ async function tryRunAndStore<R>(
 }
 
 /**
- * Returns the outcome of a call that has run the work. Its caller gets the result even if
- * the lock server has failed, because an error would only make it ask for the work again.
+ * Returns the outcome of a job that has run the work itself. If the lock server has failed, this
+ * passes that error to `onError`, and the caller still gets the result. An error would only make
+ * the caller retry work that is already done.
  */
 async function finishOwnRun<R>(
   job: Job<R>,
@@ -152,7 +181,8 @@ async function finishOwnRun<R>(
   if (run.type !== "threw" && attempt.type === "failed") {
     if (run.type === "final") appendUnstoredWarning(job.target, attempt.error);
     job.settings.callOnError(attempt.error);
-    // Unless a retry has taken the key since, it is not too late to prevent a second run.
+    // The lock was lost before the result was stored. Acquire it again, only to store that result.
+    // Unless a retry has taken the key in the meantime, this still prevents a second run.
     if (attempt.error instanceof LockLostError) {
       await tryRunAndStore(job, () => run, 0);
     }
@@ -161,7 +191,10 @@ async function finishOwnRun<R>(
   return toJobOutcome(run);
 }
 
-/** Reports a failure of the lock server. Any other error is a mistake in the program, and is thrown. */
+/**
+ * Passes a `LockError` to `onError`, and returns the outcome `unavailable`. Any other error is a
+ * mistake in the program, and is rethrown.
+ */
 function reportUnavailableOrThrow<R>(
   { settings }: Job<R>,
   error: unknown,

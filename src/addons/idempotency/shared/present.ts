@@ -1,16 +1,26 @@
-/** Decides what a caller gets: its own result, a copy of the first one, or a refusal. */
+/**
+ * Decides what the caller of idempotent work gets: the result of its own work, a copy of the first
+ * call's result, or a refusal.
+ */
 
 import type { JobOutcome } from "./outcome.ts";
 import type { StoredEntry } from "./run.ts";
 
-/** How a public function presents the outcome of a call that has not run its work. */
+/**
+ * Builds what a call gets if it has not run the work itself. For example, `idempotent()` refuses a
+ * call with an error response, and `runIdempotent()` throws.
+ */
 export interface OutcomePresenter<R> {
   /** Returns a copy of the first result, or refuses the call if `entry` has no content. */
   replay(entry: StoredEntry): R;
   refuse(reason: "KEY_REUSED" | "IN_PROGRESS" | "UNAVAILABLE"): R;
 }
 
-/** Returns what the call with this `fingerprint` gets, or throws the error of its work. */
+/**
+ * Converts `outcome` to the caller's result, or throws the error of the caller's work. A stored
+ * result is replayed only if its call had the same `fingerprint`, and otherwise the call is
+ * refused.
+ */
 export function presentOutcomeOrThrow<R>(
   outcome: JobOutcome<R>,
   fingerprint: string,

@@ -1,4 +1,7 @@
-/** Describes a run, and what is stored of it. Other versions read what is stored. */
+/**
+ * Defines the outcome of one execution of idempotent work, and the format in which its result is
+ * stored. Other versions of this library read that format, so it must not change.
+ */
 
 /** A result in the stored format. It has only `status` if its content could not be stored. */
 export type StoredValue = {
@@ -7,21 +10,24 @@ export type StoredValue = {
   base64?: string;
 };
 
-/** What is stored for a key: the first result, and the fingerprint of its call. */
+/**
+ * What is stored for a key: the first call's result, and the fingerprint of that call, which is a
+ * hash of its request or payload.
+ */
 export type StoredEntry = StoredValue & {
   fingerprint: string;
   /** Where a 301, 307 or 308 leads: see `http/idempotent/location.ts`. */
   destination?: string;
 };
 
-/** What became of a call of the work, whose result is an `R`. */
+/** How one execution of the user's work or handler ended. `R` is the type of its result. */
 export type WorkRun<R> =
   | { readonly type: "threw"; readonly error: unknown }
   /** The result isn't stored, so a retry runs the work again. */
   | { readonly type: "retryable"; readonly result: R }
   | FinalRun<R>;
 
-/** A run whose result every retry gets, for `keepMs`. */
+/** The work has returned a result that is to be stored, and replayed to retries for `keepMs`. */
 interface FinalRun<R> {
   readonly type: "final";
   readonly result: R;

@@ -1,23 +1,31 @@
-/** Says what it means for finished work that an error has kept its result from being stored. */
+/** Warns in an error's message that the work has finished, but its result may not be stored. */
 
 import { getOrCreateBackend, type LockTarget } from "../../../api/connect.ts";
 import { LockError, LockLostError } from "../../../core/common/errors.ts";
 import { isWorthResending } from "../../../core/common/retries.ts";
 
-/** We can't be sure: a write without a reply may have arrived, and a lost lock gets one more write. */
+/**
+ * This says "may not", because a write that got no reply may still have arrived, and because we try
+ * once more to store the result after a lost lock.
+ */
 const CONSEQUENCE = ". The work has finished, but its result may not be " +
   "stored. If it isn't, a retry will run the work again";
 
 const REMEDY = ". To outlast such an outage or pause, raise ttl";
 
-/** Extends the message in place, because a copy would lose the marks behind `isTransient`. */
+/**
+ * Appends a warning to the message of a `LockError` that has kept a result from being stored. This
+ * changes the error in place, because a copy would lose the error tags on which `isTransient`
+ * depends.
+ */
 export function appendUnstoredWarning(
   target: LockTarget,
   error: unknown,
 ): void {
   if (!(error instanceof LockError)) return;
   const { message, stack } = error;
-  // A custom backend may throw one object many times, or a frozen one, which `Reflect.set()` skips.
+  // A custom backend may throw the same error object many times, so append the warning only once.
+  // That object may also be frozen, which is why we use `Reflect.set()`: it doesn't throw then.
   if (message.includes(CONSEQUENCE)) return;
   const text = message + CONSEQUENCE +
     (mayLongerLeaseHelp(target, error) ? REMEDY : "");
@@ -26,7 +34,7 @@ export function appendUnstoredWarning(
   Reflect.set(error, "stack", stack?.replace(message, () => text));
 }
 
-/** Whether a longer lease would have given the write more time. */
+/** Whether a longer lease would have given us more time to store the result. */
 function mayLongerLeaseHelp(target: LockTarget, error: LockError): boolean {
   return error instanceof LockLostError
     ? error.reason === "unreachable" || error.reason === "expired"
