@@ -3,7 +3,6 @@
 /** The attributes of a span or a measurement. */
 export type Attributes = Record<string, string>;
 
-/** A span of OpenTelemetry. */
 export interface Span {
   spanContext(): object;
   setAttributes(attributes: Attributes): unknown;
@@ -13,19 +12,20 @@ export interface Span {
   end(): void;
 }
 
-/** A meter of OpenTelemetry. */
 export interface Meter {
   createHistogram(name: string, options: object): {
     record(value: number, attributes: Attributes): void;
   };
 }
 
-/** A tracer of OpenTelemetry. */
 interface Tracer {
   startSpan(name: string, options?: object, parent?: object): Span;
 }
 
-/** The module `@opentelemetry/api`, or its default export, which has no `ROOT_CONTEXT`. */
+/**
+ * The module `@opentelemetry/api`, or its default export. Don't add `ROOT_CONTEXT` here, because
+ * the default export lacks it.
+ */
 export interface OpenTelemetry {
   /** Reads and sets the active context. */
   readonly context: {

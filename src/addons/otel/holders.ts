@@ -1,6 +1,9 @@
 /**
- * Finds the hold in this process that explains a wait. Only an exclusive hold certainly blocks a
- * caller, and only one that covers most of the wait was more to blame than another process.
+ * Finds the holder in this process that made a call wait, so that the span of the wait can link to
+ * the span of that hold. A hold is the time from acquiring a lock until its release or loss.
+ *
+ * We link only to an exclusive hold, because no other kind certainly blocks a caller. It must also
+ * cover more than half of the wait, or another process may have caused more of the delay.
  */
 
 import { clientOf } from "../../api/connect.ts";
@@ -14,7 +17,10 @@ interface HoldInterval {
   until: number;
 }
 
-/** The recent holds of a key. It exists while a wait or a hold uses it. */
+/**
+ * The recent holds of one key. `users` counts the waits and holds in progress on that key, and the
+ * history is deleted when there are none.
+ */
 interface HoldHistory {
   users: number;
   holds: HoldInterval[];
@@ -22,7 +28,10 @@ interface HoldHistory {
 
 const historiesByKeyOf = memoizePerObject(() => new Map<string, HoldHistory>());
 
-/** Registers an exclusive hold. Returns the function that ends it, which can be called again. */
+/**
+ * Records that this process holds `keys` exclusively from now on. Returns a function that records
+ * the end of the hold, and does nothing if it is called again.
+ */
 export function startTrackingHold(
   target: object,
   keys: readonly string[],
@@ -30,8 +39,8 @@ export function startTrackingHold(
 ): () => void {
   const hold = { span, since: performance.now(), until: Infinity };
   const [histories, releaseHistories] = retainHistories(target, keys);
-  // A wait links only to a hold that covers more than half of it. A hold that has been over for
-  // longer than it lasted can no longer do that, so we forget it.
+  // Forget the old holds that no wait can link to any more. A hold must cover more than half of a
+  // wait, which is impossible once the hold has been over for longer than it lasted.
   const mayCoverMostOfAWait = ({ since, until }: HoldInterval) =>
     until - since > hold.since - until;
   for (const history of histories) {
@@ -44,7 +53,10 @@ export function startTrackingHold(
   };
 }
 
-/** Registers a wait. Returns the function that ends it, and returns the span of its holder. */
+/**
+ * Records that a call starts waiting for `keys`. Returns a function to call when the wait ends,
+ * which returns the span of a hold that covered more than half of the wait, if there is one.
+ */
 export function startTrackingWait(
   target: object,
   keys: readonly string[],
@@ -60,6 +72,10 @@ export function startTrackingWait(
   };
 }
 
+/**
+ * Gets or creates the history of each key, and keeps those histories until the returned function is
+ * called.
+ */
 function retainHistories(
   target: object,
   keys: readonly string[],

@@ -1,4 +1,7 @@
-/** Describes how a step ended. Dashboards depend on these words, so they never change. */
+/**
+ * Builds the attributes that say how a traced call or hold ended. Users' dashboards depend on their
+ * names and values, so don't change them.
+ */
 
 import { LockError, LockNotAcquiredError } from "../../core/common/errors.ts";
 import type { Settings } from "../../core/common/settings.ts";
@@ -9,7 +12,7 @@ import type { JobOutcome } from "../idempotency/shared/outcome.ts";
 import { presentOutcomeOrThrow } from "../idempotency/shared/present.ts";
 import type { AttemptOutcome } from "../../api/once/shared_attempts.ts";
 
-/** The attributes that a step gets at its end. With an `error.type`, its span is an error. */
+/** The attributes that a span gets when it ends. With an `error.type`, its status is an error. */
 export type OutcomeAttributes = {
   readonly "lock.outcome":
     | "acquired"
@@ -25,7 +28,10 @@ export type OutcomeAttributes = {
   readonly "error.type"?: string;
 };
 
-/** Describes an error. It leaves out the message, because that contains the key. */
+/**
+ * Returns the attributes for a call or hold that ended with `error`. They leave out the error's
+ * message, because it contains the lock's key.
+ */
 export function describeErrorOutcome(
   error: unknown,
   operation?: TracedCall,
@@ -44,7 +50,10 @@ export function describeErrorOutcome(
   };
 }
 
-/** Describes the result of a call that got no lock. An error of the user's function is not ours. */
+/**
+ * Returns the attributes for a call that resolved with something other than a lock. If the user's
+ * function threw, the outcome is still `ran`, because the locking didn't fail.
+ */
 export function describeResultOutcome(
   result: unknown,
   operation: TracedCall,
@@ -76,7 +85,7 @@ export function describeResultOutcome(
   });
 }
 
-/** Returns an ending that is not an error. */
+/** Returns the attributes for `outcome` and `reason`, without an `error.type`. */
 export function describeOutcome(
   outcome: OutcomeAttributes["lock.outcome"],
   reason?: string,
