@@ -1,19 +1,20 @@
 /**
- * A map for entries that come and go with every lock.
+ * A map for entries that are added and deleted with every lock. It lets V8 free them sooner.
  *
- * In V8, each table that a `Map` has replaced points to the next one. Once one of them is in the
- * old generation, all later tables and their deleted entries stay alive until a full garbage
- * collection. Copying the entries to a new `Map` now and then breaks that chain.
+ * As entries come and go, V8 replaces the hash table of a `Map`, and each old table points to its
+ * successor. Once one old table has reached the garbage collector's old generation, all later
+ * tables and their deleted entries stay alive until a full collection. So we copy the entries to a
+ * new `Map` from time to time, which breaks that chain.
  *
- * With a plain `Map` here and a `Set` in place of `indexed.ts`, a lock took 60 µs of CPU time instead
- * of 52 on Node 26, and 54 instead of 46 on Bun. These are medians of four or five runs with 64
- * callers and ioredis, on a busy machine.
+ * With a plain `Map` here and a `Set` in place of `indexed.ts`, a lock took 60 µs of CPU time
+ * instead of 52 on Node 26, and 54 instead of 46 on Bun. These are medians of four or five runs
+ * with 64 callers and ioredis, on a busy machine.
  */
 
-/** How many entries are deleted, at least, between two copies. */
+/** The minimum number of deletions before the entries are copied to a new `Map` again. */
 const MIN_DELETIONS = 256;
 
-/** The members of `Map` that the library needs. */
+/** A replacement for `Map`, with only the methods that the library needs. */
 export class HighChurnMap<Key, Value> {
   #map = new Map<Key, Value>();
   #deletions = 0;

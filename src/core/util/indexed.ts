@@ -1,11 +1,12 @@
 /**
  * Lists whose entries store their own index, so that removing an entry needs no search.
  *
- * They replace `Set`, because V8 keeps the removed entries of a busy set alive until the next full
- * garbage collection. `high_churn_map.ts` has the measured cost.
+ * We use such lists instead of a `Set` where entries come and go with every lock, because V8 keeps
+ * the removed entries of such a set alive until the next full garbage collection.
+ * `high_churn_map.ts` has the measured cost.
  */
 
-/** An entry that can be in one such list at a time. */
+/** A list entry that stores its own index. It can be in only one list at a time. */
 export interface Indexed {
   /** The entry's index in the list, or -1 if it is in no list. */
   index: number;
@@ -17,7 +18,10 @@ export function appendIndexed<T extends Indexed>(list: T[], entry: T): void {
   list.push(entry);
 }
 
-/** Removes `entry`, and moves the last entry into its slot. Returns whether it was in the list. */
+/**
+ * Removes `entry` from `list`, and fills the gap with the last entry, which changes the order.
+ * Returns `false` if `entry` was in no list.
+ */
 export function tryRemoveIndexed<T extends Indexed>(
   list: T[],
   entry: T,

@@ -1,11 +1,11 @@
 /** Finds the entries of a list by name, using an index if the list is long. */
 
-/** Up to this length, a linear search costs less than maintaining a map. */
+/** Up to this length of the list, a linear search costs less than maintaining a map. */
 const MAX_LINEAR_SEARCH_LENGTH = 64;
 
 /**
- * An index for one list. The code that changes the list must call `add()` and `remove()`. The map
- * is built at the first search of a long list.
+ * Finds the entries of one list by name. The code that changes the list must also call `add()` and
+ * `remove()`. The map of names is built only when a long list is first searched.
  */
 export class Lookup<T, Name = string> {
   readonly #list: readonly T[];

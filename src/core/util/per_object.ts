@@ -1,4 +1,4 @@
-/** Attaches state to objects that have no member for it, such as clients. */
+/** Attaches state to objects that have no field for that state, such as clients. */
 
 /** Returns a function that calls `createValue` once for each object, and caches the result. */
 export function memoizePerObject<Key extends object, Value>(

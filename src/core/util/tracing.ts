@@ -1,9 +1,14 @@
-/** Lets a tracer run around the steps that explain where a request spent its time. */
+/**
+ * Lets a tracer wrap the library's operations, so that a trace shows where a request spent its
+ * time.
+ */
 
-/** A step of the library. This type is internal, so it can change in any release. */
+/** An operation that a tracer can wrap. This type is internal, so it can change in any release. */
 export type TracedOperation =
   | TracedCall
-  /** A callback runs under a lock. `heldLock` belongs to the first of its keys. */
+  /**
+   * A callback runs under a lock. If the lock has several keys, `heldLock` is that of the first.
+   */
   | { readonly name: "scope"; readonly heldLock: object }
   /** A shared timer fires, or a notification arrives. That work belongs to no single caller. */
   | { readonly name: "background" };
@@ -17,18 +22,27 @@ export type TracedCall =
     readonly settings?: object;
   }
   & (
-    /** `lock` is the handle that gets the lock, if the result is only `true` or `false`. */
+    /**
+     * `lock` is set if the call returns only `true` or `false`. It is the handle that gets the
+     * lock.
+     */
     | { readonly name: "acquire"; readonly lock?: object }
     | { readonly name: "once"; hasRun(): boolean }
     | { readonly name: "idempotent"; readonly fingerprint: string }
   );
 
-/** Calls `run` exactly once and synchronously, and returns or throws what it does. */
+/**
+ * Wraps an operation. A tracer must call `run` exactly once and synchronously, and must pass on its
+ * result or exception.
+ */
 export type Tracer = <T>(operation: TracedOperation, run: () => T) => T;
 
 let tracer: Tracer | undefined;
 
-/** Sets the tracer of this process. Returns a function that removes it, unless it was replaced. */
+/**
+ * Sets the tracer of this process. Returns a function that removes this tracer, unless another one
+ * has replaced it by then.
+ */
 export function setTracer(newTracer: Tracer): () => void {
   tracer = newTracer;
   return () => {
@@ -41,7 +55,10 @@ export function runTraced<T>(operation: TracedOperation, run: () => T): T {
   return tracer === undefined ? run() : tracer(operation, run);
 }
 
-/** Wraps the user's function in a step. Without a tracer, it adds no frame to their stack traces. */
+/**
+ * Returns a function that calls the user's function `run` inside the tracer. Without a tracer, it
+ * returns `run` itself, so that the user's stack traces get no extra frame.
+ */
 export function wrapWithTracing<T>(
   operation: TracedOperation,
   run: () => T,
