@@ -1,15 +1,20 @@
-/** Warns about durations that are far longer than intended, which would show only much later. */
+/**
+ * Warns about durations that are probably far longer than the caller intended. Without a warning,
+ * the mistake would show only much later.
+ */
 
 import { warnOnce } from "../util/warn.ts";
 
 const YEAR_MS = 365 * 86_400_000;
-/** Every Unix time since 2020 is longer than this, if it is read as a duration. */
+/** Every Unix timestamp since 2020 is greater than this, if it is mistaken for a duration. */
 const MIN_TIMESTAMP_MS = 50 * YEAR_MS;
 
 /**
- * Warns once if the option `name` is a multiple of 1,000, because other lock libraries use
- * milliseconds. Results are often kept for hours or days, unlike leases, so whole hours are
- * suspicious only in `ttl`. `lock-cli` has the same rule.
+ * Warns once if an option in seconds is a multiple of 1,000. The caller probably meant
+ * milliseconds, which other lock libraries use.
+ *
+ * `keep` and `stale` get no warning for whole hours, because results are often stored for hours or
+ * days, unlike leases. `lock-cli` has the same rule.
  */
 export function warnIfLooksLikeMs(
   name: "ttl" | "keep" | "stale",
@@ -27,12 +32,16 @@ export function warnIfLooksLikeMs(
   );
 }
 
-/** Warns once if a duration of `ms` is a Unix time within two years of now, in either unit. */
+/**
+ * Warns once if the duration `ms` looks like a Unix timestamp within two years of now, in seconds
+ * or in milliseconds.
+ */
 export function warnIfLooksLikeTimestamp(
   name: "ttl" | "keep",
   ms: number,
 ): void {
-  // Ordinary durations don't cost a read of the clock. Whole years are a way to say "forever".
+  // Return early for ordinary durations, to avoid reading the clock. A whole number of years gets
+  // no warning either, because callers use it to mean "forever".
   if (ms < MIN_TIMESTAMP_MS || ms % YEAR_MS === 0) return;
   const isNearNow = (time: number) => Math.abs(time - Date.now()) < 2 * YEAR_MS;
   if (!isNearNow(ms) && !isNearNow(ms / 1_000)) return;

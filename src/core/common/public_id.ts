@@ -3,7 +3,10 @@
 import { canHash } from "../util/hash.ts";
 import { sha256 } from "../util/sha256.ts";
 
-/** This many digits distinguish 10 million holds, but don't help anyone guess an owner. */
+/**
+ * The number of hexadecimal digits in an id. It is enough to tell 10 million holds apart, and the
+ * digits don't help anyone guess the owner.
+ */
 const ID_DIGITS = 12;
 
 /**

@@ -10,15 +10,19 @@ const SQL_PARAMETERS = /(?<=\$1 = ').*|(?<=decode\(')[0-9a-f]+/gs;
 /** Matches the token in an HTTP header. */
 const BEARER_TOKEN = /(?<=Bearer )[^"]+/g;
 const URLS = /\b[a-z][\w+.-]*:\/\/(?:\S*@)?[^\s"'`<>]+/gi;
-/** Matches a source location in a stack trace. In a file URL, `@` starts an npm scope. */
+/**
+ * Matches a URL that is a source location in a stack trace, which we keep. In a file URL, `@`
+ * starts an npm scope. In any other URL, it could follow a password.
+ */
 const SOURCE_LOCATION = /^(?:file:\/\/\/\S*|[^@]*):\d+:\d+[),]*$/;
 
 /** Errors that are nested more deeply than this are left out. */
 const MAX_DEPTH = 8;
 
 /**
- * Returns `cause` itself if it contains nothing to hide. Otherwise it returns a copy of the same
- * class, which keeps the cleaned strings, numbers and nested errors, but no other objects.
+ * Returns `cause` itself if it contains nothing to hide. Otherwise returns a copy of the same
+ * class. The copy has the strings, numbers and nested errors of `cause` with their secrets removed,
+ * and leaves out all other objects.
  */
 export function withoutSecrets(cause: unknown): unknown {
   return toRedacted(cause, MAX_DEPTH);
@@ -46,15 +50,19 @@ function toRedacted(value: unknown, depthLeft: number): unknown {
     : undefined;
 }
 
-/** Also checks the shape, because test runners have several `Error` classes. */
+/**
+ * Whether `value` is an error. Anything with a `stack` counts too, because under some test runners
+ * there are several `Error` classes, and `instanceof` recognizes only one of them.
+ */
 function isError(value: unknown): value is Error {
   return value instanceof Error ||
     typeof (value as Partial<Error> | undefined)?.stack === "string";
 }
 
 /**
- * Whether PostgreSQL quotes a refused value or row in this member of its error. The text can be in
- * any language, so this goes by the SQLSTATE, which Bun calls `errno`.
+ * Whether the property `name` of a PostgreSQL error quotes a value or row that the server rejected.
+ * The text can be in any language, so we decide by the SQLSTATE (classes 22 and 23), which Bun's
+ * client stores in `errno`.
  */
 function quotesUserData(error: Error, name: PropertyKey): boolean {
   if (name !== "detail" && name !== "where") return false;
@@ -74,7 +82,7 @@ function toRedactedError(error: Error, depthLeft: number): Error {
     if (redacted !== undefined) properties.set(name, redacted);
   }
   if (isUnchanged) return error;
-  // Some classes compute these two with getters that would fail on a copy.
+  // Some error classes compute `name` and `message` in getters that would fail on the copy.
   properties.set("name", error.name);
   properties.set("message", toRedacted(error.message, depthLeft));
   const copy = new Error();
@@ -88,9 +96,9 @@ function toRedactedError(error: Error, depthLeft: number): Error {
 }
 
 /**
- * Removes every occurrence of `secret` from `error`. This is for errors that the caller must get in
- * their original form, because it recognizes them by their class and members. So the error is
- * changed in place, and copied only if it is read-only.
+ * Removes every occurrence of `secret` from `error`, and returns the error. This is for errors that
+ * the caller recognizes by their class and properties, and so must get in their original form. The
+ * error is therefore changed in place, and copied only if it is read-only.
  */
 export function redactInPlace(error: unknown, secret: string): unknown {
   const replacements = new Map<unknown, unknown>();
