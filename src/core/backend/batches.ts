@@ -2,12 +2,16 @@
 
 import type { Backend } from "./backend.ts";
 
-/** The most locks in one command. There is a limit because a script blocks the server. */
+/**
+ * The most locks in one command. There is a limit because a Redis script blocks the server while it
+ * runs.
+ */
 const MAX_BATCH_SIZE = 250;
 
 /**
- * Splits `items` into batches, each for one call of `backend`. A call gets a single reply, so a
- * batch only has keys from one shard. Otherwise a shard that hangs would delay the others.
+ * Splits `items` into batches, each for one call of a backend method. All keys of a batch are on
+ * the same shard. A call returns all its results together, so an unresponsive shard would otherwise
+ * delay the results from the other shards.
  */
 export function splitIntoBatches<T>(
   backend: Backend,

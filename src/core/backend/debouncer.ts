@@ -8,7 +8,9 @@ export interface DebouncedCall {
   readonly number: number;
   /** The debounce interval in milliseconds. */
   readonly waitMs: number;
-  /** Milliseconds until a later call from this process polls, if there is such a call. */
+  /**
+   * Milliseconds until a later call from this process polls the server, if there is such a call.
+   */
   readonly nextMs?: number | undefined;
 }
 
@@ -26,13 +28,19 @@ export type DebounceReply = "run" | "done" | number;
 export interface Debouncer {
   /** Registers a call for `key`. Returns its number, which is greater than all earlier ones. */
   join(key: string, waitMs: number): Promise<number>;
-  /** Returns what a call must do. It is safe to repeat: the call gets the same reply. */
+  /** Returns what a call must do. If the same poll is sent twice, it gets the same reply. */
   poll(call: DebouncedCall): Promise<DebounceReply>;
 }
 
-/** How soon a call polls again to see whether the last call of its burst has run. */
+/**
+ * How long a call waits, after the last call of its burst was due to run, before it polls to see
+ * whether that call has run.
+ */
 export const DEBOUNCE_REPOLL_MS = 20;
-/** A call stops waiting if a later call of its process polls at most this long after it would. */
+/**
+ * A call stops waiting if a later call from the same process is going to poll anyway. That poll
+ * must come at most this many milliseconds after the earlier call would poll.
+ */
 export const DEBOUNCE_TOLERANCE_MS = 5;
-/** How long the server remembers a burst, in addition to a few debounce intervals. */
+/** How long the server remembers a burst of calls, in addition to a few debounce intervals. */
 export const BURST_MEMORY_MS = 10_000;
