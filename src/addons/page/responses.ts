@@ -52,7 +52,8 @@ export function isFromPage({ headers, url }: Request): boolean {
   if (site !== null) return site === "same-origin";
   const origin = headers.get("origin");
   if (origin === null) return true; // not sent by a browser
-  // A sandboxed frame has the origin "null". A proxy may change the host in the URL.
+  // The origin of a sandboxed frame is the text "null", which is not a URL. We also accept the
+  // `host` header, because a proxy may have changed the host in the request's URL.
   const host = URL.canParse(origin) ? new URL(origin).host : undefined;
   return host !== undefined &&
     (host === new URL(url).host || host === headers.get("host"));

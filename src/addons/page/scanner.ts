@@ -1,4 +1,7 @@
-/** Decides when the status page scans for locks, and tells each viewer what the scans have covered. */
+/**
+ * Decides when the status page scans the server for locks, and tells each viewer whether a scan has
+ * covered their search.
+ */
 
 import { isTimeout } from "../../backends/postgres/failure.ts";
 import type { Backend } from "../../core/backend/backend.ts";
@@ -10,9 +13,15 @@ import type { ScanStatus } from "./view.ts";
 
 /** A viewer's latest search. Opening the page, returning to it and "Scan now" count as searches. */
 export interface Search {
-  /** When it happened, on the monotonic clock. The request's travel time makes this too late. */
+  /**
+   * When the viewer searched, on the monotonic clock. This is a little later than the real time,
+   * because it is computed when the browser's request arrives.
+   */
   readonly at: number;
-  /** Lets a search recognize the scan that it has started, however late `at` is. Can be empty. */
+  /**
+   * Identifies the search, so that a scan that it has started counts as covering it, even if `at`
+   * is later than the start of that scan. It can be empty.
+   */
   readonly id: string;
   /** Whether the viewer has pressed "Scan now". */
   readonly isUrgent: boolean;
@@ -22,37 +31,53 @@ export interface Search {
 export const PARTIAL_LIST_AFTER_MS = 400;
 
 /**
- * The pause between two scans, as a multiple of a scan's duration. The first value applies if
- * someone has searched since the last scan started, and the second otherwise. An idle page then
- * sends fewer than 5 commands a second to a server with a million keys.
+ * The pause between two scans, as a multiple of a scan's duration. The search factor applies if
+ * someone has searched since the last scan started, and the idle factor otherwise. With that
+ * factor, an idle page sends fewer than 5 commands a second to a server with a million keys.
  */
 const SEARCH_PAUSE_FACTOR = 20;
 const IDLE_PAUSE_FACTOR = 400;
-/** The longest wait of "Scan now". The button is disabled during it, and during the scan. */
+/**
+ * The longest time between pressing "Scan now" and the start of the scan. The button is disabled
+ * during that wait, and during the scan.
+ */
 const MAX_URGENT_PAUSE_MS = 10_000;
-/** The shortest pause of an idle page, and the pause after a single timeout. */
+/**
+ * The shortest pause between scans while nobody searches. It is also the pause after the first scan
+ * that times out.
+ */
 const MIN_IDLE_PAUSE_MS = 4_500;
-/** The pause after a scan that failed slowly. It is shorter, so that the page recovers soon. */
+/**
+ * The pause after a scan that took long and then failed, as a multiple of its duration. The factor
+ * is smaller than the others, so that the page recovers soon.
+ */
 const RETRY_PAUSE_FACTOR = 4;
 const MAX_RETRY_PAUSE_MS = 30_000;
 /**
- * A Worker cancels a scan without notice, for example when its tab is closed. So a scan counts as
- * failed after this multiple of the last scan's duration, but not before the given time.
+ * Cloudflare Workers cancel a scan without notice, for example when the viewer closes the tab. So a
+ * running scan counts as failed after this multiple of the previous scan's duration, but not before
+ * `MIN_CANCELLED_AFTER_MS`.
  */
 const CANCELLED_AFTER_FACTOR = 4;
 const MIN_CANCELLED_AFTER_MS = 3_000;
 
 /** A scan that has started. */
 interface Scan {
-  /** When its request arrived. The scan reads every lock that was last read before then. */
+  /**
+   * When the request that started the scan arrived. The scan reads every lock again whose cached
+   * state is from before that time.
+   */
   readonly startedAt: number;
-  /** The id of the search that started it. */
+  /** The id of the search that started the scan. */
   readonly searchId: string;
-  /** Whether "Scan now" has skipped the pause before it. */
+  /** Whether "Scan now" started the scan before the usual pause was over. */
   readonly isEarly: boolean;
 }
 
-/** How long to pause after a scan, for a viewer who has searched since, and for one who hasn't. */
+/**
+ * How long to pause after a scan. `searchPauseMs` applies to a viewer who has searched since that
+ * scan started, and `idlePauseMs` to all others.
+ */
 interface Pauses {
   readonly searchPauseMs: number;
   readonly idlePauseMs: number;
@@ -64,7 +89,10 @@ interface FinishedScan extends Scan, Pauses {
   readonly error: string | undefined;
 }
 
-/** Runs one scan at a time for all viewers of a process. Only a request starts a scan. */
+/**
+ * Runs one scan at a time for all viewers that this process serves. There is no timer: only a
+ * request from a browser starts a scan.
+ */
 export class Scanner {
   readonly #backend: Backend;
   readonly #scanLocks: (startedAt: number) => Promise<void>;
@@ -73,9 +101,9 @@ export class Scanner {
   /** Settles when the running scan ends. */
   #whenFinished = Promise.resolve();
   #lastScan: FinishedScan | undefined;
-  /** Whether a scan has been too slow since the last one that succeeded. */
+  /** Whether a scan has timed out since the last successful one. */
   #hasTimedOut = false;
-  /** The durations of the last two scans. */
+  /** The durations of the last two scans, newest first. */
   #recentDurationsMs: readonly number[] = [];
 
   constructor(
@@ -99,7 +127,8 @@ export class Scanner {
         searchId: search.id,
         isEarly: now < this.#nextScanAt({ ...search, isUrgent: false }),
       });
-      // In a Worker, a scan stops with its request, and other requests can't wait for it.
+      // On Cloudflare Workers, a scan stops when the request that started it finishes, and no other
+      // request can wait for it. So this request waits for the whole scan.
       if (this.#isRequestScoped) return await finished;
       this.#whenFinished = finished;
     }
@@ -134,7 +163,7 @@ export class Scanner {
     return this.#runningScan !== undefined;
   }
 
-  /** Returns when a request with `search` starts the next scan. */
+  /** Returns the time from which a request with this `search` may start the next scan. */
   #nextScanAt(search: Search): number {
     const lastScan = this.#lastScan;
     if (lastScan === undefined) return -Infinity;
@@ -146,7 +175,10 @@ export class Scanner {
       : lastScan.endedAt + lastScan.searchPauseMs;
   }
 
-  /** Scans, and records the result. It rejects only if a request is sure to be waiting for it. */
+  /**
+   * Runs a scan, and records its outcome. It rejects only if the scan fails within
+   * `PARTIAL_LIST_AFTER_MS`, because only then is a request sure to be waiting for the error.
+   */
   async #runAndRecordScan(scan: Scan): Promise<void> {
     this.#runningScan = scan;
     const startedAt = systemClock.now();
@@ -192,7 +224,7 @@ export class Scanner {
     );
   }
 
-  /** Ends a scan whose duration decides the pauses that follow it. */
+  /** Records a finished scan, and derives the next pauses from its duration. */
   #recordScanAndDuration(scan: Scan, tookMs: number, error?: string): void {
     this.#recentDurationsMs = [tookMs, ...this.#recentDurationsMs].slice(0, 2);
     this.#recordFinishedScan(
@@ -202,12 +234,15 @@ export class Scanner {
     );
   }
 
-  /** Ends a scan that was too slow, and so needs its pause most of all. */
+  /**
+   * Records a scan that timed out. Such a scan loads the server most, so repeated timeouts are
+   * followed by the usual pauses, which grow with the duration of a scan.
+   */
   #recordTimedOutScan(scan: Scan, tookMs: number, error: string): void {
     if (this.#hasTimedOut) {
       return this.#recordScanAndDuration(scan, tookMs, error);
     }
-    // One timeout may be due to a stalled connection, so it is followed by a short pause.
+    // The first timeout may just be due to a stalled connection, so only a short pause follows.
     this.#hasTimedOut = true;
     this.#recentDurationsMs = [];
     this.#recordFinishedScan(scan, toFixedPauses(MIN_IDLE_PAUSE_MS), error);
@@ -227,12 +262,18 @@ function computePauses(durationsMs: readonly number[]): Pauses {
   };
 }
 
-/** Whether `scan` started after `search`, so that it can't miss a lock that is held since then. */
+/**
+ * Whether `scan` started after `search` or because of it. Such a scan can't miss a lock that has
+ * been held since the search.
+ */
 function didScanStartAfter(scan: Scan, { id, at }: Search): boolean {
   return scan.startedAt > at || (id !== "" && id === scan.searchId);
 }
 
-/** Returns when "Scan now" can start the next scan. It can't skip two pauses in a row. */
+/**
+ * Returns the earliest time at which "Scan now" can start the next scan. If the button has already
+ * skipped the pause before the last scan, the viewer has to wait this time.
+ */
 function earliestUrgentScanAt(
   { endedAt, isEarly, searchPauseMs }: FinishedScan,
 ): number {
@@ -244,7 +285,10 @@ function toFixedPauses(ms: number): Pauses {
   return { searchPauseMs: ms, idlePauseMs: ms };
 }
 
-/** Whether a scan failed because the server has too many entries. */
+/**
+ * Whether a scan timed out because it is a single statement, and the server stores too many rows
+ * for that.
+ */
 function isFullScanTimeout(backend: Backend, error: unknown): boolean {
   return backend.scansInOneStep === true && error instanceof LockBackendError &&
     isTimeout(error);

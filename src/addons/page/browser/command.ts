@@ -1,9 +1,13 @@
 /**
- * Writes the command that releases a lock from a terminal. lock-cli quotes its hints in the same
- * way, but can't import this file, so `cli/tests/quoting_test.ts` tests both.
+ * Formats the shell command that releases a lock from a terminal. lock-cli quotes the commands in
+ * its hints in the same way, but can't import this file, so `cli/tests/quoting_test.ts` tests both
+ * implementations.
  */
 
-/** Returns the command, unless the key contains NUL, which no argument of a program can contain. */
+/**
+ * Returns the `lock-cli free` command for `key`. Returns `undefined` if the key contains NUL, which
+ * no command-line argument can contain.
+ */
 export function formatFreeCommand(key: string): string | undefined {
   if (key.includes("\0")) return undefined;
   return `lock-cli free ${key.startsWith("-") ? "-- " : ""}${
@@ -17,11 +21,12 @@ export function formatFreeCommand(key: string): string | undefined {
  */
 const UNPRINTABLE = /[\p{Cc}\xa0\u2028\u2029\u202e]/u;
 
-/** Writes `text` as one word that sh, bash, zsh and fish all read as that text. */
+/** Quotes `text` as a single argument that sh, bash, zsh and fish all read as that text. */
 function toShellArgument(text: string): string {
   // zsh expands a leading `=`, and fish a leading `%`.
   if (/^(?![=%])[\w@%+=:,./-]+$/.test(text)) return text;
-  // A shell drops the line breaks at the end of a command's output, so printf can't write those.
+  // Quote trailing line breaks separately. `$(printf …)` can't produce them, because a shell drops
+  // the line breaks at the end of a command's output.
   const body = text.replace(/\n+$/, "");
   const argument = UNPRINTABLE.test(body)
     ? toPrintfSubstitution(body)
@@ -29,7 +34,10 @@ function toShellArgument(text: string): string {
   return argument + singleQuote(text.slice(body.length)) || "''";
 }
 
-/** A backslash stays outside the quotes, because fish treats it as an escape inside them too. */
+/**
+ * Puts `text` in single quotes. Backslashes and single quotes are escaped outside the quotes,
+ * because fish treats a backslash as an escape even inside them.
+ */
 function singleQuote(text: string): string {
   return text.replace(
     /(['\\])|[^'\\]+/g,
@@ -37,7 +45,10 @@ function singleQuote(text: string): string {
   );
 }
 
-/** Lets printf write the text, because the shells have no escapes in common. */
+/**
+ * Returns a `"$(printf …)"` expression that produces `text`. We need printf for unprintable
+ * characters, because the shells have no escape sequences in common.
+ */
 function toPrintfSubstitution(text: string): string {
   const toOctalEscape = (byte: number) =>
     `\\${byte.toString(8).padStart(3, "0")}`;

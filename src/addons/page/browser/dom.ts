@@ -3,7 +3,6 @@
 /** What an element may contain. Strings become text, and never markup. */
 export type Child = Node | string | false | undefined;
 
-/** The element with that `id`. */
 export function byId<T extends HTMLElement = HTMLElement>(id: string): T {
   return document.getElementById(id) as T;
 }
@@ -71,7 +70,8 @@ export function patchChildren(parent: Element, ...children: Child[]): void {
       parent.insertBefore(child, nodeAtPosition);
       continue;
     }
-    // An element loses the focus when it moves, so move the others around it.
+    // An element loses the focus when it is moved. So leave the focused element in place, and move
+    // the nodes before it to the end instead.
     if (
       existing.parentNode === parent &&
       existing.contains(document.activeElement)

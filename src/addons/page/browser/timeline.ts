@@ -21,16 +21,19 @@ const AXIS_TICKS: readonly (readonly [seconds: number, label: string])[] = [
   [864_000, "10 days"],
 ];
 const MAX_SECONDS = 864_000;
-/** How many bars of a lock are drawn. */
+/** How many of a lock's holders, and of its waiters, get a bar. */
 const MAX_HOLDERS = 8;
 const MAX_WAITERS = 12;
 
-/** The axis is logarithmic, so that seconds, minutes and hours are all readable. */
+/**
+ * Converts a duration to its distance from "now" on the axis. The axis is logarithmic, so that
+ * seconds, minutes and hours are all readable.
+ */
 function toLogDistance(ms: number): number {
   return Math.log10(1 + Math.abs(ms) / 1_000);
 }
 
-/** Returns the distance of the smallest step that covers all `durations`. */
+/** Returns the distance from "now" to the nearest tick of the axis that covers all `durations`. */
 function coveringTickDistance(...durations: number[]): number {
   const longestSeconds = Math.max(...durations.filter(isFinite)) / 1_000;
   return toLogDistance(
@@ -114,7 +117,8 @@ export function createTimeline(
   }
   for (const hold of holds.slice(0, MAX_HOLDERS)) {
     const [from, end] = [timeToX(hold.since), timeToX(hold.endsAt)];
-    // A faded end means that the hold started earlier, or is being renewed.
+    // A bar fades in on the left if the hold may have started earlier, and fades out on the right
+    // if its lease is being renewed.
     if (!hold.isExact) addBar("in", Math.max(0, from - 60), from);
     addBar("hold", from, timeToX(now));
     addBar("lease", timeToX(now), end);
