@@ -7,10 +7,13 @@ import type { PostgresOptions } from "./backend.ts";
 
 const OPTION_NAMES = ["onEvent", "label", "keyPrefix"];
 
-/** The backends of each client that have no observer or label, by their key prefix. */
+/** Each client's backends by key prefix. Those with `onEvent` or `label` are not cached. */
 const backendsByClient = new WeakMap<object, Map<string, Backend>>();
 
-/** Checks the user's `options`, and returns the client's backend for them. */
+/**
+ * Checks the user's `options`, and returns the cached backend for this client and key prefix, or
+ * creates it. With `onEvent` or `label`, it always creates a new backend.
+ */
 export function getOrCreateBackend(
   client: object,
   options: PostgresOptions,
@@ -31,23 +34,26 @@ export function getOrCreateBackend(
 }
 
 /**
- * On platforms such as Cloudflare, `client` may be a proxy that picks the pool of the current
- * request. Requests must not share a backend there, so this gives each such pool its own. It tells
- * them apart by their `options`, because a real pool always returns the same object.
+ * Gives each pool behind `client` a backend of its own. On platforms such as Cloudflare, `client`
+ * may be a proxy that picks the pool of the current HTTP request, and requests must not share a
+ * backend there. We identify a pool by its `options`, because a real pool always returns the same
+ * object.
  *
- * @param firstBackend The backend that the user gets. Each call asks its `copyForRequest()` for the right one.
+ * @param firstBackend The backend that the user gets. Each lock call asks its `copy()` method for
+ * the backend of the current pool.
  */
 export function installBackendPerPool(
   firstBackend: Backend,
   client: object,
   createBackend: () => Backend,
 ): void {
-  // `getOrCreateBackend()` may have returned this backend before.
+  // A backend that came from the cache has been set up already.
   if (firstBackend.copyForRequest !== undefined) return;
   const identifyCurrentPool = (): object => {
     const readPoolOptions = () => (client as { options?: object }).options;
     const options = readPoolOptions();
-    // A wrapper may return a new copy each time, which identifies no pool.
+    // A wrapper around a pool may return a new copy of the options at each read. Such a copy
+    // identifies no pool, so use the client itself then.
     return Object(options) === readPoolOptions() ? options! : client;
   };
   const backendsByPool = new WeakMap<object, Backend>();

@@ -1,19 +1,20 @@
 /**
- * Limits how many background statements a pool gets concurrently, so that an overload of clean-ups
- * doesn't hold up renewals.
+ * Limits how many background statements a pool gets concurrently. Otherwise, if thousands of
+ * waiters give up together, renewals would have to wait in the pool behind all their withdrawals.
  */
 
 import type { Registry } from "../../core/hold/registry.ts";
 import { runOrTimeOut, systemClock } from "../../core/util/clock.ts";
 
-/** The limit on statements in progress. Withdrawals for one key take about a millisecond each. */
+/** The usual limit on statements in progress. Withdrawals for one key take about 1 ms each. */
 const MAX_IN_PROGRESS = 100;
 /**
- * The limit while this process holds no lock, and so has no renewals to protect. There still is a
- * limit, so that new calls get a connection before they time out.
+ * While this process holds no lock, it has no renewals to protect, and sends up to this many
+ * statements together. We still need a limit, so that new calls get a connection before they time
+ * out.
  */
 const MAX_WITHOUT_LOCKS = 1_000;
-/** A statement stops counting after this long without a reply. Its connection may be dead. */
+/** After this long without a reply, a statement stops counting: its connection may be dead. */
 const TIMEOUT_MS = 1_000;
 
 /** Sends the background statements of one client in order. */
@@ -46,8 +47,9 @@ export class BackgroundLimiter {
   }
 
   /**
-   * Whether to send all waiting statements now. After `releaseAll()`, we send any number of them,
-   * because a client that is closing finishes only the statements that it already has.
+   * Whether to send all waiting statements now, which we only do while no lock is held. After
+   * `releaseAll()`, even `MAX_WITHOUT_LOCKS` doesn't apply, because a client that is closing
+   * finishes only the statements that it has already been given.
    */
   get #maySendAll(): boolean {
     const areAllWithinLimit =

@@ -1,13 +1,13 @@
 /**
  * Makes releases survive a crash or failover of the server.
  *
- * The server replies to a release before it is on disk, which saves a third of the time for a lock.
- * If the server crashes right afterwards, or a standby takes over, the lock comes back and stays
- * taken until its lease ends.
+ * The server replies to a release before the release is on disk, which saves a third of the time
+ * for a lock. If the server crashes right afterwards, or a standby takes over, the lock comes back
+ * and stays taken until its lease ends.
  *
- * So we send one statement that waits for the disk on behalf of all recent releases. It also
- * reports which locks have come back, because a server can crash and recover without any error in
- * this process. Sending it after every release would double the disk's work.
+ * So we send a "flush": one statement that waits for the disk on behalf of all recent releases. The
+ * flush also reports which locks have come back, because a server can crash and recover without any
+ * error in this process. A flush after every release would double the disk's work.
  */
 
 import type { Hold } from "../../core/backend/backend.ts";
@@ -23,15 +23,18 @@ import type { BaseDatabase } from "./base_database.ts";
 import { isWrongIsolation } from "./failure.ts";
 
 /**
- * How long to delay the statement. More releases can join it in that time, or a new grant can make
- * it unnecessary.
+ * How long after a release to send the flush. In that time, more releases can join the flush, or a
+ * new grant of the same key can make it unnecessary.
  */
 const FLUSH_DELAY_MS = 50;
-/** If the statement has no reply after this long, it is sent once more. */
+/** If a flush has no reply after this long, it is sent once more. */
 const RESEND_AFTER_MS = 1_000;
-/** If there is still no reply after this long, the next release gets a statement of its own. */
+/** If a flush still has no reply after this long, the next release starts a flush of its own. */
 const FLUSH_TIMEOUT_MS = 5_000;
-/** The SQLSTATE of a standby's refusal: "cannot assign TransactionIds during recovery". */
+/**
+ * The SQLSTATE with which a standby refuses a flush: "cannot assign TransactionIds during
+ * recovery".
+ */
 const INTERNAL_ERROR = "XX000";
 /** How `pg` and postgres.js report that all connections of a pool were busy for too long. */
 const POOL_IS_FULL =
@@ -48,9 +51,9 @@ export class ReleaseFlusher {
   readonly #releaseAgain: (hold: Hold) => void;
   /** The releases that may not be on disk yet, by key. */
   readonly #unflushedByKey = new Map<string, Set<RecentRelease>>();
-  /** Until this time, a running `#flushUntilNoneLeft()` also takes care of new releases. */
+  /** Until this time, a running `#flushUntilNoneLeft()` takes care of new releases too. */
   #busyUntil = -Infinity;
-  /** Cancels the timer for the next statement. */
+  /** Cancels the timer for the next flush. */
   #cancelTimer = () => {};
 
   /** @param releaseAgain Releases a lock again, and retries until the server replies. */
@@ -72,8 +75,9 @@ export class ReleaseFlusher {
   }
 
   /**
-   * Records the grant of an exclusive lock that was requested at `sentAt`. The grant is on disk, so
-   * a crash can't undo the earlier releases of its key.
+   * Stops tracking the releases of `key` that had their reply before `sentAt`. Call this when an
+   * exclusive lock that was requested at `sentAt` has been granted. A grant is on disk before its
+   * reply, so a crash can't undo the releases that came before it.
    */
   forgetReleasesBefore(key: string, sentAt: number): void {
     for (const release of this.#unflushedByKey.get(key) ?? []) {
@@ -89,7 +93,7 @@ export class ReleaseFlusher {
     return true;
   }
 
-  /** Sends the statement without waiting for more releases, and cancels the timer. */
+  /** Flushes without waiting for more releases, and cancels the timer if no release is left. */
   async flushNow(): Promise<void> {
     await this.#flushAndRepeatUndone();
     // Keep the timer if another release has finished in the meantime.
@@ -110,14 +114,15 @@ export class ReleaseFlusher {
       const [first] = releasesOfFirstKey!;
       const leftMs = first!.repliedAt + FLUSH_DELAY_MS - now;
       if (leftMs > 0) {
-        // After the process was frozen, as on AWS Lambda, the pool's overdue timers have to fire
-        // first. They close the connections that may have died in the meantime.
+        // A platform such as AWS Lambda can freeze the process during this wait, and connections
+        // may die meanwhile. This kind of timer lets the pool's overdue timers fire first, which
+        // close those connections before the flush can use one.
         await new Promise<void>((resolve) => {
           this.#cancelTimer = setReplyTimer(systemClock, resolve, leftMs);
         });
       } else {
-        // If the primary dies, the statement may never get a reply, so send it again. Do that only
-        // once, or a primary that waits for its standby would use up all connections of the pool.
+        // If the primary dies, the flush may never get a reply, so send it again. Do that only
+        // once: while a primary waits for its standby, every copy blocks a connection of the pool.
         const flushing = new Promise<void>((resolve, reject) => {
           this.#cancelTimer = resolve;
           this.#flushAndRepeatUndone().then(resolve, reject);
@@ -150,8 +155,8 @@ export class ReleaseFlusher {
       if (mayHaveCrashed) undone = releases;
     }
     for (const release of undone) {
-      // Don't repeat the release of a custom owner, because it may hold the lock again by now. Only
-      // generated owners contain a lease.
+      // Don't repeat the release of a custom owner, because that owner may hold the lock again by
+      // now. We recognize a generated owner by the lease length that is encoded in it.
       if (decodeOwnerLease(release.owner) === undefined) continue;
       if (this.#stopTracking(release)) this.#releaseAgain(release);
     }

@@ -1,26 +1,32 @@
-/** Decides when a process sweeps the database for unused rows, and runs that sweep in the background. */
+/** Decides when this process sweeps the database, which deletes unused rows in the background. */
 
 import { pause, systemClock } from "../../core/util/clock.ts";
 import type { FunctionName } from "./schema.ts";
 
 const MINUTE_MS = 60_000;
-/** A process that releases nothing sweeps when it has left rows in this many different minutes. */
+/**
+ * A process that never releases its locks starts a sweep once it has written rows in this many
+ * different minutes.
+ */
 const MAX_MINUTES_WITHOUT_RELEASE = 10;
-/** Unless they refuse a lock, these functions leave a row for a sweep, even if no release follows. */
+/**
+ * Unless they refuse the lock, these SQL functions write a row that a sweep will have to delete,
+ * whether or not a release follows.
+ */
 const FUNCTIONS_LEAVING_ROWS = new Set<FunctionName>([
   "acquire",
   "acquire_all",
   "write",
 ]);
 
-/** Calls the SQL function `sweep`, which removes unused rows if the server finds that due. */
+/** Calls the SQL function `sweep` once. The server does nothing unless a sweep is due. */
 type CallSweep = (argument: string) => Promise<string | null>;
 
 /** Starts a sweep at most once a minute. */
 export class Sweeper {
   readonly #callSweep: CallSweep;
   #dueAt = systemClock.now() + MINUTE_MS;
-  /** The minutes in which calls have left rows, since the last release or sweep. */
+  /** The minutes in which this process has written rows since its last release or sweep. */
   readonly #minutesWithoutRelease = new Set<number>();
 
   constructor(callSweep: CallSweep) {
@@ -28,8 +34,10 @@ export class Sweeper {
   }
 
   /**
-   * Starts a sweep if this reply is a good moment for one. We prefer a release, because after a grant,
-   * the sweep competes with the new holder for a connection. But some processes let all locks expire.
+   * Takes the reply to any call, and starts a sweep if this is a good moment. We prefer the moment
+   * after a release, because after a grant, the sweep would compete with the new holder for a
+   * connection. But some processes let all their locks expire, so grants and writes eventually
+   * start a sweep too.
    */
   recordCallAndSweepIfDue(name: FunctionName, result: unknown): void {
     if (name === "release") {
@@ -52,9 +60,9 @@ export class Sweeper {
 
   async #sweepUntilFinished(): Promise<void> {
     let nextArgument = await this.#callSweep("{}");
-    // `sweep` returns the argument for its next call, or a number or null when it has finished.
+    // The SQL function returns the argument for its next call, or a number or null when it is done.
     while (nextArgument?.startsWith("{")) {
-      // PGlite runs in this thread, so without a pause, no timer would fire during the whole sweep.
+      // PGlite runs in this thread. Without a pause, no timer could fire until the sweep ends.
       await pause(systemClock, 0);
       nextArgument = await this.#callSweep(nextArgument);
     }

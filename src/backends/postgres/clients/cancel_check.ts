@@ -1,13 +1,14 @@
 /**
- * Rejects replies that postgres.js 4 may have forced by cancelling a statement.
+ * Rejects a reply from postgres.js 4 if the client may have cancelled its statement.
  *
- * With `query_timeout`, the client cancels slow statements. A statement that was waiting for a
- * standby then succeeds anyway, although a failover can still undo it.
+ * With `query_timeout`, the client cancels slow statements. If a commit is waiting for a standby at
+ * that moment, the server stops waiting and reports success, although a failover can still undo the
+ * commit.
  */
 
 import { systemClock } from "../../../core/util/clock.ts";
 
-/** A timer may fire this much too early. */
+/** How much too early the client's timer for `query_timeout` may fire. */
 const TIMER_TOLERANCE_MS = 5;
 
 /** Sends raw SQL. */
@@ -19,13 +20,17 @@ interface CancellingClient {
   reserve(): Promise<{ unsafe: SendSql; release(): void }>;
 }
 
-/** Returns a function that sends a statement, and rejects if a cancel may have forced the reply. */
+/**
+ * Returns a function that sends a statement, and rejects if the reply took about `query_timeout` or
+ * longer. Without that option, the function only sends the statement.
+ */
 export function createCancelAwareSender(client: { unsafe: SendSql }): SendSql {
   const cancelling = client as unknown as CancellingClient;
   const timeoutSeconds = cancelling.options?.query_timeout ?? 0;
   if (!(timeoutSeconds > 0)) return (sql, values) => client.unsafe(sql, values);
   return async (sql, values) => {
-    // In a pipeline, the cancel for an earlier statement could hit this one.
+    // Reserve a connection. If statements shared one in a pipeline, the cancel for an earlier
+    // statement could hit this one.
     const connection = await cancelling.reserve();
     try {
       const sentAt = systemClock.now();

@@ -1,12 +1,13 @@
 /**
- * Ties each statement to its parameters and to its reply, with a random tag.
+ * Protects against poolers and caches that mix up statements, by giving each call a random tag.
  *
- * A pooler or a cache can deliver the reply to another statement, even to one of another process.
- * So a statement repeats its tag, and we believe only a reply that starts with it.
+ * A pooler or a cache can give us the reply to another statement, even to one of another process.
+ * So each statement returns its tag before its result, and we accept only a reply that starts with
+ * our tag.
  *
  * A pooler can also run another client's prepared statement with our parameters, such as a release
  * instead of an extension. So a tag starts with the name of its statement, and a statement does
- * nothing with a tag for another name.
+ * nothing if it gets a tag with another name.
  */
 
 import { generateResultId } from "../../../core/backend/results.ts";
@@ -19,25 +20,26 @@ export function generateTag(name: string): string {
 }
 
 /**
- * Builds the statement `name`, which selects its tag followed by a value.
+ * Returns the SQL of the statement `name`, which selects its tag followed by a value.
  *
  * @param tag The SQL for the tag, which is a parameter if the statement should be reusable.
- * @param value The SQL for the value. The server doesn't evaluate it if the tag doesn't fit.
+ * @param value The SQL for the value. The server evaluates it only if the tag starts with `name`.
  */
 export function taggedSelectSql(
   name: string,
   tag: string,
   value: string,
 ): string {
-  // `checkSetup()` has to recognize CockroachDB, which lacks starts_with().
+  // Avoid starts_with(). CockroachDB lacks it, and `checkSetup()` has to run there to warn about
+  // it.
   return `${SELECT_ON_PRIMARY} pg_catalog.concat(${tag}, ${value}) AS r
     WHERE strpos(${tag}, '${name}:') = 1`;
 }
 
 /**
- * Returns the value in a reply.
+ * Returns the value that follows `tag` in a reply, or `null` if nothing follows.
  *
- * @throws The reply doesn't start with `tag`.
+ * @throws The reply doesn't start with `tag`, so it belongs to another statement.
  */
 export function stripTagOrThrow(tag: string, reply: unknown): string | null {
   if (typeof reply !== "string" || !reply.startsWith(tag)) {
