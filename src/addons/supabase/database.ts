@@ -1,4 +1,7 @@
-/** The database behind supabase-js, which can't send SQL, and calls one function over HTTP instead. */
+/**
+ * The database behind supabase-js. That client can't send SQL, so every call goes over HTTP to one
+ * RPC function.
+ */
 
 import {
   BaseDatabase,
@@ -16,8 +19,8 @@ import { toApiBackendError } from "./failure.ts";
 import { sendOperationOrThrow, type SupabaseRpcClient } from "./request.ts";
 
 /**
- * Sends one request for each call. It never installs, upgrades or sweeps, because the migration
- * installs the schema and schedules the sweep.
+ * Sends one HTTP request for each call. It never installs or upgrades the schema, and never deletes
+ * expired rows, because the SQL from `migration()` takes care of all that.
  */
 export class ApiDatabase extends BaseDatabase implements DataApi {
   readonly adapter = { isMetered: true };
@@ -35,7 +38,8 @@ export class ApiDatabase extends BaseDatabase implements DataApi {
     action: string,
     key: string,
   ): Promise<T> {
-    // The exposed function withdraws the owner's requests that have a lower number.
+    // Give a release a sequence number. The RPC function then withdraws the owner's requests that
+    // have a lower number, so that a late copy of one can't acquire the lock again.
     const isRelease = name === "release" || name === "force_release";
     const fullArgument = isRelease
       ? { ...argument, seq: nextSequenceNumber() }
@@ -66,7 +70,7 @@ export class ApiDatabase extends BaseDatabase implements DataApi {
   /** Does nothing, because each call is sent immediately. */
   sendBatchesNow(): void {}
 
-  /** Finds no lock that has come back, because each release waits for the disk. */
+  /** Does nothing, because through the Data API, each release already waits for the disk. */
   flushAndFindHeld<T extends Hold>(): Promise<T[]> {
     return Promise.resolve([]);
   }

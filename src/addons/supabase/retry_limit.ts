@@ -1,28 +1,33 @@
-/** Decides for how long to repeat a request that the API refuses because its token is too new. */
+/**
+ * Decides for how long to retry a request that the API refuses because its clock is behind, so that
+ * the request's token seems to come from the future.
+ */
 
 import { decodeOwnerLease } from "../../core/common/owner_lease.ts";
 import type { Operation } from "./rpc_function.ts";
 
-/** This is half of a call's usual time limit. */
+/** The usual limit on retries, which is half of a call's usual time limit. */
 const MAX_RETRY_MS = 2_500;
 
-/** The operations that have a time of their own. */
+/** The operations whose limit differs from the usual one. */
 const RETRY_MS_BY_OPERATION: Partial<Record<Operation, number>> = {
-  // Without its result, the work would run again.
+  // Try for longer, because if the result of `once()` isn't stored, the work runs again.
   keep_result: 15_000,
-  // This clean-up has its own retries, whose pauses don't keep the process alive.
+  // The backend retries a withdrawal itself, with pauses that don't keep the process alive.
   withdraw: 0,
-  // Its caller gives up when the lease ends. A later repeat could free a reused owner's next hold.
+  // The caller of a release gives up when the lease ends. If the same owner then acquired the lock
+  // again, a retry that is still pending could release it.
   release: 0,
 };
 
 /**
- * Returns for how many milliseconds to repeat a request. That ends before its caller gives up, which
- * is after one lease at most. So a clock that stays wrong gives a lasting error, and doesn't look
- * like an outage.
+ * Returns for how many milliseconds to retry a request. The retries must end before the caller
+ * gives up, which it does after one lease at most. Then, if the API's clock stays wrong, the caller
+ * gets that permanent error, and not a timeout that looks like an outage.
  *
- * A custom owner doesn't contain its lease, so its request isn't repeated at all. If that request
- * outlived its call, it could change the next hold of the same owner.
+ * A custom owner string doesn't contain its lease length, so its request isn't retried at all. If a
+ * retry arrived after the call had given up, it could change a lock that the same owner has
+ * acquired since.
  */
 export function retryLimitMs(operation: Operation, argument: object): number {
   return RETRY_MS_BY_OPERATION[operation] ??
@@ -33,8 +38,9 @@ export function retryLimitMs(operation: Operation, argument: object): number {
 }
 
 /**
- * Returns the leases that an argument requests, and those in its owners. They differ if a program
- * reuses a generated owner as a custom one.
+ * Returns the lease lengths that an argument requests, and those that are encoded in its owners. An
+ * owner without one counts as 0. The two kinds differ if a program reuses a generated owner as a
+ * custom one.
  */
 function listLeaseLengths(argument: unknown): number[] {
   if (Array.isArray(argument)) return argument.flatMap(listLeaseLengths);

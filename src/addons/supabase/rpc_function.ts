@@ -1,6 +1,7 @@
 /**
- * Defines the one function that the Data API exposes: see `docs/design/postgres.md`. It runs as its
- * caller, and only chooses among fixed calls of the schema `dreamer_lock`.
+ * Defines `dreamer_lock_call`, the only function of ours that the Data API exposes: see
+ * `docs/design/postgres.md`. It runs with its caller's permissions, and only chooses among fixed
+ * calls of the schema `dreamer_lock`.
  */
 
 import {
@@ -9,16 +10,20 @@ import {
   INSTALLED_REVISION,
 } from "../../backends/postgres/schema.ts";
 
-/** The function's name. The name, the parameters and the operations are a stored format. */
+/**
+ * The name of the RPC function. Users' databases keep the function, so its name, parameters and
+ * operations must not change.
+ */
 export const RPC_FUNCTION_NAME = "dreamer_lock_call";
 
-/** What a client can ask the function to do. */
+/** What a client can ask the RPC function to do. */
 export type Operation = FunctionName | "status";
 
 /**
- * Refuses every other role, because a blanket `GRANT` or the restore of a dump lets visitors execute
- * the function. It also checks the schema, because all roles share the API's sessions, and the server
- * skips its own check for a plan that a session already has.
+ * SQL that refuses every role but `service_role`, because a blanket `GRANT` or the restore of a
+ * dump can let visitors execute the function. It also checks USAGE on the schema. The server's own
+ * check is not enough: all roles share the API's sessions, and the server skips that check for a
+ * plan that the session already has.
  */
 const CHECK_ROLE = `
   IF NOT pg_has_role('service_role', 'USAGE') OR NOT has_schema_privilege('dreamer_lock', 'USAGE') THEN
@@ -29,10 +34,13 @@ const callSql = (name: FunctionName) =>
   `reply := dreamer_lock.${name}(argument);`;
 
 /**
- * Runs `firstSql` for a request, and `duplicateSql` for each copy of it that the gateway sends within a day.
+ * Returns SQL that runs `firstSql` for a request, and `duplicateSql` for each copy of that request
+ * that the gateway sends within a day.
  *
- * The request leaves a receipt, which is a fenced value with the token 1. So only the first write
- * with the token 0 succeeds. That write also locks the row, which makes concurrent copies take turns.
+ * To recognize a copy, the SQL makes fenced writes to a key named after the request's nonce. It
+ * writes with the token 0, and if that succeeds, raises the token to 1. So the write with the token
+ * 0 fails for every later copy. That write also locks the row, so concurrent copies run one at a
+ * time.
  */
 const onlyOnceSql = (firstSql: string, duplicateSql: string) => `
     receipt := jsonb_build_object('key', 'dreamer_lock:receipt:' || nonce, 'value', '', 'ms', 86400000);
@@ -44,12 +52,13 @@ const onlyOnceSql = (firstSql: string, duplicateSql: string) => `
     END IF;`;
 
 /**
- * Runs `code`, which releases the locks of `ownersSql`, and then withdraws their earlier requests.
- * Otherwise a late copy of one would grant the lock again. The custom owner of an exclusive lock
- * is left out, because a host with a slower clock may use it next.
+ * Returns SQL that runs `releaseSql`, and then withdraws the earlier requests of the owners in
+ * `ownersSql`. Otherwise a late copy of such a request would acquire the lock again. It skips the
+ * custom owner of an exclusive lock. A host with a slower clock may use that owner next, and the
+ * server would mistake its request for an earlier one.
  *
- * The commit waits for the disk. That is faster than a second request for a flush, which the client
- * may not live to send.
+ * The commit waits for the disk. That is faster than a second request to flush the release, and the
+ * client's process may end before it could send one.
  */
 const releaseAndWithdrawSql = (releaseSql: string, ownersSql: string) => `
     PERFORM dreamer_lock.check_transaction();
@@ -59,7 +68,7 @@ const releaseAndWithdrawSql = (releaseSql: string, ownersSql: string) => `
       FROM ${ownersSql} owner WHERE owner ~ '^[0-9a-f]{32}@';
     PERFORM set_config('synchronous_commit', durability, true);`;
 
-/** The code of the operations that do more than call the function of the same name. */
+/** The SQL of the operations that do more than call the stored function of the same name. */
 const SPECIAL_OPERATIONS: Partial<Record<Operation, string>> = {
   release: releaseAndWithdrawSql(
     "reply := dreamer_lock.release(argument)::jsonb - 'isHurried';",
@@ -69,9 +78,9 @@ const SPECIAL_OPERATIONS: Partial<Record<Operation, string>> = {
     callSql("force_release"),
     "jsonb_array_elements_text(argument::jsonb->'owners')",
   ),
-  // A late copy could end a lease while its holder still relies on it.
+  // A late copy of a request that shortens a lease could end it while its holder relies on it.
   prolong: onlyOnceSql(callSql("prolong"), callSql("inquire")),
-  // A late copy would forget the result of the next run.
+  // A late copy of the request would delete the result of the next run of `once()`.
   forget_result: onlyOnceSql(callSql("forget_result"), "reply := 'false';"),
   inspect: `
     IF argument LIKE '[%' THEN
@@ -86,8 +95,8 @@ const SPECIAL_OPERATIONS: Partial<Record<Operation, string>> = {
 };
 
 /**
- * Returns a branch for each operation. `sweep` is left out, because it has an UPDATE without WHERE, which
- * Supabase forbids in the sessions of its API.
+ * Returns a `WHEN` branch for each operation. `sweep` is left out, because it has an UPDATE without
+ * WHERE, which Supabase forbids in the sessions of its API.
  */
 function caseBranchesSql(): string {
   const plainOperations = FUNCTIONS
@@ -102,8 +111,8 @@ function caseBranchesSql(): string {
 }
 
 /**
- * Returns the statement that creates the function with the qualified `name`. PostgREST begins each
- * transaction with the isolation level that the function sets.
+ * Returns the statement that creates the RPC function under the qualified `name`. The function sets
+ * an isolation level, because PostgREST starts each transaction with the level that it finds there.
  */
 export function rpcFunctionSql(name: string): string {
   return `CREATE OR REPLACE FUNCTION ${name}(operation text, argument text, nonce text) RETURNS text
