@@ -37,7 +37,7 @@ export function checkRedisClient(target: object): CheckOutcomes {
   return {};
 }
 
-/** Checks a pool of `pg`, if the backend has one. */
+/** Checks the timeouts and the error listener of a `pg` pool. Other clients get no outcomes. */
 export function checkPgPool(pool: object | undefined): CheckOutcomes {
   if (pool === undefined) return {};
   const { options } = pool as Client;
@@ -86,7 +86,7 @@ function checkIoredisClusterVersion({ options }: Client): CheckOutcome {
   if (!options) return CLIENT_UNREADABLE;
   // The client doesn't show its version, so look for an option whose default was added in 6.1.
   if (options.subscriberNodeRole) return ok("This is ioredis 6.1 or later.");
-  // A fork can't be told from an old version.
+  // A fork such as iovalkey looks the same as an old ioredis, so the message names both.
   return warning(
     "Unless this client is a fork such as iovalkey, it is ioredis before 6.1, " +
       "which can stop reconnecting after the whole Cluster was down.",
@@ -106,7 +106,8 @@ function checkIoredisTimeouts(client: Client): CheckOutcome {
       "redisOptions",
     );
   }
-  // Old versions keep any option, so look for the method that applies this one.
+  // Old versions of ioredis accept `socketTimeout` but ignore it, so look for the method that
+  // applies this option.
   if (client.silentEmit && !client.setSocketTimeout) return IOREDIS_TOO_OLD;
   return checkRecommendedOptions(options, recommended, STALL_RISK);
 }
@@ -135,7 +136,12 @@ function checkSentinelVersion(client: Client): CheckOutcome {
   );
 }
 
-/** @param recommended The options that must be set, each with the value that the remedy suggests. */
+/**
+ * Warns if any of the recommended options is not set.
+ *
+ * @param recommended The options to look for, each with the value that the remedy suggests.
+ * @param risk What can happen without them, as the end of a sentence.
+ */
 function checkRecommendedOptions(
   options: Options | undefined,
   recommended: Options,

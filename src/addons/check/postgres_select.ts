@@ -17,14 +17,19 @@ import { tagError } from "../../core/common/retries.ts";
 import { sendWithRetriesOrThrow } from "./connection.ts";
 import { type CheckOutcome, unknown } from "./finding.ts";
 
-/** Returns the value of an SQL expression, or `undefined` if the server refuses it. */
+/**
+ * Selects an SQL expression, and returns its value. Returns `undefined` if the value is NULL, or if
+ * the server replies with an error, for example because the role lacks a permission.
+ */
 export type TrySelect = <T>(expression: string) => Promise<T | undefined>;
 
 /**
- * Makes sure that the server replies, so that later errors are about a catalog and not the login.
- * Each statement has its own time limit, because each may have to wait for a busy pool.
+ * Sends `SELECT 1`, and returns the function with which the checks query the server. After that
+ * first reply, we know that a later error is about its query, and not about the login. Each
+ * statement has its own time limit, because each may have to wait for a busy pool.
  *
- * @throws {LockBackendError} The connection has failed. The reader also throws if it fails later.
+ * @throws {LockBackendError} The connection has failed. The returned function throws this too if
+ * the connection fails later.
  */
 export async function pingAndCreateSelect(
   adapter: PostgresAdapter,
@@ -63,7 +68,7 @@ export async function pingAndCreateSelect(
     await selectWithRetries("1");
   } catch (error) {
     if (!isWrongIsolation(Object(error).cause)) throw error;
-    // A standby refuses serializable transactions.
+    // A standby refuses serializable transactions, so set another level for each statement.
     setIsolation = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; ";
     await selectWithRetries("1");
   }
