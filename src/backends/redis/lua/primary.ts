@@ -3,10 +3,12 @@
 import { NON_LOCAL_KEY_ERROR } from "../clients/masters.ts";
 
 /**
- * A replica serves reads, but it may lag behind, or have the data of an earlier primary. So before
- * a script reports that `lock` is free, taken by `holder` or lost, it tries a write, and returns an
- * error if the server refuses writes. The write changes nothing, and works on a server that is out
- * of memory. If the user lacks permission for it, the script continues unchecked.
+ * Lua that exits the script with an error if the server refuses writes, for example because it is a
+ * replica. A script includes it before reporting that `lock` is free, taken by `holder`, or lost. A
+ * replica would serve those reads, but it may lag behind, or have the data of an earlier primary.
+ *
+ * The check is a write that changes nothing, and that works on a server that is out of memory. If
+ * the Redis user lacks permission for that write, the script continues unchecked.
  *
  * The returned error starts with its code, as clients and proxies expect. Redis 6 would otherwise
  * put the script's line number first.
