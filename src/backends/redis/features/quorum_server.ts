@@ -1,9 +1,10 @@
 /**
- * Makes a Redis backend one server of a quorum. The quorum raises its fencing tokens and releases
- * its locks through these members.
+ * Adds the methods with which a quorum uses a Redis backend as one of its servers: they raise
+ * fencing tokens, and acquire and release locks with reservations.
  *
- * A release reserves the lock for the waiter that has the turn (see `quorum/turn_lock.ts`). Otherwise
- * callers that take no turns could keep that waiter from the lock.
+ * A quorum's waiters line up for a separate turn lock (see `quorum/turn_lock.ts`). A release
+ * reserves the lock for the waiter that holds the turn lock. Otherwise callers that never wait
+ * could keep acquiring the lock ahead of that waiter.
  */
 
 import { mayBeTestDouble } from "../clients/adapter.ts";
@@ -19,7 +20,7 @@ import { tokenRaisingFeature } from "./fencing.ts";
 /** Adds what a backend needs to be one server of a quorum. */
 export const quorumServerFeature: Feature = (redis, backend) => {
   const fencingMethods = tokenRaisingFeature(redis, backend);
-  // A client that may be a test double gets no queue, so it gets no reservations either.
+  // A client that may be a test double gets no wait queues, so it gets no reservations either.
   if (mayBeTestDouble(redis)) return fencingMethods;
   return {
     ...fencingMethods,
