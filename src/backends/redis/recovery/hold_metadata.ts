@@ -1,10 +1,10 @@
 /**
- * Records on the server when a hold started and which process has it, so that inspection can show
- * both.
+ * Stores a hold's metadata on the server: when the hold started, and which process has it.
+ * `inspectLock()` shows both.
  *
- * A "note" is such a record. Until a lock is extended, its start follows from its lease, and it will
- * expire even if its holder is stuck. So only extended locks need a note, and all others cost nothing
- * extra.
+ * Until a lock is extended, its start can be computed from its remaining lease, and the lock
+ * expires even if its holder is stuck. So we store metadata only for extended locks, and all other
+ * locks cost nothing extra.
  */
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
@@ -22,22 +22,29 @@ import { isSharded } from "../commands/split.ts";
 import { METADATA_TTL_MS, WRITE_METADATA } from "../lua/held_since.ts";
 
 /**
- * If a lock is extended by its usual lease within this time, we don't record the start of its hold in
- * a note. Its reported start can therefore be off by this much.
+ * A lock that has been held for at most this long gets no metadata, as long as the extension keeps
+ * its original lease length. The start that `inspectLock()` reports can therefore be off by this
+ * much.
  */
 const MIN_HELD_MS = 1_000;
 
-/** Writes and removes the notes for the locks of one client. */
+/** Writes and removes the metadata for the locks of one client. */
 export class HoldMetadata {
   readonly #redis: RedisAdapter;
-  /** When each hold was noted, oldest first. The entry of a lost lock stays for an hour. */
+  /**
+   * When we last wrote the metadata of each hold, oldest first. A release removes its entry, but
+   * the entry of a lost lock stays for an hour.
+   */
   readonly #writtenAt = new Map<string, number>();
 
   constructor(redis: RedisAdapter) {
     this.#redis = redis;
   }
 
-  /** Writes a note for each extended hold in `claims` that needs one and has no recent one. */
+  /**
+   * Writes the metadata of locks that were just extended, in the background. It skips a hold that
+   * is too young to need metadata, or whose metadata isn't due to be refreshed.
+   */
   writeIfDue(claims: readonly (Hold & Partial<Claim>)[]): void {
     const now = systemClock.now();
     const dueClaims = claims.filter((claim) => {
@@ -66,14 +73,17 @@ export class HoldMetadata {
     ]));
   }
 
-  /** Removes the note of a hold that is about to be released. */
+  /** Removes the metadata of a hold that is about to be released, if we have written any. */
   removeIfWritten(hold: Hold): void {
     if (this.#writtenAt.size > 0 && this.#writtenAt.delete(toMapKey(hold))) {
       this.#sendInBackground([[hold, "", ""]]);
     }
   }
 
-  /** Sends the notes without waiting for the reply, because a missing note does no harm. */
+  /**
+   * Runs `WRITE_METADATA` for these records. We neither wait for the reply nor report an error,
+   * because missing metadata does no harm.
+   */
   #sendInBackground(
     records: readonly (readonly [Hold, string, string])[],
   ): void {

@@ -1,14 +1,15 @@
 /**
- * Removes the locks and queued requests that a lost reply or a failover has left on the server.
+ * Removes orphans: the locks and queued requests that a lost reply or a failover has left on the
+ * server, although no caller uses them.
  *
  * There is one remedy for both faults: we remove the owner from the lock and its queue, and retry
- * until the server confirms it or the lease is over. Every hold has its own owner, so this never
- * takes a lock from anyone else. Two methods apply the remedy:
+ * until the server confirms the removal or the lease has expired. Every hold has its own owner, so
+ * this never takes a lock from anyone else. Two methods apply the remedy:
  *
- * - `removeOwnerInBackground()`: a command for the owner got no reply, or its caller has given up.
- * - `startOrphanSearch()`: another server may have taken over without having seen the latest releases.
+ * - `removeOwnerInBackground()`, if a command got no reply, or its caller has given up.
+ * - `startOrphanSearch()`, if a server that missed our latest releases may have taken over.
  *
- * Anything that is left behind in another way expires with its lease.
+ * An orphan that is left behind in any other way expires with its lease.
  */
 
 import type { Claim, Hold, Verdict } from "../../../core/backend/backend.ts";
@@ -49,7 +50,8 @@ import { HoldMetadata } from "./hold_metadata.ts";
 import { type FinishedHold, RecentReleases } from "./missed_releases.ts";
 
 /**
- * Finishes a release. Takes the server's verdict, and returns the verdict to report to the caller.
+ * Records that the server has replied to a release. It takes the server's verdict, and returns the
+ * verdict to report to the caller.
  */
 export type FinishRelease = (verdict: Verdict) => Verdict;
 
@@ -60,8 +62,10 @@ export type FinishRelease = (verdict: Verdict) => Verdict;
 const MAX_PER_SCRIPT = 100;
 
 /**
- * Finds the owners that the server still has, as holders or in the queue. Each owner has two keys
- * (the lock and the queue) and two arguments (the owner and its member of the queue).
+ * Returns the indexes of the owners that the server may still have, as holders or in the queue. An
+ * owner whose lock has several holders always counts as found.
+ *
+ * Keys: the lock and the queue of each owner. Arguments: each owner and its queue member.
  */
 export const FIND = defineScript({
   lua: `local found = {}
@@ -76,19 +80,22 @@ return found`,
   decode: (reply) => (reply as unknown[]).map(Number),
 });
 
-/** Tracks and removes what one client may have left on its server. */
+/** Tracks and removes the locks and queued requests that one client may have left on its server. */
 export class OrphanCleaner {
-  /** The notes that the client has left on the server. A possible test double gets none. */
+  /** Stores when each hold started. It is `undefined` for a client that may be a test double. */
   readonly holdMetadata: HoldMetadata | undefined;
   readonly #redis: RedisAdapter;
   readonly #cleanUps: CleanUps;
   readonly #recentReleases = new RecentReleases();
   readonly #checkForFailover: (key: string) => void;
-  /** The latest search: the holds that it still has to look for, and a promise for its end. */
+  /**
+   * The latest search for orphans: the holds that it still has to look for, and a promise that
+   * resolves when the search has finished.
+   */
   #latestSearch:
     | { readonly due: Claim[]; readonly whenDone: Promise<void> }
     | undefined;
-  /** Whether we have already sent the full text of `RELEASE_TO_NEXT`. */
+  /** Whether a clean-up has already sent the full text of `RELEASE_TO_NEXT`. */
   #hasSentQueueScript = false;
 
   constructor(redis: RedisAdapter) {
@@ -104,15 +111,18 @@ export class OrphanCleaner {
     onReconnect(redis, () => this.startOrphanSearch());
   }
 
-  /** After QUIT, sending more commands would only make the client report a closed connection. */
+  /**
+   * Whether the client was closed. We stop cleaning up then, because any command after QUIT would
+   * only make the client report a closed connection.
+   */
   get #isClosed(): boolean {
     return this.#redis.isClosed?.() ?? false;
   }
 
   /**
-   * Call this before requesting the locks of `holds`. It cancels the clean-ups for their owners,
-   * because a custom owner may have held its lock before, and the clean-up of that earlier hold
-   * would release the new one.
+   * Cancels the clean-ups for the owners of `holds`. Call this before requesting their locks. A
+   * custom owner may have held its lock before, and the clean-up of that earlier hold would release
+   * the new one.
    *
    * @returns A promise to await before sending the request, if a clean-up may be in flight.
    */
@@ -132,8 +142,9 @@ export class OrphanCleaner {
 
   /**
    * Records that `hold` is about to be released, and returns the function to call with the server's
-   * verdict. Only that function marks the hold as finished. If `startOrphanSearch()` saw it earlier, it could
-   * remove the lock before the release arrives, and the release would report a loss.
+   * verdict. The hold is marked as finished only in that call. If it were marked earlier, a search
+   * for orphans could remove the lock before the release reaches the server, and the release would
+   * then report a lost lock.
    */
   prepareRelease(hold: Hold): FinishRelease {
     this.holdMetadata?.removeIfWritten(hold);
@@ -145,22 +156,27 @@ export class OrphanCleaner {
       }
       this.#markFinishedAndRemovePreviousOwner(hold);
       this.dequeueInBackground(hold);
-      // If the client sent the release twice, the first copy may have freed the lock.
+      // If the client has resent commands meanwhile, this may be the reply to a second copy of the
+      // release, whose first copy freed the lock.
       return resendCountBefore === this.#redis.resendCount?.()
         ? verdict
         : "unclear";
     };
   }
 
-  /** Records that a hold or a request has finished, so that `startOrphanSearch()` looks for it. */
+  /**
+   * Records that a hold or a queued request has finished, so that we look for it on the server
+   * after a failover.
+   */
   markFinished(hold: Hold): void {
     this.#checkForFailover(hold.key);
     this.#recentReleases.recordFinished(hold);
   }
 
   /**
-   * Finishes a hold whose owner the server may not know. If we have changed the lock's owner, the
-   * server may have missed that change, and still have the lock under the former owner.
+   * Marks a hold as finished when the server may not know its owner. If we changed the lock's owner
+   * during the hold, the server may have missed that change. It would then still have the lock
+   * under the previous owner, so we remove that owner too.
    */
   #markFinishedAndRemovePreviousOwner(hold: Hold): void {
     const previousHold = this.#recentReleases.findPreviousHold(hold);
@@ -170,14 +186,15 @@ export class OrphanCleaner {
     }
   }
 
-  /** Records that the lock of `hold` now belongs to `owner`. */
+  /** Records that the lock of `hold` now belongs to `newOwner`. */
   recordOwnerChange(hold: Hold, newOwner: string): void {
     this.#recentReleases.recordOwnerChange(hold, newOwner);
   }
 
   /**
-   * Removes a hold's request from the queue, after the server has said that it doesn't have the
-   * hold. A server that took over before it learned of the grant still has that request.
+   * Removes the queued request through which a hold was granted. Call this when the server says
+   * that it doesn't have the hold. A replica that was promoted before it learned of the grant still
+   * has the request in its queue.
    */
   dequeueInBackground(hold: Hold): void {
     if (queueMemberOrEmpty(hold) !== "") {
@@ -190,7 +207,8 @@ export class OrphanCleaner {
    *
    * @param pending The owner's last command, if it has no reply yet. That command may reach the
    * server after the clean-up, so the clean-up is repeated afterwards.
-   * @param queueMember The owner's member of the queue, or an empty string if it has none.
+   * @param queueMember The owner's entry in the queue's sorted set, or an empty string if it has
+   * none.
    */
   removeOwnerInBackground(
     claim: Claim,
@@ -203,8 +221,8 @@ export class OrphanCleaner {
   }
 
   /**
-   * Removes recently finished holds from the server. Called when another server may have taken
-   * over.
+   * Starts to remove the recently finished holds that the server still has. Called after a
+   * reconnect or a failover, because the server may have missed their releases.
    */
   startOrphanSearch(): void {
     // Stop the previous search, because the new one covers its holds too.
@@ -213,17 +231,18 @@ export class OrphanCleaner {
     this.#latestSearch = { due, whenDone: this.#findAndRemoveOrphans(due) };
   }
 
-  /** See `Backend.waitForDiscards()`. */
+  /** Resolves when the clean-ups have finished. This implements `Backend.waitForDiscards()`. */
   async waitForCleanUps(limitMs?: number): Promise<void> {
-    // A caller without a limit may be about to exit the process, so wait for the search too.
+    // A caller that passes no limit may be about to exit the process, so wait for the search for
+    // orphans too.
     if (limitMs === undefined) await this.#latestSearch?.whenDone;
     await this.#cleanUps.waitUntilEmpty(limitMs);
   }
 
   /**
    * Asks the server which of the `due` holds it still has, and removes those. It sends one command
-   * at a time, so that renewals are not held up. Each command goes through `CleanUps`, which
-   * retries it while the server is not ready.
+   * at a time, so that renewals of other locks are not delayed. Each command goes through
+   * `CleanUps`, which retries it while the server is not ready.
    */
   async #findAndRemoveOrphans(due: Claim[]): Promise<void> {
     // In a Cluster, one script can't read keys in different slots.
@@ -252,20 +271,23 @@ export class OrphanCleaner {
     }
   }
 
-  /** Starts the clean-up for `claim`, and resolves after its first try. */
+  /**
+   * Removes the owner of `claim` from the lock and its queue, and retries in the background if that
+   * fails. Resolves after the first try, whether or not it succeeded.
+   */
   #removeWithRetries(
     claim: Claim,
     queueMember: string,
     pending?: Promise<unknown>,
   ): Promise<void> {
     const { ttlMs } = claim;
-    // A request can still be granted as long as its queue exists.
+    // A queued request can be granted as long as its queue exists, and its lease starts only then.
     const forMs = queueMember === "" ? ttlMs : ttlMs + QUEUE_TTL_MS;
     return this.#cleanUps.startWithRetries(toMapKey(claim), forMs, async () => {
       await this.#sendRemoval(claim, queueMember);
       if (pending === undefined) return;
-      // Wait only briefly for the pending command. If its reply comes later, that reply triggers
-      // another clean-up.
+      // Wait only briefly for the pending command. If its reply comes later, the code that receives
+      // the reply starts another clean-up.
       await runOrTimeOut(systemClock, CLEAN_UP_WAIT_MS, () => pending).catch(
         () => {},
       );
@@ -274,9 +296,11 @@ export class OrphanCleaner {
   }
 
   /**
-   * Sends one clean-up. It contains the script's full text instead of its hash, because the client
-   * may be closed right afterwards, and could then not resend it after a NOSCRIPT. The queue's
-   * script is long, so we send its text only the first time.
+   * Makes one try to remove an owner from the lock and its queue.
+   *
+   * We send the script's full text instead of its hash, because the client may be closed right
+   * afterwards, and could then not resend the script after a NOSCRIPT error. The exception is the
+   * long script `RELEASE_TO_NEXT`, whose text we send only the first time.
    */
   async #sendRemoval(hold: Hold, queueMember: string): Promise<void> {
     if (this.#isClosed) return;
@@ -302,15 +326,16 @@ export class OrphanCleaner {
       if (!isCrossSlotError(toBackendError("release", key, cause, redis))) {
         throw cause;
       }
-      // A key prefix has put the queue on another shard, so only the lock itself can be left.
+      // The client's key prefix has put the queue on another shard than the lock. The queue can't
+      // be used then, so only the lock itself needs to be removed.
       await runScriptWithFullText(redis, RELEASE_WITHOUT_QUEUE, [key], [owner]);
     }
   }
 }
 
 /**
- * Returns those of `holds` that the server still has. If the server refuses to read their keys in
- * one command, it returns all of them, so that each gets a clean-up of its own.
+ * Returns those of `holds` that the server may still have. If the server refuses to read their keys
+ * in one command, this function returns all holds, so that each gets a clean-up of its own.
  */
 async function findHoldsOnServer(
   redis: RedisAdapter,
@@ -330,7 +355,8 @@ async function findHoldsOnServer(
 }
 
 /**
- * Reconstructs the queue member of a generated owner. Returns an empty string if it never queued.
+ * Reconstructs the queue member with which an owner waited for its lock. Returns an empty string
+ * unless the library generated the owner, and the owner names a channel for notifications.
  */
 function queueMemberOrEmpty({ key, owner }: Hold): string {
   const lease = decodeOwnerLease(owner);

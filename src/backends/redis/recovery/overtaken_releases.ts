@@ -1,19 +1,30 @@
 /**
- * Refuses the attempt of a custom owner that gets between the two commands of that owner's release.
- * A release takes a second command if the lock has waiters. Such an attempt finds its own owner and
- * is granted, but the second command then passes the lock on.
+ * Prevents a false grant when a custom owner acquires a lock while it is still releasing that lock.
  *
- * Attempts don't wait for the release instead, because a lost reply would then block their owner.
+ * If the lock has waiters, the release takes two commands, and this can happen:
+ *
+ * 1. The first command finds the waiters, and leaves the lock with its owner.
+ * 2. A new attempt of the same owner finds that owner in the key, and is granted.
+ * 3. The second command passes the lock to a waiter, so two callers believe that they hold it.
+ *
+ * We therefore turn such a grant into a refusal. We don't make the attempt wait for the release,
+ * because a release whose reply is lost would then block the owner.
  */
 
 import type { Grant, Hold, Refusal } from "../../../core/backend/backend.ts";
 import { memoizePerObject } from "../../../core/util/per_object.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 
-/** The attempts of a client's custom owners that are in flight, and whose grant would be valid. */
+/**
+ * For each client, the attempts of custom owners that have no reply yet. An attempt is removed
+ * early if its grant can't be trusted.
+ */
 const pendingAttemptsOf = memoizePerObject(() => new Set<Hold>());
 
-/** Settles like `attempt`, but with a refusal if `invalidatePendingAttempts()` names its owner in the meantime. */
+/**
+ * Returns the result of `attempt`. A grant becomes a refusal if a release of the same owner has
+ * started to pass the lock to a waiter in the meantime: see `invalidatePendingAttempts()`.
+ */
 export async function refuseIfLockPassedOn(
   redis: RedisAdapter,
   { key, owner }: Hold,
@@ -29,7 +40,10 @@ export async function refuseIfLockPassedOn(
   }
 }
 
-/** Call this when sending the command that passes the lock of this owner to a waiter. */
+/**
+ * Makes this owner's unanswered attempts for this key count as refused. Call it when sending the
+ * command that passes the owner's lock to a waiter.
+ */
 export function invalidatePendingAttempts(
   redis: RedisAdapter,
   { key, owner }: Hold,
