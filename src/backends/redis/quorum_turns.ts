@@ -1,4 +1,7 @@
-/** Sends the attempts and releases with which a quorum's server reserves a lock for the next waiter. */
+/**
+ * Sends the attempts and releases with which one server of a quorum reserves a lock for the next
+ * waiter. That waiter is the one that holds the turn lock: see `quorum/turn_lock.ts`.
+ */
 
 import type {
   Claim,
@@ -17,7 +20,10 @@ import {
   RELEASE_OR_RESERVE,
 } from "./lua/reservations.ts";
 
-/** Makes one attempt for the process that has the turn. */
+/**
+ * Makes one attempt for the waiter that is first in line for a quorum's lock. If the lock is taken,
+ * the server will reserve it for that waiter when it is released.
+ */
 export function acquireAsTurnHolder(
   redis: RedisAdapter,
   { key, owner, ttlMs }: Claim,
@@ -30,7 +36,11 @@ export function acquireAsTurnHolder(
   return runScript(redis, ACQUIRE_AS_TURN_HOLDER, keys, args);
 }
 
-/** Releases the lock, and reserves it if the process with the turn is polling. */
+/**
+ * Releases the lock on one server of a quorum. If the waiter that is first in line has asked for
+ * it, the lock is reserved for that waiter instead of becoming free. The result `wanted` means that
+ * the lock is still held, because it has waiters in this server's own queue.
+ */
 export function releaseOrReserveForTurn(
   redis: RedisAdapter,
   hold: Hold,
