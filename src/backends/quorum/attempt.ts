@@ -1,4 +1,7 @@
-/** Counts the servers' votes on an attempt, and releases them unless they form a majority. */
+/**
+ * Tries to acquire a lock on all servers of a quorum. A server's grant or refusal is its vote.
+ * Unless a majority grants the lock, it is released on the servers that did.
+ */
 
 import {
   type Backend,
@@ -24,12 +27,12 @@ import { mayBeGranted, type VoteTracker } from "./votes.ts";
 
 export type Vote = Grant | Refusal;
 
-/** How long a server's failure is remembered if the server gets no further attempt. */
+/** How long we remember that a server failed an attempt, if it gets no further attempt. */
 const REMEMBERED_MS = 10_000;
 
 /**
- * The servers that have failed an attempt and have not replied in time since. The value is when the
- * server last missed an attempt.
+ * The servers that have failed an attempt, and have not replied in time to any attempt since. The
+ * value is when the server last failed or was missing from a count of votes.
  */
 const failedAt = new WeakMap<Backend, number>();
 
@@ -41,7 +44,9 @@ function hasFailedRecently(server: Backend): boolean {
 
 /**
  * Sends an attempt to all servers with `send`, and counts their votes. If a majority grants the
- * lock, the result has the greatest of their fencing tokens. Otherwise the votes are released.
+ * lock, the result has the greatest of their fencing tokens. Otherwise the lock is released on
+ * every server that may have granted it, and the call returns a refusal, or rejects if too many
+ * servers failed.
  */
 export function tryAcquireOnMajority(
   quorum: Quorum,
@@ -60,7 +65,8 @@ export function tryAcquireOnMajority(
     areVotesReleased = true;
     pendingVotes.isWanted = false;
     for (const [index, vote] of outcomes.entries()) {
-      // A server that has not replied gets a clean-up now, and another one when it replies.
+      // A server that has not replied yet may grant the lock. It gets a clean-up now, and another
+      // one if its reply turns out to be a possible grant.
       if (vote === undefined || mayBeGranted(vote)) {
         servers[index]!.discard(claim);
       }
@@ -94,9 +100,10 @@ export function tryAcquireOnMajority(
       }
       if (granted >= majority) return combineGrants(outcomes);
       const hasMajorityReplied = granted + refused >= majority;
-      // Don't wait for a server that has failed recently. Callers that kept split votes until its
-      // timeout would keep each other from a free lock, because each released vote goes to a new
-      // caller, who is refused the other votes.
+      // Once a majority has replied, count a missing server that has failed recently as a vote
+      // against. Otherwise callers that have split the votes would keep them until that server
+      // times out. Each vote that is then released would go to a new caller, who is refused by the
+      // other servers, and so nobody would get the free lock.
       const against = refused + failed +
         (hasMajorityReplied ? presumedDown : 0);
       if (against > maxMinority) releaseVotesOnce(outcomes);
@@ -104,13 +111,14 @@ export function tryAcquireOnMajority(
       if (failed > maxMinority) {
         throw noMajorityError("acquire", claim.key, outcomes);
       }
-      // The lock counts as taken if a majority has replied, but too many of them refused it.
+      // Report the lock as taken if too many servers refused it. Do the same if a majority has
+      // replied, and we have already released our votes because they can't form a majority.
       const isRefused = refused > maxMinority ||
         (hasMajorityReplied && areVotesReleased);
       return isRefused ? combineRefusals(outcomes) : undefined;
     },
   }, claim.ttlMs).then(async (result) => {
-    // The process may exit right after a refusal.
+    // Give the release of our votes a moment, because the process may exit right after a refusal.
     if (!result.granted) await waitBrieflyForDiscards(quorum);
     return result;
   });
@@ -132,7 +140,8 @@ function combineRefusals(outcomes: ServerOutcomes<Vote>): Refusal {
   }
   const freeInMs = outcomes.map((vote) => {
     if (isFailure(vote)) return Infinity;
-    // A granted vote is released immediately, and a missing reply may be a grant too.
+    // Count a server as free if it granted the lock, because we release that vote immediately. The
+    // same goes for a server that has not replied, because it may have granted the lock too.
     return vote?.granted === false ? vote.retryAfterMs ?? Infinity : 0;
   }).sort((a, b) => a - b);
   const retryAfterMs = freeInMs[majorityOf(outcomes.length) - 1]!;

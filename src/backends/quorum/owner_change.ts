@@ -1,4 +1,7 @@
-/** Changes the owner of a quorum's lock, and releases any votes left with the former owner. */
+/**
+ * Changes the owner of a quorum's lock, and releases the lock on any server that still has the
+ * previous owner.
+ */
 
 import {
   type Claim,
@@ -14,7 +17,10 @@ import {
 } from "./quorum.ts";
 import type { VoteTracker } from "./votes.ts";
 
-/** Gives the lock of `previousClaim` to `owner` on a majority of the servers. */
+/**
+ * Gives the lock of `previousClaim` to `owner` on all servers, and returns the majority's verdict.
+ * Rejects if too many servers failed.
+ */
 export function changeOwnerOnMajority(
   quorum: QuorumServers,
   voteTracker: VoteTracker,
@@ -23,10 +29,12 @@ export function changeOwnerOnMajority(
 ): Promise<Verdict> {
   const claim = { key: previousClaim.key, owner, ttlMs: previousClaim.ttlMs };
   const pendingVotes = voteTracker.startExpectingVotes(claim);
-  // A custom owner may hold the lock again, so only a generated owner is cleaned up.
+  // Clean up after the previous owner only if the library generated it. A custom owner may acquire
+  // the lock again, and a late clean-up would release that new lock.
   const isGenerated = decodeOwnerLease(previousClaim.owner) !== undefined;
   let needsCleanUp = false;
-  // A server that missed the change, or that voted after it, would keep the former owner.
+  // A server would keep the lock under the previous owner if it missed the change, or if it granted
+  // the lock only after the change had reached it.
   const discardPreviousOwnerIfMissed = (
     outcome: unknown,
     serverIndex: number,
@@ -44,7 +52,9 @@ export function changeOwnerOnMajority(
       send: (server) => server.rename!(previousClaim, owner),
       onReply(outcome, serverIndex) {
         discardPreviousOwnerIfMissed(outcome, serverIndex);
-        // A server that changes the owner late has given the new owner a late vote.
+        // A server that changes the owner has in effect granted the lock to the new owner. Track
+        // the reply as a vote, so that it is released if the new owner has finished by the time it
+        // arrives.
         const vote = outcome === "done" ? GRANTED : { granted: false } as const;
         voteTracker.keepOrReleaseVote(
           claim,

@@ -1,7 +1,9 @@
 /**
- * Detects that the server on which callers wait for their turn has become unresponsive.
+ * Detects that the server on which a quorum's waiters queue has become unresponsive.
  *
- * The quorum's lock may be free by then, and that server can't notify them.
+ * Waiters queue for a turn lock on a single server (see `turn_lock.ts`). If that server stops
+ * replying, it can't notify them, although the quorum's lock may be free. They then have to move to
+ * another server.
  */
 
 import {
@@ -20,9 +22,9 @@ import { setReplyTimer } from "../../core/util/clock.ts";
 import { memoizePerObject } from "../../core/util/per_object.ts";
 import { recordReplyTime, remainingReplyTimeMs } from "./quorum.ts";
 
-/** How often to poll a server on which someone waits. */
+/** How often to check that a server still replies, while callers are waiting in its queues. */
 const POLL_INTERVAL_MS = 1_000;
-/** How long an unresponsive server stays the last choice for a turn. */
+/** For this long after a server was unresponsive, waiters try to queue on other servers first. */
 const AVOIDED_MS = 10_000;
 
 /** When each server was last found unresponsive, by its clock. */
@@ -35,7 +37,10 @@ export function wasRecentlyUnresponsive(server: Backend): boolean {
   return passedMs < AVOIDED_MS;
 }
 
-/** Returns `servers` in the order in which to try them for a turn. */
+/**
+ * Returns `servers` in the order in which a waiter should try to queue on them. Those that were
+ * recently unresponsive come last.
+ */
 export function sortUnresponsiveLast(
   servers: readonly Backend[],
 ): readonly Backend[] {
@@ -45,20 +50,21 @@ export function sortUnresponsiveLast(
   return [...responsive, ...servers.filter((it) => !responsive.includes(it))];
 }
 
-/** Makes `server` the last choice for turns, for a while. */
+/** Records that `server` is unresponsive, so that waiters try other servers first for a while. */
 export function markUnresponsive(server: Backend): void {
   unresponsiveAt.set(server, clockOf(server).now());
 }
 
 /** Whether `error` shows that its server is unresponsive, is not ready, or refuses the login. */
 export function isServerUnavailable(error: unknown): boolean {
-  // Any other kind of error is the reason of an aborted signal.
+  // `error` isn't always a backend's error. It can also be the reason of an aborted signal.
   return hasNoReply(error) || isSafeToRetry(error) || isRefusedLogin(error);
 }
 
 /**
- * Settles like `request`, but rejects if `server` doesn't reply within `limitMs`. An attempt can
- * take two replies, and the limit applies to each.
+ * Settles like `request`, but rejects if `server` doesn't reply within `limitMs`. A request can
+ * take two round trips, and the limit applies to each. If the server turns out to be unavailable,
+ * it is also marked as unresponsive.
  */
 export async function rejectIfUnresponsive<T>(
   server: Backend,
@@ -67,7 +73,8 @@ export async function rejectIfUnresponsive<T>(
   request: Promise<T>,
 ): Promise<T> {
   const clock = clockOf(server);
-  // A backlog of commands for turns delays the votes of this server, too.
+  // Record the reply, so that the quorum sees that this server is busy rather than down. A backlog
+  // of commands for turn locks also delays the server's replies to the quorum's requests.
   request.then(() => recordReplyTime(server), () => {});
   let cancelTimer = () => {};
   const timeout = new Promise<never>((_, reject) => {
@@ -92,18 +99,19 @@ export async function rejectIfUnresponsive<T>(
   }
 }
 
-/** A waiter on a server. */
+/** A caller that is waiting in a server's queue. */
 interface Waiter {
-  /** The hold to inquire about when polling the server. */
+  /** The key and owner that we ask the server about, to see whether it still replies. */
   readonly hold: Hold;
   readonly limitMs: number;
   readonly onTimeout: () => void;
 }
 
 /**
- * Returns a function that adds a caller to a server's watch, and in turn returns a function that
- * removes the caller. While there are callers, the server is polled, with one request for all of
- * them.
+ * Returns a function that adds a waiter to those that depend on `server`. That function returns
+ * another one, which removes the waiter again. As long as there are waiters, we regularly send the
+ * server one request on behalf of all of them, and call each waiter's `onTimeout` if the server is
+ * unavailable.
  */
 const serverWatcherOf = memoizePerObject((server: Backend) => {
   const waiters = new Set<Waiter>();
@@ -143,10 +151,10 @@ const serverWatcherOf = memoizePerObject((server: Backend) => {
 });
 
 /**
- * Calls `wait` with a signal that aborts when the caller's `signal` does, or when `server` has not
- * replied for `limitMs`.
+ * Calls `wait` with a signal that aborts when the caller's `signal` does, or when `server` fails to
+ * reply to a regular check within `limitMs`.
  *
- * @param hold The turn that the caller waits for.
+ * @param hold The turn lock that the caller is waiting for.
  */
 export async function withAbortIfUnresponsive<T>(
   server: Backend,
@@ -161,7 +169,7 @@ export async function withAbortIfUnresponsive<T>(
   const onTimeout = () =>
     controller.abort(timeoutError(server, "wait for", hold.key, limitMs));
   const waiter = { hold, limitMs, onTimeout };
-  // A backend that runs inside this process always replies.
+  // A backend that runs inside this process always replies, so it needn't be watched.
   const stopWatching = server.isLocal
     ? undefined
     : serverWatcherOf(server)(waiter);

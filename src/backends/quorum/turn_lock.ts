@@ -1,9 +1,10 @@
 /**
- * Orders the waiters of a quorum by making them take turns.
+ * Puts the waiters for a quorum's lock in order, so that only one of them requests it at a time.
  *
- * Queues on several servers would notify different waiters, who would split the votes. So a waiter
- * first waits for its turn, which is an ordinary lock on a separate key on one server. The waiter
- * with the turn requests the lock from the quorum, and later releases both.
+ * If waiters queued on all servers, the servers would notify different waiters, who would split the
+ * votes. So a waiter first waits for the turn lock, which is an ordinary lock with a separate key
+ * on a single server. The waiter that holds the turn lock then requests the real lock from the
+ * quorum, and later releases both.
  */
 
 import {
@@ -36,22 +37,29 @@ import {
 } from "./responsiveness.ts";
 import { type Quorum, serverTimeoutOf } from "./quorum.ts";
 
-/** How long to wait for the reply to the release of a turn. */
+/** How long to wait for the reply to the release of a turn lock. */
 const TURN_RELEASE_TIMEOUT_MS = 500;
-/** The first pause between two attempts, while the lock's holder is one that had no turn. */
+/**
+ * The first pause between two attempts of the waiter that holds the turn lock. That waiter has to
+ * poll if the quorum's lock is held by a caller that acquired it without waiting.
+ */
 const FIRST_PAUSE_MS = 3;
-/** The longest pause. A server reserves the lock for the waiter with the turn for longer. */
+/**
+ * The longest pause between two attempts. It is shorter than the time for which a server reserves a
+ * released lock for the waiter, so the waiter doesn't miss its reservation.
+ */
 const MAX_PAUSE_MS = 100;
 /**
- * The pause between two attempts doubles each time. Once it is longer than this, the holder must be
- * a process that takes no turns, because it never waits. The waiter then has the servers reserve
- * the lock for it (see `quorum_server.ts`).
+ * The pause between two attempts doubles each time. If the lock is still taken once the pause is
+ * longer than this, its holder must be a caller that never waits, and so bypasses the turn lock.
+ * The waiter then asks the servers to reserve the lock for it: see `features/quorum_server.ts`.
  */
 const RESERVE_AFTER_PAUSE_MS = 10;
 
 /**
- * The lease of a turn, which is renewed. It is short, because an abandoned turn keeps all waiters
- * from a lock that may be free. Losing a turn affects only the order.
+ * The lease of a turn lock, which is renewed while it is held. The lease is short, because an
+ * abandoned turn lock blocks all waiters even if the quorum's lock is free. Losing a turn lock
+ * affects only the order of the waiters.
  */
 const TURN_TTL_MS = 3_000;
 const TURN_SETTINGS: LockSettings = {
@@ -61,14 +69,15 @@ const TURN_SETTINGS: LockSettings = {
   isUnreported: true,
 };
 
-/** Returns the key of the turn for `key`. */
+/** Returns the key of the turn lock, for which the waiters for `key` queue on one server. */
 export const turnKeyOf = (key: string): string => `${key}:turn`;
 
-/** Makes all waiters of `quorum` take turns on one of its servers. */
+/** Makes every wait for a lock of `quorum` queue for a turn lock on one of its servers first. */
 export function installTurnWaitStrategy(quorum: Quorum): void {
   setWaitStrategy(quorum, (wanted, settings, options) => {
     const registry = registryOf(quorum);
-    // Count the wait as an attempt, so that releaseAll() waits until the turn is released.
+    // Count the wait as a pending task, so that if releaseAll() cancels the wait, it doesn't return
+    // before the turn lock is released.
     registry.addPendingTask();
     return waitForTurnThenLock(quorum, wanted, settings, options)
       .finally(() => registry.removePendingTask());
@@ -76,9 +85,11 @@ export function installTurnWaitStrategy(quorum: Quorum): void {
 }
 
 /**
- * Waits for the turn, and then for the `wanted` lock. A waiter that can't reach a majority queues
- * again, because the next waiter may reach one. If it kept trying without the turn, it would split
- * the votes.
+ * Waits for the turn lock, which puts the waiters in order, and then for the `wanted` lock.
+ *
+ * A waiter that can't reach a majority of the servers releases the turn lock and queues again,
+ * because the next waiter may be able to reach one. If it kept trying without the turn lock, the
+ * two waiters would split the votes.
  */
 async function waitForTurnThenLock(
   quorum: Quorum,
@@ -102,7 +113,8 @@ async function waitForTurnThenLock(
     );
     const { turn, refusal } = turnResult;
     try {
-      // Without the turn, still try once, because only the quorum knows whether the lock is taken.
+      // If the time ran out before we got the turn lock, still make one attempt, because only the
+      // quorum knows whether the real lock is taken.
       const pollOptions = {
         ...options,
         waitMs: refusal ? 0 : remainingWaitMs(),
@@ -122,7 +134,7 @@ async function waitForTurnThenLock(
       await releaseTurnQuietly(turn);
       if (result !== undefined) return refusal ?? result;
     } catch (error) {
-      // Wait for the release, because the process may exit right after the error.
+      // Wait for the release of the turn lock, because the process may exit right after the error.
       await waitBrieflyForCleanUp(clock, () => releaseTurnQuietly(turn));
       throw error;
     }
@@ -134,7 +146,10 @@ async function waitForTurnThenLock(
   }
 }
 
-/** Returns the hooks that release `turn` when the hold on `quorum` is over. */
+/**
+ * Creates the hooks that release the turn lock when the quorum's lock is released, lost or handed
+ * over.
+ */
 function createTurnReleaseHooks(
   quorum: Quorum,
   turn: HeldLock | undefined,
@@ -143,8 +158,8 @@ function createTurnReleaseHooks(
     endsAt: turn && Infinity,
     async release(_, claim) {
       const releasing = quorum.release(claim);
-      // Release both concurrently. The caller may close the client as soon as the lock is released,
-      // and the turn would then stay on its server.
+      // Release the turn lock concurrently, not afterwards. The caller may close the client as soon
+      // as the quorum's lock is released, and the turn lock would then stay on its server.
       const [verdict] = await Promise.all([
         releasing,
         releaseTurnQuietly(turn),
@@ -152,7 +167,7 @@ function createTurnReleaseHooks(
       return verdict;
     },
     detach() {
-      // Count the release as an attempt, so that releaseAll() waits for it.
+      // Count the turn lock's release as a pending task, so that releaseAll() waits for it.
       const registry = registryOf(quorum);
       registry.addPendingTask();
       void releaseTurnQuietly(turn).finally(() => registry.removePendingTask());
@@ -161,9 +176,9 @@ function createTurnReleaseHooks(
 }
 
 /**
- * Acquires the turn on the first server that replies. The result has a `refusal` if the wait ran
- * out, and neither a `turn` nor a `refusal` if no server could be used. `wasQueued` says whether
- * the caller waited in a queue.
+ * Waits for the turn lock of `key` on the first server that replies. The result has the `turn` if
+ * it was acquired, a `refusal` if the time ran out, and neither if no server could be used.
+ * `wasQueued` says whether the caller had to wait in a server's queue.
  */
 async function waitForTurnLock(
   quorum: Quorum,
@@ -176,8 +191,8 @@ async function waitForTurnLock(
   const { signal } = settings;
   const turnSettings = { ...TURN_SETTINGS, signal };
   const timeoutMs = serverTimeoutOf(quorum);
-  // How long a server may take beyond `waitMs`. It leaves time to try the other servers before the
-  // call times out.
+  // How long a server may take to reply after `waitMs` has passed. It is only a part of the call's
+  // reply timeout, so that there is time to try the other servers.
   const replyMs = replyTimeoutMs(quorum, ttlMs) / 4;
   let wasQueued = false;
   for (const server of sortUnresponsiveLast(quorum.servers)) {
@@ -188,7 +203,7 @@ async function waitForTurnLock(
         () => rejectIfUnresponsive(server, turn.key, timeoutMs, request),
       );
     try {
-      // A minimal client has to be probed to find out whether it has queues.
+      // If we don't know yet whether the client has a real server with wait queues, probe it first.
       const queue = server.queue ??
         (server.findQueue &&
           await withServerTimeout(
@@ -209,7 +224,8 @@ async function waitForTurnLock(
         );
         const result = await withServerTimeout(pendingAttempt)
           .catch((error) => {
-            // If the turn is granted after all, release it, or it would block the other waiters.
+            // We have given up on this server, but it may still grant the turn lock. Release such a
+            // late grant, or it would block the other waiters.
             pendingAttempt.then(
               (late) =>
                 void (late instanceof HeldLock && releaseTurnQuietly(late)),
@@ -237,8 +253,8 @@ async function waitForTurnLock(
       return { refusal: result, wasQueued };
     } catch (error) {
       if (signal?.aborted) throw abortReasonOf(signal);
-      // Continue with the next server, which makes the order approximate. For that reason, other
-      // calls avoid this server only if it was given its whole timeout.
+      // Continue with the next server. Waiters on different servers aren't served in order, so make
+      // other calls avoid this server only if it had its full timeout to reply.
       if (replyMs >= timeoutMs && isServerUnavailable(error)) {
         markUnresponsive(server);
       }
@@ -248,11 +264,12 @@ async function waitForTurnLock(
 }
 
 /**
- * Polls the quorum until it grants the lock, or until `waitMs` is over.
+ * Polls the quorum until it grants the lock, or until `waitMs` has passed.
  *
  * @param hadReply Whether a server has already replied to this call, or to another call just before
  * it.
- * @returns `undefined` if no majority replied, and there is time left to wait for one.
+ * @returns The lock, or the last refusal if the time ran out. Returns `undefined` if no majority
+ * replied, and there is time left to try again.
  */
 async function pollQuorumForLock(
   quorum: Quorum,
@@ -267,8 +284,8 @@ async function pollQuorumForLock(
   let pauseMs = FIRST_PAUSE_MS;
   try {
     for (;; pauseMs = Math.min(pauseMs * 2, MAX_PAUSE_MS)) {
-      // Each attempt uses a new owner. The clean-up after one attempt may reach a server late, and
-      // must not remove a vote of the next attempt.
+      // Each attempt uses a new owner. The clean-up after a failed attempt may reach a server late,
+      // and with the same owner it would release what the next attempt has acquired there.
       const hasTurn = pauseMs > RESERVE_AFTER_PAUSE_MS;
       const claim = {
         ...createClaimWithNewOwner(wanted, label, settings),
@@ -284,7 +301,8 @@ async function pollQuorumForLock(
         if (result instanceof HeldLock) return result;
         lastRefusal = result;
       } catch (error) {
-        // A caller that has had a reply before also waits for unreachable servers to come back.
+        // If the servers have replied to this caller before, keep waiting while they are
+        // unreachable. Otherwise a missing reply fails the call.
         const wasReachable = hadReply || lastRefusal !== undefined;
         const isRetryable = isSafeToRetry(error) ||
           (wasReachable && hasNoReply(error) && !isPermanentError(error) &&
@@ -307,7 +325,11 @@ async function pollQuorumForLock(
   }
 }
 
-/** Passes the turn to the next waiter. Resolves when that is done, or has timed out. */
+/**
+ * Releases the turn lock, if there is one, so that the next waiter can request the quorum's lock.
+ * It never rejects. It waits for the reply or a timeout, unless the server was recently
+ * unresponsive.
+ */
 async function releaseTurnQuietly(turn: HeldLock | undefined): Promise<void> {
   if (turn === undefined) return;
   const { backend, claim } = turn;
@@ -319,7 +341,7 @@ async function releaseTurnQuietly(turn: HeldLock | undefined): Promise<void> {
     TURN_RELEASE_TIMEOUT_MS,
     releasing,
   )
-    // Retry in the background, or the next waiter would have to wait until the turn expires.
+    // Retry in the background, or the next waiter would be blocked until the turn lock expires.
     .catch(() => turn.ownership.releaseInBackground());
   if (!isUnresponsive) await released;
 }

@@ -1,8 +1,9 @@
 /**
- * Handles the votes of slow servers, which arrive after the quorum has decided.
+ * Handles late votes. A vote is one server's reply to an attempt to acquire a lock, and it is late
+ * if it arrives after the quorum has decided the attempt.
  *
- * A late vote is kept if the lock is held, and released if the lock was refused or has been
- * released.
+ * A late grant is kept if the lock is held. It is released if the attempt failed, or if the lock
+ * has been released since.
  */
 
 import type {
@@ -17,13 +18,13 @@ import { LockBackendError } from "../../core/common/errors.ts";
 import { toMapKey } from "../../core/backend/map_key.ts";
 import { isFailure } from "./quorum.ts";
 
-/** The votes that are still to come for one owner and key. */
+/** The replies that servers still owe us for one key and owner. */
 interface PendingVotes {
   /** How many replies are still missing. */
   missingReplies: number;
-  /** Whether to keep a late vote. This is false after a release or a failed attempt. */
+  /** Whether to keep a late grant. This is false after a release or a failed attempt. */
   isWanted: boolean;
-  /** The release in progress, if there is one. */
+  /** The release of this lock that is in progress, if there is one. */
   release?: PendingRelease | undefined;
 }
 
@@ -32,25 +33,31 @@ type VoteOutcome = Grant | Refusal | LockBackendError;
 
 type FollowUp = (verdict: Verdict | LockBackendError) => void;
 
-/** A release that is in progress while votes are still to come. */
+/** A release that is in progress while some servers have not yet replied to the attempt. */
 export interface PendingRelease {
   /** The verdict of each server that has replied so far. */
   readonly verdicts: (Verdict | LockBackendError | undefined)[];
-  /** For each server, the functions that clean up late votes once its verdict has arrived. */
+  /**
+   * For each server, the functions to call when its verdict arrives. They clean up a late grant
+   * that the release has missed.
+   */
   readonly followUps: FollowUp[][];
 }
 
-/** Tracks the votes that are still to come from the servers of one quorum, for all its locks. */
+/**
+ * Tracks the replies that the servers of one quorum still owe us, for all of its locks, and
+ * releases a lock that a slow server grants after we have stopped wanting it.
+ */
 export class VoteTracker {
   readonly #servers: readonly Backend[];
-  /** The open votes by owner and key. This is empty while no reply is missing. */
+  /** The pending votes by key and owner. This is empty while no reply is missing. */
   readonly #pendingByHold = new Map<string, PendingVotes>();
 
   constructor(servers: readonly Backend[]) {
     this.#servers = servers;
   }
 
-  /** Expects `count` more replies for the owner and key of a hold. */
+  /** Records that `count` more replies are to come for the key and owner of `hold`. */
   expectReplies(hold: Hold, count: number): PendingVotes {
     const mapKey = toMapKey(hold);
     const pendingVotes = this.#pendingByHold.get(mapKey) ??
@@ -60,7 +67,10 @@ export class VoteTracker {
     return pendingVotes;
   }
 
-  /** Expects the votes of all servers for a new hold. Its owner may have held the lock before. */
+  /**
+   * Records that every server is about to vote on a new hold. The owner may have held the lock
+   * before, so this also resets any state of that earlier hold that would release late grants.
+   */
   startExpectingVotes(claim: Claim): PendingVotes {
     const pendingVotes = this.expectReplies(claim, this.#servers.length);
     pendingVotes.isWanted = true;
@@ -75,7 +85,10 @@ export class VoteTracker {
     }
   }
 
-  /** Handles a server's reply to `claim`, and releases a vote that is no longer wanted. */
+  /**
+   * Handles one server's reply to an attempt. If the server may have granted the lock, but the
+   * attempt has failed or the lock has been released since, the lock is removed from that server.
+   */
   keepOrReleaseVote(
     claim: Claim,
     pendingVotes: PendingVotes,
@@ -84,9 +97,9 @@ export class VoteTracker {
   ): void {
     if (!pendingVotes.isWanted && mayBeGranted(outcome)) {
       const { release } = pendingVotes;
-      // The release usually reaches the server right after the claim, and removes the vote. But if
-      // the client has several connections or resends commands, the server may execute the claim
-      // after the release.
+      // A release usually reaches the server right after the attempt, and removes this grant. But
+      // if the client has several connections or resends commands, the server may execute the
+      // attempt after the release. So if a release is in flight, its reply decides what we do.
       const isReleasePending = release &&
         release.verdicts[serverIndex] === undefined;
       if (isReleasePending) {
@@ -97,7 +110,8 @@ export class VoteTracker {
   }
 
   /**
-   * Waits for the server's verdict on `release`, and discards a late vote that it didn't remove.
+   * Waits for one server's reply to `release`. If the release didn't find the lock there, it may
+   * have overtaken the server's late grant, so we remove that grant with a clean-up.
    */
   #discardIfReleaseMissesVote(
     claim: Claim,
@@ -107,13 +121,17 @@ export class VoteTracker {
     const pendingVotes = this.expectReplies(claim, 1);
     (release.followUps[serverIndex] ??= []).push((verdict) => {
       this.markReplyReceived(claim, pendingVotes);
-      // Either the owner has requested the lock again, or the failed release cleans up by itself.
+      // Do nothing if the owner has requested the lock again, because it then needs the grant. Do
+      // nothing after a failed release either, because that gets a clean-up of its own.
       if (pendingVotes.isWanted || isFailure(verdict)) return;
       if (verdict !== "done") this.#servers[serverIndex]!.discard(claim);
     });
   }
 
-  /** Marks any further votes for a hold as unwanted, so that they are released when they arrive. */
+  /**
+   * Records that we don't want this hold any more, so that a grant from a slow server is released
+   * when it arrives.
+   */
   markLateVotesUnwanted(hold: Hold, release?: PendingRelease): void {
     const pendingVotes = this.#pendingByHold.get(toMapKey(hold));
     if (pendingVotes === undefined) return;
@@ -122,9 +140,9 @@ export class VoteTracker {
   }
 
   /**
-   * Acquires the lock again on a server that lacks it because it was down or lost its data. Called
-   * after a majority has confirmed the lock, so that the lock can survive the loss of another
-   * server. This doesn't change the known end of the lease.
+   * Acquires the lock again on a server that lacks it, because that server was down or lost its
+   * data. The lock can then survive the loss of another server. Call this only after a majority has
+   * extended the lock. It doesn't change when the holder expects its lease to end.
    */
   reacquireInBackground(
     claim: Claim,
@@ -141,7 +159,7 @@ export class VoteTracker {
   }
 }
 
-/** Whether the server granted the lock, or may have granted it without replying. */
+/** Whether the server granted the lock, or may have granted it although we got no reply. */
 export function mayBeGranted(outcome: VoteOutcome): boolean {
   return isFailure(outcome) ? outcome.reply === undefined : outcome.granted;
 }
