@@ -46,8 +46,8 @@ export class EnqueueOrder {
 
   /**
    * Calls `send` with the entries that can be sent now. It holds back any entry whose key has an
-   * earlier enqueue command in progress, and has that entry resent when the command settles or is
-   * overdue.
+   * earlier enqueue command in progress, and calls `resend` for that entry's queue once the command
+   * has settled or is found to be overdue.
    */
   sendOrHoldBack<T extends { readonly queue: LocalQueue }>(
     entries: readonly T[],

@@ -36,9 +36,9 @@ export class FinishedRequests {
   }
 
   /**
-   * Returns the finished request of `owner`, for which a notification of a grant has arrived.
-   * Returns `undefined` if there is none, or if we have already handled the notification with this
-   * `serverTime`.
+   * Call this when the server notifies us of a grant to `owner`. Returns that owner's finished
+   * request, or `undefined` if there is none or if the request already got the notification with
+   * this `serverTime`.
    */
   findUnlessAlreadyNotified(
     owner: string,

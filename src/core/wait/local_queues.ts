@@ -61,7 +61,7 @@ export interface LocalQueue extends LocalQueueState<WaitingCall> {
   readonly followers: LocalQueue[];
   /**
    * Whether the queue has just sent a plain attempt, which doesn't join the server's queue. That
-   * attempt has a short timer of its own, so `WaitManager` needn't set its timer yet.
+   * attempt has a short timeout of its own, so `WaitManager` needn't set its timer yet.
    */
   hasRecentAttempt: boolean;
   /** Whether the queue will send its request with the next batch. */
