@@ -181,8 +181,8 @@ async function finishOwnRun<R>(
   if (run.type !== "threw" && attempt.type === "failed") {
     if (run.type === "final") appendUnstoredWarning(job.target, attempt.error);
     job.settings.callOnError(attempt.error);
-    // The lock was lost before the result was stored. Acquire it again, only to store that result.
-    // Unless a retry has taken the key in the meantime, this still prevents a second run.
+    // If the lock was lost before the result was stored, acquire it again, only to store that
+    // result. Unless a retry has taken the key in the meantime, this still prevents a second run.
     if (attempt.error instanceof LockLostError) {
       await tryRunAndStore(job, () => run, 0);
     }
