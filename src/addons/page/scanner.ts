@@ -271,8 +271,9 @@ function didScanStartAfter(scan: Scan, { id, at }: Search): boolean {
 }
 
 /**
- * Returns the earliest time at which "Scan now" can start the next scan. If the button has already
- * skipped the pause before the last scan, the viewer has to wait this time.
+ * Returns the earliest time at which "Scan now" can start the next scan. The button can't skip two
+ * pauses in a row. If it started the last scan early, the viewer has to wait for the pause that
+ * applies to a search, up to `MAX_URGENT_PAUSE_MS`.
  */
 function earliestUrgentScanAt(
   { endedAt, isEarly, searchPauseMs }: FinishedScan,
