@@ -11,8 +11,8 @@ import {
 } from "../../backends/postgres/schema.ts";
 
 /**
- * The name of the RPC function. Users' databases keep the function, so its name, parameters and
- * operations must not change.
+ * The name of the RPC function. Users' databases keep the function, so its name, its parameters and
+ * its released operations must not change.
  */
 export const RPC_FUNCTION_NAME = "dreamer_lock_call";
 
@@ -53,9 +53,9 @@ const onlyOnceSql = (firstSql: string, duplicateSql: string) => `
 
 /**
  * Returns SQL that runs `releaseSql`, and then withdraws the earlier requests of the owners in
- * `ownersSql`. Otherwise a late copy of such a request would acquire the lock again. It skips the
- * custom owner of an exclusive lock. A host with a slower clock may use that owner next, and the
- * server would mistake its request for an earlier one.
+ * `ownersSql`. Otherwise a late copy of such a request would acquire the lock again. The SQL
+ * withdraws nothing for the custom owner of an exclusive lock. A host with a slower clock may use
+ * that owner next, and the server would mistake that host's request for an earlier one.
  *
  * The commit waits for the disk. That is faster than a second request to flush the release, and the
  * client's process may end before it could send one.

@@ -39,8 +39,8 @@ export function getOrCreateBackend(
  * backend there. We identify a pool by its `options`, because a real pool always returns the same
  * object.
  *
- * @param firstBackend The backend that the user gets. Each lock call asks its `copy()` method for
- * the backend of the current pool.
+ * @param firstBackend The backend that the user gets. Each lock call asks its
+ * `copyForRequest()` method for the backend of the current pool.
  */
 export function installBackendPerPool(
   firstBackend: Backend,

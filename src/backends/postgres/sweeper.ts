@@ -1,4 +1,4 @@
-/** Decides when this process sweeps the database, which deletes unused rows in the background. */
+/** Decides when this process deletes unused rows (a "sweep"), and does that in the background. */
 
 import { pause, systemClock } from "../../core/util/clock.ts";
 import type { FunctionName } from "./schema.ts";

@@ -30,8 +30,8 @@ export function taggedSelectSql(
   tag: string,
   value: string,
 ): string {
-  // Avoid starts_with(). CockroachDB lacks it, and `checkSetup()` has to run there to warn about
-  // it.
+  // Avoid starts_with(), which CockroachDB lacks. `checkSetup()` has to query such a server, so
+  // that it can report that the server is not PostgreSQL.
   return `${SELECT_ON_PRIMARY} pg_catalog.concat(${tag}, ${value}) AS r
     WHERE strpos(${tag}, '${name}:') = 1`;
 }
