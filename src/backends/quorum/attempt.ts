@@ -32,7 +32,8 @@ const REMEMBERED_MS = 10_000;
 
 /**
  * The servers that have failed an attempt, and have not replied in time to any attempt since. The
- * value is when the server last failed or was missing from a count of votes.
+ * value is when the server last failed, replied late, or had not yet replied when we counted the
+ * votes.
  */
 const failedAt = new WeakMap<Backend, number>();
 

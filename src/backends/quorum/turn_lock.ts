@@ -52,7 +52,8 @@ const MAX_PAUSE_MS = 100;
 /**
  * The pause between two attempts doubles each time. If the lock is still taken once the pause is
  * longer than this, its holder must be a caller that never waits, and so bypasses the turn lock.
- * The waiter then asks the servers to reserve the lock for it: see `features/quorum_server.ts`.
+ * The waiter then asks the servers to reserve the lock for it: see
+ * `redis/features/quorum_server.ts`.
  */
 const RESERVE_AFTER_PAUSE_MS = 10;
 

@@ -21,8 +21,8 @@ import {
 } from "./lua/reservations.ts";
 
 /**
- * Makes one attempt for the waiter that is first in line for a quorum's lock. If the lock is taken,
- * the server will reserve it for that waiter when it is released.
+ * Makes one attempt for a quorum's next waiter. If the lock is taken, its next release on this
+ * server will reserve it for that waiter.
  */
 export function acquireAsTurnHolder(
   redis: RedisAdapter,
@@ -37,9 +37,9 @@ export function acquireAsTurnHolder(
 }
 
 /**
- * Releases the lock on one server of a quorum. If the waiter that is first in line has asked for
- * it, the lock is reserved for that waiter instead of becoming free. The result `wanted` means that
- * the lock is still held, because it has waiters in this server's own queue.
+ * Releases the lock on one server of a quorum. If the quorum's next waiter has requested it, the
+ * lock is reserved for that waiter instead of becoming free. The result `wanted` means that the
+ * lock is still held, because it has waiters in this server's own queue.
  */
 export function releaseOrReserveForTurn(
   redis: RedisAdapter,

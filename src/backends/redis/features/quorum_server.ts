@@ -2,9 +2,9 @@
  * Adds the methods with which a quorum uses a Redis backend as one of its servers: they raise
  * fencing tokens, and acquire and release locks with reservations.
  *
- * A quorum's waiters line up for a separate turn lock (see `quorum/turn_lock.ts`). A release
- * reserves the lock for the waiter that holds the turn lock. Otherwise callers that never wait
- * could keep acquiring the lock ahead of that waiter.
+ * A quorum's waiters queue for a separate turn lock (see `quorum/turn_lock.ts`). A release reserves
+ * the lock for the waiter that holds the turn lock. Otherwise callers that never wait could keep
+ * acquiring the lock ahead of that waiter.
  */
 
 import { mayBeTestDouble } from "../clients/adapter.ts";
