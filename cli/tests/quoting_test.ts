@@ -68,7 +68,11 @@ for (const [shell, options] of Object.entries(SHELLS)) {
 test("a suggested word can't control a terminal, and breaks its line only at its end", () => {
   const show = (
     key: string,
-  ) => [formatCommandLine([key]), quoteKeyForShell(key), formatFreeCommand(key)!];
+  ) => [
+    formatCommandLine([key]),
+    quoteKeyForShell(key),
+    formatFreeCommand(key)!,
+  ];
   for (const line of [...KEYS, ...WITH_DASH].flatMap(show)) {
     assertEquals(escapeForTerminal(line), line);
   }

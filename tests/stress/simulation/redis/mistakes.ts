@@ -29,7 +29,7 @@ export const REDIS_MISTAKES = {
     "return true",
   ],
   "a result isn't read under the lock": [
-    /newText\(before, seen\)/,
+    /findNewResultText\(previous, oldResultId\)/,
     "undefined",
   ],
 } as const satisfies Record<string, Mistake>;
