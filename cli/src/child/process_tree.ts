@@ -47,7 +47,7 @@ export function generateJobMarker(): string {
 const FORWARDED_BY_NESTED_CLI = /^SIG(INT|QUIT|TERM|HUP|USR1|USR2|TSTP)$/;
 
 /** How many times `suspendAll()` searches for new processes. */
-const MAX_FREEZE_ROUNDS = 10;
+const MAX_SUSPEND_ROUNDS = 10;
 
 /** The command's process and its descendants. */
 export class ProcessTree {
@@ -96,7 +96,7 @@ export class ProcessTree {
   suspendAll(): void {
     const stopped = new Set<number>();
     // Limit the rounds, because we can't suspend other users' processes, which may keep forking.
-    for (let round = 0; round < MAX_FREEZE_ROUNDS; round++) {
+    for (let round = 0; round < MAX_SUSPEND_ROUNDS; round++) {
       const newProcesses = this.searchProcesses().filter(({ pid }) =>
         !stopped.has(pid)
       );

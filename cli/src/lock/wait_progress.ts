@@ -147,7 +147,7 @@ export class WaitProgress {
     if (!this.#mayWait || this.#reporter.isQuiet) return;
     const refreshStatusLine = async () => {
       // Check this at each poll, because the user may move lock-cli to the foreground at any time.
-      if (this.#reporter.isForegroundTerminal) {
+      if (this.#reporter.canShowProgress) {
         await this.#refreshHolderInfo(servers);
         if (this.#endedAt !== undefined) return;
         if (canRedraw()) {
@@ -187,7 +187,7 @@ export class WaitProgress {
     this.#position = place;
     this.#queuedKey = key;
     // On a terminal, the status line already shows the position.
-    if (this.#reporter.isForegroundTerminal && canRedraw()) return;
+    if (this.#reporter.canShowProgress && canRedraw()) return;
     this.#reporter.info(
       `waiting for "${escapeForTerminal(key)}", position ${place}`,
       { event: "waiting", key, place },
@@ -205,7 +205,7 @@ export class WaitProgress {
 
   /** Prints one line that names the holder, unless a terminal already shows the wait. */
   async #logWaitUnlessShown(servers: Servers): Promise<void> {
-    if (this.#reporter.isForegroundTerminal) return;
+    if (this.#reporter.canShowProgress) return;
     await this.#refreshHolderInfo(servers);
     if (this.#endedAt === undefined) this.#printWaitMessage();
   }

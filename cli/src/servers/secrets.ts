@@ -13,7 +13,7 @@ const ARG_START = 45;
  * a usage error if it can't be hidden.
  */
 export function hidePasswordsFromPsOrThrow(urls: readonly string[]): void {
-  if (urls.some(hasPassword) && !tryHideCommandLine("lock-cli")) {
+  if (urls.some(hasUrlCredentials) && !tryHideCommandLine("lock-cli")) {
     throwUsageError(
       "other users can see a password on the command line; put the URL in " +
         "LOCK_SERVER, or in another variable and pass --server env:NAME",
@@ -49,10 +49,10 @@ function tryHideCommandLine(title: string): boolean {
 }
 
 function isPasswordHidden(): boolean {
-  return !hasPassword(readFileSync("/proc/self/cmdline", "utf8"));
+  return !hasUrlCredentials(readFileSync("/proc/self/cmdline", "utf8"));
 }
 
 /** Whether there is a URL in `text` with a user or a password. */
-export function hasPassword(text: string): boolean {
+export function hasUrlCredentials(text: string): boolean {
   return /:\/\/[^\0]*@|[?&]\w*password=/.test(text);
 }

@@ -50,7 +50,7 @@ const JSON_TYPE = /^[^;]*[/+]json\s*(;|$)/i;
 const TEXT_TYPE = /^text\/|^[^;]*[/+](json|xml)\s*(;|$)/i;
 
 /** Returns the state of an operation that has finished. */
-export function toFinishedInfo(
+export function toIdempotencyInfo(
   { id, keptMs }: UnexpiredResult,
   { status, headers, base64 }: StoredEntry,
 ): IdempotencyInfo {

@@ -32,20 +32,24 @@ export type OutcomeAttributes = {
  * Returns the attributes for a call or hold that ended with `error`. They leave out the error's
  * message, because it contains the lock's key.
  */
-export function describeErrorOutcome(
+export function attributesForError(
   error: unknown,
   operation?: TracedCall,
 ): OutcomeAttributes {
   const { signal } = (operation?.settings ?? {}) as Partial<Settings>;
   const isAborted = signal?.aborted && error === abortReasonOf(signal);
-  if (isAborted || isFromShutdown(error)) return describeOutcome("cancelled");
-  if (error instanceof LockNotAcquiredError) return describeOutcome("refused");
+  if (isAborted || isFromShutdown(error)) {
+    return attributesForOutcome("cancelled");
+  }
+  if (error instanceof LockNotAcquiredError) {
+    return attributesForOutcome("refused");
+  }
   const type = error instanceof LockError ? error.code : "_OTHER";
   if (type !== "LOCK_LOST") {
-    return { ...describeOutcome("failed"), "error.type": type };
+    return { ...attributesForOutcome("failed"), "error.type": type };
   }
   return {
-    ...describeOutcome("lost", Object(error).reason),
+    ...attributesForOutcome("lost", Object(error).reason),
     "error.type": type,
   };
 }
@@ -54,39 +58,41 @@ export function describeErrorOutcome(
  * Returns the attributes for a call that resolved with something other than a lock. If the user's
  * function threw, the outcome is still `ran`, because the locking didn't fail.
  */
-export function describeResultOutcome(
+export function attributesForResult(
   result: unknown,
   operation: TracedCall,
 ): OutcomeAttributes {
   if (operation.name === "acquire") {
-    return describeOutcome(typeof result === "string" ? "replayed" : "refused");
+    return attributesForOutcome(
+      typeof result === "string" ? "replayed" : "refused",
+    );
   }
   if (operation.name === "once") {
     const outcome = result as AttemptOutcome | undefined;
-    if (operation.hasRun()) return describeOutcome("ran");
-    if (outcome?.type === "done") return describeOutcome("replayed");
-    if (outcome === undefined) return describeOutcome("refused");
-    return describeErrorOutcome(outcome.error, operation);
+    if (operation.hasRun()) return attributesForOutcome("ran");
+    if (outcome?.type === "done") return attributesForOutcome("replayed");
+    if (outcome === undefined) return attributesForOutcome("refused");
+    return attributesForError(outcome.error, operation);
   }
   const outcome = result as JobOutcome<OutcomeAttributes>;
   if (outcome.type === "returned" || outcome.type === "threw") {
-    return describeOutcome("ran");
+    return attributesForOutcome("ran");
   }
-  const describeRefusal = (reason: string) =>
+  const attributesForRefusal = (reason: string) =>
     reason === "UNAVAILABLE"
-      ? { ...describeOutcome("failed"), "error.type": reason }
-      : describeOutcome("refused", reason);
+      ? { ...attributesForOutcome("failed"), "error.type": reason }
+      : attributesForOutcome("refused", reason);
   return presentOutcomeOrThrow(outcome, operation.fingerprint, {
     replay: ({ base64 }) =>
       base64 === undefined
-        ? describeRefusal("RESPONSE_GONE")
-        : describeOutcome("replayed"),
-    refuse: describeRefusal,
+        ? attributesForRefusal("RESPONSE_GONE")
+        : attributesForOutcome("replayed"),
+    refuse: attributesForRefusal,
   });
 }
 
 /** Returns the attributes for `outcome` and `reason`, without an `error.type`. */
-export function describeOutcome(
+export function attributesForOutcome(
   outcome: OutcomeAttributes["lock.outcome"],
   reason?: string,
 ): OutcomeAttributes {

@@ -65,30 +65,30 @@ export function tryAcquireOnMajority(
     if (areVotesReleased) return;
     areVotesReleased = true;
     pendingVotes.isWanted = false;
-    for (const [index, vote] of outcomes.entries()) {
+    for (const [serverIndex, vote] of outcomes.entries()) {
       // A server that has not replied yet may grant the lock. It gets a clean-up now, and another
       // one if its reply turns out to be a possible grant.
       if (vote === undefined || mayBeGranted(vote)) {
-        servers[index]!.discard(claim);
+        servers[serverIndex]!.discard(claim);
       }
     }
   };
   return sendToAllAndDecide<Vote, Vote>(quorum, "acquire", claim.key, {
     send,
-    onReply(vote, index) {
+    onReply(vote, serverIndex) {
       const now = clock.now();
-      if (now > dueAt) failedAt.set(servers[index]!, now);
-      else if (!isFailure(vote)) failedAt.delete(servers[index]!);
-      voteTracker.keepOrReleaseVote(claim, pendingVotes, vote, index);
+      if (now > dueAt) failedAt.set(servers[serverIndex]!, now);
+      else if (!isFailure(vote)) failedAt.delete(servers[serverIndex]!);
+      voteTracker.keepOrReleaseVote(claim, pendingVotes, vote, serverIndex);
     },
     decide(outcomes) {
       let granted = 0;
       let refused = 0;
       let failed = 0;
       let presumedDown = 0;
-      for (let index = 0; index < outcomes.length; index++) {
-        const server = servers[index]!;
-        const vote = outcomes[index];
+      for (let serverIndex = 0; serverIndex < outcomes.length; serverIndex++) {
+        const server = servers[serverIndex]!;
+        const vote = outcomes[serverIndex];
         if (vote === undefined) {
           if (!hasFailedRecently(server)) continue;
           presumedDown++;

@@ -20,7 +20,7 @@ import {
 import { abortReasonOf, onAbort, type Signal } from "../../core/util/aborts.ts";
 import { setReplyTimer } from "../../core/util/clock.ts";
 import { memoizePerObject } from "../../core/util/per_object.ts";
-import { recordReplyTime, remainingReplyTimeMs } from "./quorum.ts";
+import { recordServerReply, remainingReplyTimeMs } from "./quorum.ts";
 
 /** How often to check that a server still replies, while callers are waiting in its queues. */
 const POLL_INTERVAL_MS = 1_000;
@@ -75,7 +75,7 @@ export async function rejectIfUnresponsive<T>(
   const clock = clockOf(server);
   // Record the reply, so that the quorum sees that this server is busy rather than down. A backlog
   // of commands for turn locks also delays the server's replies to the quorum's requests.
-  request.then(() => recordReplyTime(server), () => {});
+  request.then(() => recordServerReply(server), () => {});
   let cancelTimer = () => {};
   const timeout = new Promise<never>((_, reject) => {
     const rejectWithTimeout = () =>

@@ -36,7 +36,7 @@ export class ClientBacklog {
    * Whether the command is probably still in the client's backlog. We assume so if its server has
    * replied recently, but only to earlier commands.
    */
-  isCommandWaiting(
+  isStillInBacklog(
     commandNumber: number,
     now: number,
     master?: unknown,

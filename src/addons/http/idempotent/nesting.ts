@@ -23,7 +23,7 @@ const runningCallsOf = /* @__PURE__ */ memoizePerObject((_: Request) =>
  * Calls `run`. Until it settles, records that the handler of `call` is running with `request`, so
  * that `isInsideOtherMiddleware()` can find it.
  */
-export async function withNestingDetection<T>(
+export async function withCallMarkedAsRunning<T>(
   request: Request,
   call: MiddlewareCall,
   run: () => Promise<T>,

@@ -51,7 +51,7 @@ export class ClientRelay {
    * Fails the client's stream, so that the client doesn't mistake a partial body for a whole one.
    */
   fail(reason: unknown): void {
-    this.#clientController?.error(toDisconnectError(reason));
+    this.#clientController?.error(reasonOrClientLeftError(reason));
     this.#clientController = undefined;
     this.#resumeSending();
   }
@@ -73,7 +73,7 @@ export class ClientRelay {
   }
 
   #dropClient(reason?: unknown): void {
-    const error = toDisconnectError(reason);
+    const error = reasonOrClientLeftError(reason);
     this.fail(error);
     this.#onClientGone(error);
   }
@@ -83,7 +83,7 @@ export class ClientRelay {
  * Returns `reason` if it is an object, and otherwise an `AbortError` that says that the client has
  * left. When a client disconnects, servers cancel the body with `undefined` or a string.
  */
-function toDisconnectError(reason: unknown): object {
+function reasonOrClientLeftError(reason: unknown): object {
   if (typeof reason === "object" && reason !== null) return reason;
   return new DOMException("The client has left", "AbortError");
 }

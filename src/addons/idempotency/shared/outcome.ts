@@ -78,7 +78,7 @@ export function runOrFindResult<R>(job: Job<R>): Promise<JobOutcome<R>> {
       }
     };
     const start = () =>
-      attemptUntilDecided(job, onRun)
+      attemptUntilRunOrFound(job, onRun)
         .then(resolve, reject)
         .finally(() => clearTimeout(timer));
     startWithWaitUntil(job.settings.waitUntil, start);
@@ -106,7 +106,7 @@ export async function findWithoutRunning<R>(
  *
  * @param onRun Called when this job's work has finished, before its result is stored.
  */
-async function attemptUntilDecided<R>(
+async function attemptUntilRunOrFound<R>(
   job: Job<R>,
   onRun: (run: WorkRun<R>) => void,
 ): Promise<JobOutcome<R>> {
@@ -119,7 +119,9 @@ async function attemptUntilDecided<R>(
   };
   for (let { waitMs } = job.settings;;) {
     const attempt = await tryRunAndStore(job, runAndRecord, waitMs);
-    if (ownRun !== undefined) return await finishOwnRun(job, ownRun, attempt);
+    if (ownRun !== undefined) {
+      return await handleStoreResult(job, ownRun, attempt);
+    }
     if (attempt.type === "failed") {
       return reportUnavailableOrThrow(job, attempt.error);
     }
@@ -173,7 +175,7 @@ async function tryRunAndStore<R>(
  * passes that error to `onError`, and the caller still gets the result. An error would only make
  * the caller retry work that is already done.
  */
-async function finishOwnRun<R>(
+async function handleStoreResult<R>(
   job: Job<R>,
   run: WorkRun<R>,
   attempt: AttemptResult,

@@ -10,13 +10,13 @@
  * nothing if it gets a tag with another name.
  */
 
-import { generateResultId } from "../../../core/backend/results.ts";
+import { generateRandomId } from "../../../core/backend/results.ts";
 import { wrongReplyError } from "../failure.ts";
 import { SELECT_ON_PRIMARY } from "../text.ts";
 
 /** Generates the tag for one call of the statement `name`. */
 export function generateTag(name: string): string {
-  return `${name}:${generateResultId()}`;
+  return `${name}:${generateRandomId()}`;
 }
 
 /**

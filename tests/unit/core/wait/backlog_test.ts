@@ -116,7 +116,7 @@ test("a command is not overtaken by those for another master", () => {
   ];
   backlog.recordReply(first, 0, "slow");
   backlog.recordReply(third, 0, "quick");
-  assertEquals(backlog.isCommandWaiting(second, 0, "slow"), true);
+  assertEquals(backlog.isStillInBacklog(second, 0, "slow"), true);
   // After a failover, the command's key can belong to the other master.
-  assertEquals(backlog.isCommandWaiting(second, 0, "quick"), false);
+  assertEquals(backlog.isStillInBacklog(second, 0, "quick"), false);
 });
