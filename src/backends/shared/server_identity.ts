@@ -86,8 +86,8 @@ function assignSentinelGroup(
 
 /** Remembers which server `client` points to, so that `assertSameServer()` can detect a switch. */
 export function recordServerIdentity(backend: Backend, client: object): void {
-  // On platforms such as Cloudflare Workers, requests don't share a backend, so each request may
-  // have its own server.
+  // Record nothing on platforms such as Cloudflare Workers, which turns the check off. Requests
+  // don't share a backend there, so it does no harm if each request uses another server.
   if (isRequestScopedPlatform || identities.has(backend)) return;
   const { options } = client as ServerIdentity["client"];
   const groups = new Map<string, string>();
@@ -96,9 +96,10 @@ export function recordServerIdentity(backend: Backend, client: object): void {
 }
 
 /**
- * Records the database that a connection of `pool` has reached. For a wrapper without `options`,
- * this is the only way to notice a switch. We don't record the host, because a real pool may reach
- * another host after a failover.
+ * Records which database a connection of `pool` has reached, so that `assertSameServer()` can
+ * notice a wrapper that switches between databases. If the wrapper has no `options`, nothing else
+ * shows that. We don't record the host, because a real pool may reach another host after a
+ * failover.
  */
 export function recordPoolDatabase(pool: object, database: unknown): void {
   if ((pool as ServerIdentity["client"]).options !== undefined) return;
@@ -107,9 +108,10 @@ export function recordPoolDatabase(pool: object, database: unknown): void {
 }
 
 /**
- * Throws if the backend's client switches between servers, as a proxy does that picks each tenant's
- * client. All callers of a backend share its commands and the results of `once()`. With such a
- * proxy, a key would be locked on two servers, and one tenant would get another tenant's result.
+ * Throws a `TypeError` if the backend's client switches between servers, like a proxy object that
+ * forwards each call to the current tenant's client. We can't allow that, because all callers of a
+ * backend share its commands and the results of `once()`. A key would be locked on two servers, and
+ * one tenant would get another tenant's result.
  */
 export function assertSameServer(backend: Backend): void {
   const identity = identities.get(backend);
@@ -124,8 +126,8 @@ export function assertSameServer(backend: Backend): void {
 
 /**
  * Returns whether the backend may use the server that its client points to now, and if so, records
- * that server in `identity`. A switch to a new address is harmless while no call is in progress,
- * for example to the next test's database. A switch back to an earlier address is never accepted.
+ * that server in `identity`. We accept a switch to a new address, such as the next test's database,
+ * if no call is in progress. We never accept a switch back to an earlier address.
  */
 function tryAcceptCurrentServer(
   identity: ServerIdentity,
