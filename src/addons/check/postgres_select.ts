@@ -24,9 +24,9 @@ import { type CheckOutcome, unknown } from "./finding.ts";
 export type TrySelect = <T>(expression: string) => Promise<T | undefined>;
 
 /**
- * Sends `SELECT 1`, and returns the function with which the checks query the server. After that
- * first reply, we know that a later error is about its query, and not about the login. Each
- * statement has its own time limit, because each may have to wait for a busy pool.
+ * Sends `SELECT 1` to prove that the login works, and returns the function with which the checks
+ * query the server. That function can then treat an error from the server as a failure of one
+ * query. Each statement has its own time limit, because each may have to wait for a busy pool.
  *
  * @throws {LockBackendError} The connection has failed. The returned function throws this too if
  * the connection fails later.

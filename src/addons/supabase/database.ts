@@ -39,7 +39,8 @@ export class ApiDatabase extends BaseDatabase implements DataApi {
     key: string,
   ): Promise<T> {
     // Give a release a sequence number. The RPC function then withdraws the owner's requests that
-    // have a lower number, so that a late copy of one can't acquire the lock again.
+    // have a lower number, so that such a request can't acquire the lock again if the gateway
+    // repeats it later.
     const isRelease = name === "release" || name === "force_release";
     const fullArgument = isRelease
       ? { ...argument, seq: nextSequenceNumber() }

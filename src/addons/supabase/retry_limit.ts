@@ -6,7 +6,10 @@
 import { decodeOwnerLease } from "../../core/common/owner_lease.ts";
 import type { Operation } from "./rpc_function.ts";
 
-/** The usual limit on retries, which is half of a call's usual time limit. */
+/**
+ * The longest time for which most requests are retried. It is half of the time after which a lock
+ * call normally times out.
+ */
 const MAX_RETRY_MS = 2_500;
 
 /** The operations whose limit differs from the usual one. */
@@ -21,13 +24,14 @@ const RETRY_MS_BY_OPERATION: Partial<Record<Operation, number>> = {
 };
 
 /**
- * Returns for how many milliseconds to retry a request. The retries must end before the caller
- * gives up, which it does after one lease at most. Then, if the API's clock stays wrong, the caller
- * gets that permanent error, and not a timeout that looks like an outage.
+ * Returns for how many milliseconds to retry a request that the API refuses because its clock is
+ * behind. The caller gives up after one lease at most, and the retries must end before that. If the
+ * clock stays wrong, the caller then gets the error about the clock, and not a timeout that looks
+ * like an outage.
  *
- * A custom owner string doesn't contain its lease length, so its request isn't retried at all. If a
- * retry arrived after the call had given up, it could change a lock that the same owner has
- * acquired since.
+ * The request of a custom owner isn't retried at all, because only a generated owner string
+ * contains the length of its lease. If a retry arrived after the call had given up, it could change
+ * a lock that the same owner has acquired since.
  */
 export function retryLimitMs(operation: Operation, argument: object): number {
   return RETRY_MS_BY_OPERATION[operation] ??
@@ -38,9 +42,9 @@ export function retryLimitMs(operation: Operation, argument: object): number {
 }
 
 /**
- * Returns the lease lengths that an argument requests, and those that are encoded in its owners. An
- * owner without one counts as 0. The two kinds differ if a program reuses a generated owner as a
- * custom one.
+ * Returns all lease lengths in the argument of an SQL function: each `ttlMs`, and the length that
+ * is encoded in each owner string, or 0 if the string has none. We need both, because they differ
+ * if a program reuses a generated owner as a custom one.
  */
 function listLeaseLengths(argument: unknown): number[] {
   if (Array.isArray(argument)) return argument.flatMap(listLeaseLengths);

@@ -21,9 +21,10 @@ export type Operation = FunctionName | "status";
 
 /**
  * SQL that refuses every role but `service_role`, because a blanket `GRANT` or the restore of a
- * dump can let visitors execute the function. It also checks USAGE on the schema. The server's own
- * check is not enough: all roles share the API's sessions, and the server skips that check for a
- * plan that the session already has.
+ * dump can let visitors execute the function.
+ *
+ * The SQL also checks that the role has USAGE on the schema. PostgreSQL checks that permission too,
+ * but not for a plan that the session has already cached, and all roles share the API's sessions.
  */
 const CHECK_ROLE = `
   IF NOT pg_has_role('service_role', 'USAGE') OR NOT has_schema_privilege('dreamer_lock', 'USAGE') THEN
@@ -34,13 +35,13 @@ const callSql = (name: FunctionName) =>
   `reply := dreamer_lock.${name}(argument);`;
 
 /**
- * Returns SQL that runs `firstSql` for a request, and `duplicateSql` for each copy of that request
- * that the gateway sends within a day.
+ * Returns SQL that runs `firstSql` when a request first arrives, and `duplicateSql` each time that
+ * Supabase's gateway repeats that request within a day.
  *
- * To recognize a copy, the SQL makes fenced writes to a key named after the request's nonce. It
- * writes with the token 0, and if that succeeds, raises the token to 1. So the write with the token
- * 0 fails for every later copy. That write also locks the row, so concurrent copies run one at a
- * time.
+ * To recognize a duplicate, the SQL writes to a key named after the request's nonce. The function
+ * `write` refuses a fencing token that is lower than the key's last one. The SQL writes with the
+ * token 0, and if that succeeds, raises the token to 1. So the write with the token 0 fails for
+ * every duplicate. That write also locks the row, so concurrent duplicates run one at a time.
  */
 const onlyOnceSql = (firstSql: string, duplicateSql: string) => `
     receipt := jsonb_build_object('key', 'dreamer_lock:receipt:' || nonce, 'value', '', 'ms', 86400000);
@@ -53,9 +54,12 @@ const onlyOnceSql = (firstSql: string, duplicateSql: string) => `
 
 /**
  * Returns SQL that runs `releaseSql`, and then withdraws the earlier requests of the owners in
- * `ownersSql`. Otherwise a late copy of such a request would acquire the lock again. The SQL
- * withdraws nothing for the custom owner of an exclusive lock. A host with a slower clock may use
- * that owner next, and the server would mistake that host's request for an earlier one.
+ * `ownersSql`. Otherwise, if the gateway repeated such a request later, it would acquire the lock
+ * again.
+ *
+ * The SQL withdraws nothing for the custom owner of an exclusive lock. Sequence numbers follow each
+ * host's clock. So if a host with a slower clock used that owner next, the server would mistake
+ * that host's request for an earlier one.
  *
  * The commit waits for the disk. That is faster than a second request to flush the release, and the
  * client's process may end before it could send one.
@@ -111,8 +115,9 @@ function caseBranchesSql(): string {
 }
 
 /**
- * Returns the statement that creates the RPC function under the qualified `name`. The function sets
- * an isolation level, because PostgREST starts each transaction with the level that it finds there.
+ * Returns the statement that creates the RPC function under the qualified `name`. The function has
+ * the setting `default_transaction_isolation`, because PostgREST reads that setting, and starts the
+ * transaction for each call with that level.
  */
 export function rpcFunctionSql(name: string): string {
   return `CREATE OR REPLACE FUNCTION ${name}(operation text, argument text, nonce text) RETURNS text

@@ -47,7 +47,8 @@ export function installBackendPerPool(
   client: object,
   createBackend: () => Backend,
 ): void {
-  // A backend that came from the cache has been set up already.
+  // `postgres()` may return the same backend again, and then its `copyForRequest()` is installed
+  // already.
   if (firstBackend.copyForRequest !== undefined) return;
   const identifyCurrentPool = (): object => {
     const readPoolOptions = () => (client as { options?: object }).options;

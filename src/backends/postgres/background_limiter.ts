@@ -6,15 +6,21 @@
 import type { Registry } from "../../core/hold/registry.ts";
 import { runOrTimeOut, systemClock } from "../../core/util/clock.ts";
 
-/** The usual limit on statements in progress. Withdrawals for one key take about 1 ms each. */
+/**
+ * How many statements may be in progress, unless `MAX_WITHOUT_LOCKS` applies. Each statement
+ * withdraws a request for a lock, and the withdrawals for one key take about 1 ms each.
+ */
 const MAX_IN_PROGRESS = 100;
 /**
- * While this process holds no lock, it has no renewals to protect, and sends up to this many
- * statements together. We still need a limit, so that new calls get a connection before they time
- * out.
+ * A higher limit on statements in progress, for when this process holds no lock and so has no
+ * renewals that could be delayed. It applies only if all waiting statements fit under it. Without
+ * any limit, new calls could time out before they get a connection.
  */
 const MAX_WITHOUT_LOCKS = 1_000;
-/** After this long without a reply, a statement stops counting: its connection may be dead. */
+/**
+ * A statement that has had no reply for this long stops counting against the limit, because its
+ * connection may be dead.
+ */
 const TIMEOUT_MS = 1_000;
 
 /** Sends the background statements of one client in order. */
@@ -47,9 +53,9 @@ export class BackgroundLimiter {
   }
 
   /**
-   * Whether to send all waiting statements now, which we only do while no lock is held. After
-   * `releaseAll()`, even `MAX_WITHOUT_LOCKS` doesn't apply, because a client that is closing
-   * finishes only the statements that it has already been given.
+   * Whether to send all waiting statements now. That requires that this process holds no lock, and
+   * that the statements fit under `MAX_WITHOUT_LOCKS`. After `releaseAll()`, we ignore that limit:
+   * the SQL client may be closed next, and would finish only the statements that it already has.
    */
   get #maySendAll(): boolean {
     const areAllWithinLimit =

@@ -23,8 +23,9 @@ import type { BaseDatabase } from "./base_database.ts";
 import { isWrongIsolation } from "./failure.ts";
 
 /**
- * How long after a release to send the flush. In that time, more releases can join the flush, or a
- * new grant of the same key can make it unnecessary.
+ * How long to wait between a release and its flush, the statement that waits until the release is
+ * on disk. Meanwhile, more releases can join the same flush, or a new grant of the same key can
+ * make the flush unnecessary.
  */
 const FLUSH_DELAY_MS = 50;
 /** If a flush has no reply after this long, it is sent once more. */
@@ -32,8 +33,8 @@ const RESEND_AFTER_MS = 1_000;
 /** If a flush still has no reply after this long, the next release starts a flush of its own. */
 const FLUSH_TIMEOUT_MS = 5_000;
 /**
- * The SQLSTATE with which a standby refuses a flush: "cannot assign TransactionIds during
- * recovery".
+ * The SQLSTATE that a standby replies with if it gets the statement that flushes releases to disk.
+ * Its message is "cannot assign TransactionIds during recovery".
  */
 const INTERNAL_ERROR = "XX000";
 /** How `pg` and postgres.js report that all connections of a pool were busy for too long. */
@@ -62,7 +63,10 @@ export class ReleaseFlusher {
     this.#releaseAgain = releaseAgain;
   }
 
-  /** Records that the server has replied to the release of `hold`. */
+  /**
+   * Records a release that the server has confirmed but may not have written to disk yet, and makes
+   * sure that a statement will flush it.
+   */
   trackAndScheduleFlush(hold: Hold): void {
     const repliedAt = systemClock.now();
     const releasesOfKey = this.#unflushedByKey.get(hold.key) ?? new Set();
@@ -75,9 +79,9 @@ export class ReleaseFlusher {
   }
 
   /**
-   * Stops tracking the releases of `key` that had their reply before `sentAt`. Call this when an
-   * exclusive lock that was requested at `sentAt` has been granted. A grant is on disk before its
-   * reply, so a crash can't undo the releases that came before it.
+   * Stops tracking the releases of `key` that the server confirmed before the time `sentAt`. Call
+   * this when an exclusive lock that was requested at `sentAt` has been granted. The server writes
+   * a grant to disk before it replies, so all earlier releases are on disk too, and need no flush.
    */
   forgetReleasesBefore(key: string, sentAt: number): void {
     for (const release of this.#unflushedByKey.get(key) ?? []) {
@@ -115,14 +119,16 @@ export class ReleaseFlusher {
       const leftMs = first!.repliedAt + FLUSH_DELAY_MS - now;
       if (leftMs > 0) {
         // A platform such as AWS Lambda can freeze the process during this wait, and connections
-        // may die meanwhile. This kind of timer lets the pool's overdue timers fire first, which
-        // close those connections before the flush can use one.
+        // may die meanwhile. When the process resumes, `setReplyTimer()` waits one more turn of the
+        // event loop. So the pool's overdue timers close those connections before the flush can use
+        // one.
         await new Promise<void>((resolve) => {
           this.#cancelTimer = setReplyTimer(systemClock, resolve, leftMs);
         });
       } else {
         // If the primary dies, the flush may never get a reply, so send it again. Do that only
-        // once: while a primary waits for its standby, every copy blocks a connection of the pool.
+        // once, because the primary may just be waiting for its standby, and each flush that we
+        // send would then block another connection of the pool.
         const flushing = new Promise<void>((resolve, reject) => {
           this.#cancelTimer = resolve;
           this.#flushAndRepeatUndone().then(resolve, reject);

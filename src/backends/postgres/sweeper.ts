@@ -10,8 +10,8 @@ const MINUTE_MS = 60_000;
  */
 const MAX_MINUTES_WITHOUT_RELEASE = 10;
 /**
- * Unless they refuse the lock, these SQL functions write a row that a sweep will have to delete,
- * whether or not a release follows.
+ * The SQL functions that write a row which only a sweep can delete, even if the lock is released. A
+ * call that is refused the lock writes no such row.
  */
 const FUNCTIONS_LEAVING_ROWS = new Set<FunctionName>([
   "acquire",
@@ -26,7 +26,10 @@ type CallSweep = (argument: string) => Promise<string | null>;
 export class Sweeper {
   readonly #callSweep: CallSweep;
   #dueAt = systemClock.now() + MINUTE_MS;
-  /** The minutes in which this process has written rows since its last release or sweep. */
+  /**
+   * Each minute of the clock in which this process has written a row that a sweep has to delete.
+   * The set is cleared at each release, and whenever we check whether a sweep is due.
+   */
   readonly #minutesWithoutRelease = new Set<number>();
 
   constructor(callSweep: CallSweep) {

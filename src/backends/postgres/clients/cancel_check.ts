@@ -21,8 +21,9 @@ interface CancellingClient {
 }
 
 /**
- * Returns a function that sends a statement, and rejects if the reply took about `query_timeout` or
- * longer. Without that option, the function only sends the statement.
+ * Returns a function that sends a statement. If the client has the option `query_timeout`, and the
+ * reply takes about that long or longer, the function rejects even if the server reports success.
+ * The client may have cancelled the statement while its commit was waiting for a standby.
  */
 export function createCancelAwareSender(client: { unsafe: SendSql }): SendSql {
   const cancelling = client as unknown as CancellingClient;
