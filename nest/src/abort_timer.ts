@@ -71,9 +71,10 @@ export class ShutdownAbortTimer {
    * work was done. If `fn` reports that it has never read its signal, it can't have stopped early,
    * so the call succeeds.
    *
-   * If `fn` declares no parameters, it is returned unchanged. Such a function probably ignores its
-   * signal and finishes its work, so its call should succeed. But it may pass the signal on through
-   * rest parameters, and an abort would then make unfinished work look like a success.
+   * If `fn` declares no parameters, it is returned unchanged, and the timer never affects it. Such
+   * a function probably ignores its signal and finishes its work, so its call shouldn't reject. Nor
+   * can we abort its signal and let the call succeed: `fn` may get the signal through rest
+   * parameters and stop early, and its unfinished work would then look like a success.
    */
   makeAbortable<R>(fn: AbortableFunction<R>): LockedFunction<R> {
     // If `fn` is not a function, leave it unwrapped too, so that `withLock()` reports the mistake.

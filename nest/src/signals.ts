@@ -29,8 +29,8 @@ export function combineSignals(
   ownSignal: AbortSignal,
   sharedSignal: AbortSignal | undefined,
 ): CombinedSignal {
-  // If `sharedSignal` is invalid or already aborted, return it unchanged, so that the lock rejects
-  // the call immediately. If it is missing, there is nothing to combine.
+  // If `sharedSignal` is already aborted or isn't a signal at all, return it unchanged. The lock
+  // method that receives it then rejects immediately. If it is missing, return `ownSignal`.
   if (
     typeof sharedSignal?.addEventListener !== "function" || sharedSignal.aborted
   ) {

@@ -80,8 +80,9 @@ function findUtcOffsetMinutes(
   now: number,
 ): number | undefined {
   if (utcOffset !== undefined) {
-    // Older versions of the scheduler also accept a number of hours or a string. So we only trust a
-    // multiple of 15, which must be a number of minutes.
+    // `utcOffset` is normally in minutes, but older versions of the scheduler also accept hours or
+    // a string. We use it only if it is a multiple of 15, because no time zone is 15 or more hours
+    // from UTC, and 0 is the same in both units.
     const isMinutes = typeof utcOffset === "number" && utcOffset % 15 === 0;
     return isMinutes ? utcOffset : undefined;
   }

@@ -115,8 +115,9 @@ export class ProcessTree {
     processes: readonly ProcessInfo[],
   ): boolean {
     if (marker === undefined) return false;
-    // A different `LOCK_JOB` comes from a nested lock-cli too. It couldn't append to our value,
-    // because its environment had been cleared, for example by sudo.
+    // If the process's `LOCK_JOB` doesn't start with our value, a nested lock-cli has set it too.
+    // That lock-cli couldn't append to our value, because something such as sudo had cleared its
+    // environment.
     if (!marker.startsWith(this.#marker)) return true;
     const nestedPids = this.#parseNestedCliPids(marker);
     return processes.some(({ pid }) => nestedPids.includes(pid));
@@ -203,8 +204,9 @@ export class ProcessTree {
 
   get #commandProcess(): ProcessInfo {
     const pid = this.#commandPid;
-    // If the command doesn't lead a process group, it shares ours. When processes can't be listed,
-    // `readOwnProcessGroup()` returns 0, so we use the same number here.
+    // If the command doesn't lead a process group, it is in lock-cli's group, so `group` must equal
+    // `readOwnProcessGroup()`. This getter is only used if processes can't be listed, and that
+    // function then returns 0.
     const group = this.#leadsGroup ? pid : 0;
     return {
       pid,

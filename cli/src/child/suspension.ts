@@ -40,12 +40,13 @@ export function listenForSuspension(
     isSuspending = true;
     await command.suspend();
     // lock-cli has been resumed, but the command must stay suspended until we know whether the lock
-    // is still held. We wait at least once, because signals that were sent before the suspension
-    // may still arrive, and must not suspend us again.
+    // is still held. We sleep at least once, even if we already know. A signal that was sent before
+    // the suspension may still arrive, and while `isSuspending` is set, it can't suspend us again.
     do {
       await sleep(UNCERTAIN_POLL_MS);
     } while (lock.remainingMs === 0 && !lock.signal.aborted);
-    // If the lock was lost, `stopCommandOnLoss()` terminates the command, so we don't resume it.
+    // If the lock was lost, we don't resume the command, because `stopCommandOnLoss()` terminates
+    // it. The exception is `--on-lost ignore`.
     if (!lock.signal.aborted || onLost === "ignore") command.resume();
     isSuspending = false;
   }
@@ -56,7 +57,10 @@ export function listenForSuspension(
   };
   for (const signal of SUSPEND_SIGNALS) process.on(signal, listener);
   return {
-    /** Call this once the command has started. If a signal arrived earlier, this suspends it. */
+    /**
+     * Call this once the command has started. If one of `SUSPEND_SIGNALS` has already arrived, this
+     * method suspends the command and lock-cli.
+     */
     setCommand(started: RunningCommand): void {
       command = started;
       if (wasRequested) void suspendThenResume();

@@ -68,8 +68,8 @@ async function collectFindings(connecting: Promise<Servers>, json: boolean) {
     if (!(error instanceof CliError)) throw error;
     const { exitCode, message } = error;
     if (exitCode !== EXIT.unavailable) throw error;
-    // Print the reason to stderr instead of putting it in the finding. It names the server, and
-    // findings never contain an address.
+    // Print `message` to stderr instead of putting it in the finding, because it contains the
+    // server's address, and findings never do.
     printMessage(message, { event: "unreachable", message }, json);
     return [UNREACHABLE_FINDING];
   }

@@ -42,8 +42,9 @@ function encodeToken(owner: string): string {
 function decodeTokenOrThrow(input: string): string {
   // A token that was saved in a file may still have its line ending.
   const token = input.trim();
-  // Reject a token that starts with 32 zeros instead of random digits. On Redis, that owner would
-  // stand for all holders of the lock.
+  // Reject a token that starts with 32 zeros instead of random digits. If a lock has several
+  // holders, Redis stores such a value in the lock's key in place of an owner, so a request with
+  // that owner could affect all holders.
   if (!/^(?!0{32})[0-9a-f]{32}[\w-]+$/.test(token)) {
     throwUsageError("invalid token; pass the whole token that acquire printed");
   }
@@ -139,7 +140,8 @@ async function releaseAndCleanUp(
 }
 
 function isSuccess(verdict: Verdict): boolean {
-  // `unclear` means that the client sent the request twice, and the first one may have succeeded.
+  // `unclear` means that the client sent the request twice, and the first of the two requests may
+  // have succeeded. We count that as a success.
   return verdict === "done" || verdict === "unclear";
 }
 

@@ -2,11 +2,11 @@
 
 /** The shortest pause, unless the user passes `--every`. */
 export const DEFAULT_PAUSE_MS = 1_000;
-/** A pause lasts this many times as long as a scan. */
+/** `watch` pauses between scans for this many times the duration of a scan. */
 const PAUSE_FACTOR = 10;
 /**
  * How many round trips to subtract from the duration of a scan. Even a scan of a small server needs
- * a few, and their time measures the network's latency instead of the load that the scan causes.
+ * a few round trips. Their time is network latency, and says nothing about the load on the server.
  */
 const UNCOUNTED_ROUND_TRIPS = 5;
 /**

@@ -80,8 +80,8 @@ export interface AcquiredLock {
 /** How long to wait for a release. */
 const RELEASE_TIMEOUT_MS = 2_000;
 /**
- * How long to wait when we look up the holder's name for a message. This is longer than a quorum
- * waits for a server that is down.
+ * How long to wait when we look up the holder's name for a message. This exceeds a quorum's timeout
+ * for one server, so that the lookup can succeed while a server is down.
  */
 const LOOKUP_TIMEOUT_MS = 2_000;
 /** How long to wait until the server has removed our cancelled request from the lock's queue. */
@@ -186,8 +186,8 @@ async function acquireWithFullLease(
     signal,
   });
   try {
-    // If we had to wait in the queue, the server may have granted the lock with a short first
-    // lease.
+    // If we had to wait in the queue, the server may have granted the lock for less than `ttlMs`.
+    // It does so if it can't tell whether the waiter is still alive.
     if (lock.remainingMs < ttlMs / 2) await lock.extend();
   } catch (error) {
     await releaseAndFindLoss(lock, LOOKUP_TIMEOUT_MS).catch(() => {});
@@ -197,8 +197,9 @@ async function acquireWithFullLease(
 }
 
 /**
- * Reports why the lock wasn't acquired, and cleans up on the server. Returns the exit code. Throws
- * if the server failed, the key of `once` never expires, or `error` is of an unknown kind.
+ * Reports why the lock wasn't acquired, and waits until we have left the lock's queue or released a
+ * lock that was granted anyway. Returns the exit code. Throws if the server failed, the key of
+ * `once` never expires, or `error` is of an unknown kind.
  */
 async function handleAcquireError(
   error: unknown,
@@ -267,9 +268,9 @@ async function handleAcquireError(
     // The server may have granted the lock although the request failed. The library would release
     // it in the background, but lock-cli exits too soon for that, so we wait for the release here.
     await releaseAll(servers.backend, { force: true });
-    // If the server is unresponsive, `releaseAll()` may have failed too, and the lock stays taken
-    // until it expires. We warn only for `lock-cli acquire`, because `run` and `once` use short
-    // leases.
+    // If the server is unresponsive, `releaseAll()` may have failed too, and the lock then stays
+    // taken until it expires. We tell the user only for `lock-cli acquire`. `run` and `once` rely
+    // on renewal and use a short lease, so their lock soon expires.
     if (!request.isRenewed && error.reply === undefined) {
       cliError.message += "; the lock may have been granted: see lock-cli show";
     }
@@ -288,8 +289,8 @@ function formatQueueSuffix(
 }
 
 /**
- * Reports who holds the lock. With `once` or `--quiet`, the user expects a taken lock, so this is
- * usually a progress message instead of a warning.
+ * Reports who holds the lock. With `once` or `--quiet`, the user expects that the lock may be
+ * taken, so we usually report with `reporter.info()`, which is silent by default.
  */
 function reportLockTaken(
   error: LockNotAcquiredError | AlreadyRunError,
@@ -321,8 +322,8 @@ function reportLockTaken(
     place,
     waitedMs,
   };
-  // `--quiet` doesn't hide a key without an expiry, because that key will block every later run
-  // too.
+  // Warn about a key without an expiry even with `--quiet`, because that key will block every later
+  // run too.
   const isExpected = quiet ? !hasNoExpiry(info) : isOnce && !warning;
   if (isExpected) reporter.info(text, event);
   else reporter.warn(text, event);
@@ -405,8 +406,8 @@ export async function waitAndFindLoss(
 }
 
 /**
- * Finds out whether the lock is still held if its lease may have expired, for example because the
- * clock was set. It sends an extension, which throws if the lock is lost.
+ * Sends an extension if the lease may have expired, for example because the system clock was
+ * changed. The extension shows whether we still hold the lock, and throws if we don't.
  */
 export async function extendIfUncertain(lock: DistributedLock): Promise<void> {
   if (!lock.isAcquired() && !lock.signal.aborted) await lock.extend();

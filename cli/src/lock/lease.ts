@@ -16,8 +16,9 @@ export async function sendLeaseChange(
   backend: BackendWithShorten,
   claim: Claim,
 ): Promise<Standing> {
-  // Prefer `shorten()`, whichever way the lease changes. If the client sends `extend()` twice, a
-  // delayed duplicate could cut short a lease that was set later. A duplicate of `shorten()` can't.
+  // Despite its name, `shorten()` can also lengthen a lease. We prefer it to `extend()`, because a
+  // client may send a command twice. If the duplicate of `extend()` arrives after a later change of
+  // the lease, it can cut that lease short. A duplicate of `shorten()` changes nothing.
   if (backend.shorten !== undefined) return await backend.shorten(claim);
   const [reply] = await backend.extend([claim]);
   if (reply instanceof LockBackendError) throw reply;

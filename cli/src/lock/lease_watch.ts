@@ -10,8 +10,8 @@ import type {
 import { UNCERTAIN_POLL_MS } from "../child/suspension.ts";
 
 /**
- * How long before the lease expires to send SIGKILL, because the signal may be delayed.
- * `stopCommandOnLoss()` limits this margin to a tenth of `--ttl`.
+ * If the lock can't be renewed, we send the command SIGKILL this long before the lease expires, in
+ * case the signal is delayed. `stopCommandOnLoss()` limits this margin to a tenth of `--ttl`.
  */
 export const KILL_MARGIN_MS = 500;
 /** If a timer fires more than this late, the process was probably suspended. */
@@ -37,7 +37,8 @@ const OFFSET_AT_START_MS = wallClockOffsetMs();
 
 /**
  * Calls `onLost` once, either when the lock is lost or when only `neededMs` of its lease are left.
- * Returns a function that stops watching.
+ * Until then, it also extends the lock whenever the machine has slept. Returns a function that
+ * stops watching.
  */
 export function watchLease(
   lock: DistributedLock,
@@ -46,8 +47,8 @@ export function watchLease(
 ): () => void {
   let timer: ReturnType<typeof setTimeout>;
   let hasStopped = false;
-  // This value makes the first poll count as late, which gives a renewal time to finish. lock-cli
-  // may have been suspended before that poll.
+  // lock-cli may have been suspended before the first poll, so this value makes that poll count as
+  // late. A late poll gives an overdue renewal time to finish before it calls `onLost`.
   let pollDueAt = -Infinity;
   let previousOffsetMs = OFFSET_AT_START_MS;
   // Set if the renewal after a sleep has failed. We retry, because the network may still be down
@@ -75,8 +76,8 @@ export function watchLease(
       stopWatching();
       return onLost(reason);
     }
-    // The lease may have expired, and the library is asking the server whether we still hold the
-    // lock.
+    // With no time left but no abort, the lease may have expired, and the library is asking the
+    // server whether we still hold the lock. Poll until the server has replied.
     if (leftMs === 0) return schedulePoll(UNCERTAIN_POLL_MS);
     // If the machine sleeps or its clock is set forward, less of the lease is left, but the library
     // doesn't renew it any sooner. So we renew it ourselves.
@@ -86,7 +87,8 @@ export function watchLease(
       shouldRetryRenewal = false;
       lock.extend().catch(() => shouldRetryRenewal = true);
     }
-    // After a sleep, give our renewal time to finish, even if less than `neededMs` is left.
+    // After the machine has slept, wait for the extension that we just sent before we call
+    // `onLost`, even if less than `neededMs` is left.
     if (hasSlept) return schedulePoll(Math.min(RENEWAL_WAIT_MS, leftMs / 2));
     if (leftMs > neededMs) {
       return schedulePoll(Math.min(leftMs - neededMs, POLL_MS));

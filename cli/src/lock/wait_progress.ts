@@ -107,8 +107,9 @@ interface WaitRequest {
  * that only in CI, or if the lock-cli that started this one holds a key that we are waiting for.
  */
 function isWorthLogging({ keys, waitMs, json }: WaitRequest): boolean {
-  // Without `--wait`, `once` may wait for one lease, but has to skip the command silently. With
-  // `--json`, the wait is already reported as events.
+  // If `waitMs` is 0, only `once` waits at all, for example for one lease in case the holder has
+  // crashed. That wait is routine, and `once` has to skip its command silently. With `--json`, the
+  // wait is already reported as events.
   if (waitMs === 0 || json) return false;
   const { CI = "", LOCK_KEY: outerKey } = process.env;
   const isInCi = !["", "0", "false"].includes(CI.toLowerCase());

@@ -7,8 +7,9 @@ export const MAX_TIMER_MS = 2 ** 31 - 1;
 /** If a timer fires more than this late, the process was probably suspended. */
 const SUSPENSION_THRESHOLD_MS = 100;
 /**
- * How much longer to wait after the process was suspended. This gives it time to read the replies
- * that arrived meanwhile, and the replies to any requests that those trigger.
+ * The most that `waitAtMost()` adds to its time limit if the process was suspended. The process can
+ * then read the replies that arrived during the suspension, and finish any further requests that
+ * those replies cause.
  */
 const EXTRA_WAIT_MS = 2_000;
 

@@ -80,8 +80,8 @@ function setUpOutputStream(fd: 1 | 2): Output {
   if (fd === 1 && (deno !== undefined || isatty(fd))) return process.stdout;
   const stream = new DescriptorStream(fd);
   if (!stream.isTTY && !isBun && deno === undefined) {
-    // Replace `process.stdout` or `process.stderr` with our stream. Node's internals read those
-    // properties too, and reading the originals would make the pipe non-blocking.
+    // Replace `process.stdout` or `process.stderr` with our stream. Node makes a pipe non-blocking
+    // as soon as any code accesses the original property, and Node's own modules access it too.
     Object.defineProperty(process, streamNameOf(fd), {
       value: stream,
       configurable: true,
@@ -134,8 +134,10 @@ export function findStdoutErrorCode(): string | undefined {
 
 /**
  * Calls `load` without the environment variable `DEBUG`, to import a module that uses the `debug`
- * package. If the user has set `DEBUG=*` for their command, that package would print passwords. We
- * also set `DEBUG_COLORS`, or the package would read `process.stderr` to detect color support.
+ * package. If the user has set `DEBUG=*` for their command, that package would print passwords.
+ *
+ * We also set `DEBUG_COLORS`. Otherwise, the package would access `process.stderr` to detect color
+ * support, and that access makes an inherited pipe non-blocking.
  */
 export async function withDebugOutputDisabled<T>(
   load: () => Promise<T>,
