@@ -11,7 +11,7 @@ import { rejectOnAbort, type Signal } from "../../core/util/aborts.ts";
 /** A value that callers can wait for, and that is set once by `open()`. */
 export class Latch<T> {
   readonly #backend: Backend;
-  /** Created for the first waiter, because most attempts have none. */
+  /** We create this set only when someone waits, because most latches never have a waiter. */
   #waiters: Set<(value: T) => void> | undefined;
   #opened: { readonly value: T } | undefined;
 

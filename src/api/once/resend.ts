@@ -30,8 +30,8 @@ export function createDeduplicatingSender<T>(
       probe().then(() => true),
     ]);
     if (!isOvertaken) return await reply;
-    // An earlier attempt may have sent the request again while we waited for our probe. If so, wait
-    // for the reply to that request instead of sending yet another.
+    // An earlier retry, whose own probe finished before ours, may already have sent the request
+    // again. If so, wait for the reply to that request instead of sending yet another.
     if (latestReply === reply) latestReply = undefined;
     return await (latestReply ?? sendAndTrackReply());
   };
