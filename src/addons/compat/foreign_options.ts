@@ -16,7 +16,7 @@ import {
  */
 export type AdviceByPurpose = Partial<Record<OptionPurpose, string>>;
 
-/** The advice to give if the class has no option of its own for a purpose. */
+/** The advice to give if a compatible class has no equivalent of another library's option. */
 export const USE_WITH_LOCK_ADVICE =
   'use withLock() from "@dreamer/utils/lock" instead';
 

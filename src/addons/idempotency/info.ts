@@ -10,7 +10,7 @@ export type IdempotencyInfo =
   | {
     /**
      * The work never ran, it threw or crashed, or its result has expired or was forgotten. So this
-     * doesn't prove that nothing was paid.
+     * state doesn't prove that the work had no effect, such as a payment.
      */
     readonly state: "none";
   }

@@ -23,8 +23,8 @@ interface Tracer {
 }
 
 /**
- * The module `@opentelemetry/api`, or its default export. Don't add `ROOT_CONTEXT` here, because
- * the default export lacks it.
+ * The module `@opentelemetry/api`, or its default export. Don't add `ROOT_CONTEXT` to this
+ * interface, because users may pass the default export, which lacks that constant.
  */
 export interface OpenTelemetry {
   /** Reads and sets the active context. */

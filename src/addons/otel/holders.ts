@@ -18,8 +18,8 @@ interface HoldInterval {
 }
 
 /**
- * The recent holds of one key. `users` counts the waits and holds in progress on that key, and the
- * history is deleted when there are none.
+ * The recent periods in which this process held one key. `users` counts the calls that currently
+ * wait for or hold that key, and the history is deleted when the count reaches 0.
  */
 interface HoldHistory {
   users: number;
@@ -30,7 +30,7 @@ const historiesByKeyOf = memoizePerObject(() => new Map<string, HoldHistory>());
 
 /**
  * Records that this process holds `keys` exclusively from now on. Returns a function that records
- * the end of the hold, and does nothing if it is called again.
+ * the release or loss of the lock. Only the first call of that function has an effect.
  */
 export function startTrackingHold(
   target: object,
@@ -39,8 +39,9 @@ export function startTrackingHold(
 ): () => void {
   const hold = { span, since: performance.now(), until: Infinity };
   const [histories, releaseHistories] = retainHistories(target, keys);
-  // Forget the old holds that no wait can link to any more. A hold must cover more than half of a
-  // wait, which is impossible once the hold has been over for longer than it lasted.
+  // Forget earlier holders that no waiter's span can link to any more. A waiter links to a holder
+  // only if that holder had the lock for more than half of the wait. That is impossible once more
+  // time has passed since the release than the holder had the lock.
   const mayCoverMostOfAWait = ({ since, until }: HoldInterval) =>
     until - since > hold.since - until;
   for (const history of histories) {
@@ -54,8 +55,9 @@ export function startTrackingHold(
 }
 
 /**
- * Records that a call starts waiting for `keys`. Returns a function to call when the wait ends,
- * which returns the span of a hold that covered more than half of the wait, if there is one.
+ * Records that a call starts waiting for `keys`. Returns a function to call when the wait ends. If
+ * one holder in this process had the lock for more than half of the wait, that function returns the
+ * holder's `lock.hold` span.
  */
 export function startTrackingWait(
   target: object,

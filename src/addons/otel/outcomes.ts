@@ -29,8 +29,8 @@ export type OutcomeAttributes = {
 };
 
 /**
- * Returns the attributes for a call or hold that ended with `error`. They leave out the error's
- * message, because it contains the lock's key.
+ * Returns the attributes for the span of a call or a held lock that ended with `error`. They leave
+ * out the error's message, because it contains the lock's key.
  */
 export function attributesForError(
   error: unknown,

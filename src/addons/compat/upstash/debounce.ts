@@ -29,8 +29,8 @@ const waitingCallsOf = memoizePerObject(() =>
 );
 
 /**
- * Adds a call to the burst of `key`, and waits for at least `waitMs`. It then calls `run` if the
- * server has chosen this call.
+ * Registers a call for `key` on the server, and waits for at least `waitMs`. Then calls `run` if
+ * the server says so, which normally means that no later call for `key` has arrived.
  *
  * @throws As a rejection: the error of `run`, or a {@linkcode LockBackendError}.
  */

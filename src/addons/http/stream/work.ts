@@ -26,8 +26,8 @@ export class StreamWork {
   }
 
   /**
-   * Makes `this.signal` abort when `lockSignal` or `callerSignal` aborts. `callerSignal` counts
-   * only until `waitForPendingWork()` has finished.
+   * Makes `this.signal` abort when `lockSignal` or `callerSignal` aborts. Once
+   * `waitForPendingWork()` has finished, `callerSignal` is ignored.
    */
   followAbortSignals(
     lockSignal: AbortSignal,
@@ -57,8 +57,9 @@ export class StreamWork {
    */
   async waitForPendingWork(lockSignal: AbortSignal): Promise<void> {
     while (this.#pendingWork.length > 0) await this.#pendingWork.shift();
-    // From now on, `holdUntil()` logs an error, because its work would run without the lock. If the
-    // lock was lost, that isn't needed, because the aborted signal has already told the user.
+    // From now on, `holdUntil()` logs an error, because the work passed to it would run without the
+    // lock. It logs nothing if the lock was lost, because the aborted signal has already told the
+    // user.
     this.#isTooLateToHold = !lockSignal.aborted;
     this.#stopFollowingCaller();
   }

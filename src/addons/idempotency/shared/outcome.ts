@@ -40,8 +40,8 @@ export type JobOutcome<R> =
   | { readonly type: "unavailable" };
 
 /**
- * How one call of `once()` ended. Concurrent calls in a process share one execution of the work, so
- * this may describe the work of another job.
+ * How one call of `once()` ended. Concurrent calls with the same key in one process run only one
+ * callback, so `not-stored` or `failed` may come from the callback of another call.
  */
 type AttemptResult =
   | { readonly type: "found"; readonly entry: StoredEntry }
@@ -51,8 +51,9 @@ type AttemptResult =
   | { readonly type: "failed"; readonly error: unknown };
 
 /**
- * Thrown inside the callback of `once()` if the work has no result to replay. The callback can't
- * just return, because `once()` would give any returned value to the waiting calls.
+ * Thrown inside the callback of `once()` if the work threw, or if retries must not get its result.
+ * The callback can't just return, because `once()` would give any returned value to the waiting
+ * calls.
  */
 class NothingToStore extends Error {}
 
@@ -64,8 +65,8 @@ function toJobOutcome<R>(run: WorkRun<R>): JobOutcome<R> {
 
 /**
  * Runs the job's work and stores its result, unless another call with the same key has stored a
- * result or is still running. An error of the work and a failure of the lock server are returned as
- * outcomes, not thrown.
+ * result or is still running. If the work throws or the lock server fails, this resolves with a
+ * `JobOutcome` that says so, instead of rejecting.
  */
 export function runOrFindResult<R>(job: Job<R>): Promise<JobOutcome<R>> {
   return new Promise((resolve, reject) => {
@@ -126,8 +127,8 @@ async function attemptUntilRunOrFound<R>(
       return reportUnavailableOrThrow(job, attempt.error);
     }
     if (attempt.type !== "not-stored") return attempt;
-    // Our call joined another call of this process, whose work left no result to replay. Try again
-    // with the rest of the wait, so that our own work can run.
+    // Instead of running our work, `once()` waited for a concurrent call in this process, and that
+    // call stored no result. Try again with what is left of `waitMs`, so that our work can run.
     waitMs = Math.max(0, deadline - performance.now());
   }
 }
@@ -172,7 +173,7 @@ async function tryRunAndStore<R>(
 
 /**
  * Returns the outcome of a job that has run the work itself. If the lock server has failed, this
- * passes that error to `onError`, and the caller still gets the result. An error would only make
+ * passes that error to `onError`, and the caller still gets the result. Throwing would only make
  * the caller retry work that is already done.
  */
 async function handleStoreResult<R>(
@@ -194,7 +195,7 @@ async function handleStoreResult<R>(
 }
 
 /**
- * Passes a `LockError` to `onError`, and returns the outcome `unavailable`. Any other error is a
+ * Passes a `LockError` to `onError`, and returns `{ type: "unavailable" }`. Any other error is a
  * mistake in the program, and is rethrown.
  */
 function reportUnavailableOrThrow<R>(

@@ -11,7 +11,7 @@ import type { StoredEntry } from "./run.ts";
  * call with an error response, and `runIdempotent()` throws.
  */
 export interface OutcomePresenter<R> {
-  /** Returns a copy of the first result, or refuses the call if `entry` has no content. */
+  /** Returns a copy of the first call's result, or refuses if only its status could be stored. */
   replay(entry: StoredEntry): R;
   refuse(reason: "KEY_REUSED" | "IN_PROGRESS" | "UNAVAILABLE"): R;
 }

@@ -5,8 +5,9 @@ import { LockError, LockLostError } from "../../../core/common/errors.ts";
 import { isWorthResending } from "../../../core/common/retries.ts";
 
 /**
- * This says "may not", because a write that got no reply may still have arrived, and because we try
- * once more to store the result after a lost lock.
+ * The warning that we append to an error's message. It says "may not be stored" for two reasons: a
+ * write that got no reply may still have arrived, and after losing the lock, we try once more to
+ * store the result.
  */
 const CONSEQUENCE = ". The work has finished, but its result may not be " +
   "stored. If it isn't, a retry will run the work again";
@@ -15,8 +16,8 @@ const REMEDY = ". To outlast such an outage or pause, raise ttl";
 
 /**
  * Appends a warning to the message of a `LockError` that has kept a result from being stored. This
- * changes the error in place, because a copy would lose the error tags on which `isTransient`
- * depends.
+ * changes the error in place, because `isTransient` depends on facts that the library has recorded
+ * for this error object, which a copy wouldn't have.
  */
 export function appendUnstoredWarning(
   target: LockTarget,
