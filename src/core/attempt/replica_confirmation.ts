@@ -20,12 +20,13 @@ const FIRST_REPLICA_WAIT_MS = 20;
  */
 const LONGEST_REPLICA_WAIT_MS = 320;
 /**
- * The replicas get this long even if the call has no `waitMs`, unless that is more than a third of
- * the lease.
+ * We wait at least this long for the replicas to confirm a lock, even if the call has no `waitMs`.
+ * But we never wait longer than a third of the lease.
  */
 const MIN_CONFIRMATION_MS = 1_000;
 /**
- * If we notice the deadline this long after it has passed, we assume that the process was blocked.
+ * If we are already this far past the deadline for the replicas' confirmation when we next check
+ * the clock, we assume that the process was blocked.
  */
 const BLOCKED_IF_LATE_MS = 20;
 
@@ -95,9 +96,9 @@ export async function waitForReplicaConfirmation(
       cause = undefined;
     } else {
       if (isPermanentError(outcome)) throw outcome;
-      // Remember the error as the cause to report. But if the server has replied to an earlier
-      // request, ignore the error for reaching our own deadline, which is not a failure of the
-      // server.
+      // Remember the error, to report it as the cause. Anything but a `LockBackendError` just means
+      // that we reached our own deadline. That is no failure of the server, so ignore it if the
+      // server has replied to an earlier request.
       if (outcome instanceof LockBackendError || mostConfirmed === undefined) {
         cause = outcome;
       }

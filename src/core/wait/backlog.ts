@@ -4,8 +4,9 @@
 const RECENT_REPLY_MS = 500;
 
 /**
- * Numbers the commands that request a lock, to tell whether one is still in the client's backlog.
- * Resending such a command would only make the backlog longer, until lock renewals are late too.
+ * Numbers the commands that request a lock, so that we can tell whether a command without a reply
+ * is just queued in a busy client (in its "backlog"). Resending such a command would make the
+ * backlog longer, and would eventually delay the renewals of held locks too.
  */
 export class ClientBacklog {
   #sentCount = 0;

@@ -13,15 +13,19 @@ import { HEARTBEAT_MS } from "./queue_entry.ts";
 interface EnqueueCommand {
   readonly sentAt: number;
   /**
-   * The local queues whose entry is in the command (`true`), or is held back behind it (`false`).
+   * For each local queue, whether its request is in this command (`true`), or has to wait for this
+   * command's reply (`false`).
    */
   readonly queues: Map<LocalQueue, boolean>;
 }
 
 /**
- * Whether the reply to `command` is overdue, so that its connection may be dead. That is so if
- * `queue` is already repeating a request that it sent with the command or behind it. But `queue`
- * only repeats its request if its caller waits for that long, so we also check the command's age.
+ * Whether the reply to `command` is overdue, which suggests that its connection is dead.
+ *
+ * `queue` is about to send a request. If its previous request was part of `command`, or was waiting
+ * for it, then `queue` has stopped waiting for that reply and is repeating the request. But a
+ * caller with a short `waitMs` gives up before it repeats anything, so we also check how old the
+ * command is.
  */
 function isCommandOverdue(
   command: EnqueueCommand,
@@ -82,8 +86,9 @@ export class EnqueueOrder {
   }
 
   /**
-   * Forgets `commands`, and has the entries that were held back behind them sent. If the commands
-   * are overdue, their own entries are sent again too, ahead of those that were held back.
+   * Stops tracking `commands`, and calls `resend` for the queues that were waiting for their
+   * replies. If the commands are overdue, it first calls `resend` for the queues whose requests
+   * were in them.
    */
   #unblockHeldBackEntries(
     commands: ReadonlyMap<string, EnqueueCommand>,

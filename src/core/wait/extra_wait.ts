@@ -17,12 +17,12 @@ import type { QueueEntry } from "./queue_entry.ts";
 /** How long to remember a grant that arrived after its waiter had given up. */
 const REMEMBERED_MS = 5_000;
 /**
- * The mean extra wait, in round trips. About one in this many grants then still arrives after its
- * waiter has given up.
+ * The mean extra wait, as a multiple of the round-trip time. With a mean of N round trips, about
+ * one grant in N still arrives after its waiter has given up.
  */
 const MEAN_ROUND_TRIPS = 4;
 
-/** The last grant for a key that arrived after its waiter had given up. */
+/** A grant that arrived after its waiter had given up. We keep only the latest for each key. */
 interface LateGrant {
   readonly owner: string;
   readonly forgetAt: number;
@@ -31,7 +31,8 @@ interface LateGrant {
 }
 
 /**
- * Tracks the keys whose grants arrive after their waiters have given up, and extends later waits.
+ * Detects when the server keeps granting a lock to waiters that have just given up, and then gives
+ * the next waiters for that key some extra time.
  */
 export class ExtraWait {
   /** How long the last reply to a waiter took, in milliseconds. */
@@ -45,8 +46,8 @@ export class ExtraWait {
   }
 
   /**
-   * Records that the server granted the lock to `entry` too late. It does nothing unless we had
-   * already withdrawn the entry without ever using the lock.
+   * Call this when the server grants the lock to `entry`. If we had already withdrawn that request
+   * without ever using the lock, this records the grant as late. Otherwise it does nothing.
    */
   recordGrantIfTooLate(key: string, entry: QueueEntry, now: number): void {
     const { owner, state, requests } = entry;
@@ -79,8 +80,8 @@ export class ExtraWait {
       if (waiter.deadline > now || waiter.hasExtraWait) continue;
       // Cap the extra wait, so that the call still finishes within its overall time limit.
       const maxMs = Math.min(waiter.waitMs, waiter.replyMs / 4);
-      // Keep the mean well below `maxMs`. All waiters that reach that cap get the same extra time,
-      // which doesn't help.
+      // Keep the mean well below `maxMs`, so that few waiters reach that cap. The extra times only
+      // help if they differ, and capped waiters would all get the same.
       const meanMs = Math.min(idealMeanMs, maxMs / 4);
       const extraMs = -Math.log(1 - this.#random()) * meanMs;
       waiter.deadline += Math.min(extraMs, maxMs);

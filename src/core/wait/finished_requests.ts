@@ -6,8 +6,8 @@
 import type { QueueEntry } from "./queue_entry.ts";
 
 /**
- * How many requests to remember. A failover only brings back the requests that finished in the
- * short period that the new primary missed.
+ * How many finished requests to remember. We only need the recent ones, because after a failover,
+ * the new primary has only missed the releases and withdrawals of a short period.
  */
 const MAX_REMEMBERED = 1_000;
 
@@ -18,11 +18,12 @@ interface FinishedRequest {
 }
 
 /**
- * Remembers finished requests. After a failover or a restart, the server may have forgotten that a
- * request finished, and grant it the lock. Without this record, nobody would release that lock.
+ * Remembers the queue requests that we have released, withdrawn or replaced. After a failover or a
+ * restart, such a request may be back in the server's queue, and be granted the lock. We have to
+ * recognize that grant, or nobody would release the lock.
  */
 export class FinishedRequests {
-  /** A ring buffer, because a busy map would keep much more memory alive. */
+  /** This is a ring buffer, because a `Map` that changes often would use much more memory. */
   readonly #ringBuffer: FinishedRequest[] = [];
   #addedCount = 0;
 
@@ -45,8 +46,8 @@ export class FinishedRequests {
     serverTime: number,
   ): FinishedRequest | undefined {
     const found = this.#ringBuffer.find(({ entry }) => entry.owner === owner);
-    // In a Cluster, each notification arrives several times, and a copy may arrive after we have
-    // released the lock.
+    // In a Cluster, each notification arrives several times. A duplicate may arrive after we have
+    // released the lock, and must not be mistaken for a new grant.
     return found?.entry.notifiedServerTime === serverTime ? undefined : found;
   }
 }

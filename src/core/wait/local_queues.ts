@@ -16,7 +16,10 @@ import {
   type Waiter,
 } from "./wait_state.ts";
 
-/** We remove the idle queues after creating this many queues, or more if many are in use. */
+/**
+ * We remove idle local queues each time that this many have been created. If more than this many
+ * were in use at the last sweep, we wait for that higher number instead.
+ */
 const MIN_QUEUES_BETWEEN_SWEEPS = 64;
 
 /** How long and in what way a call waits. */
@@ -55,8 +58,9 @@ export interface LocalQueue extends LocalQueueState<WaitingCall> {
   /** Whether other calls can join this queue. */
   readonly isJoinable: boolean;
   /**
-   * Other local queues for the same key. They send no request until this queue's plain attempt has
-   * its reply, so that they can't overtake it.
+   * Later local queues for the same key that are waiting for the reply to this queue's attempt to
+   * acquire the lock. That attempt doesn't join the server's queue, so they could overtake it if
+   * they sent their requests now.
    */
   readonly followers: LocalQueue[];
   /**

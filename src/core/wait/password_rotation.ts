@@ -21,8 +21,8 @@ export function planLoginRetryOrGiveUp(
   queue: LocalQueue,
   now: number,
 ): number | undefined {
-  // Give up unless the server has replied to this queue before, because otherwise nothing shows
-  // that the password was ever right.
+  // Give up unless the server has already told this queue that the lock is taken. Only such a reply
+  // shows that the password used to be right.
   if (queue.refusal === undefined) return undefined;
   queue.loginRefusedAt ??= now;
   if (now - queue.loginRefusedAt >= ROTATION_MS) return undefined;
