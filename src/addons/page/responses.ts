@@ -52,8 +52,9 @@ export function isFromPage({ headers, url }: Request): boolean {
   if (site !== null) return site === "same-origin";
   const origin = headers.get("origin");
   if (origin === null) return true; // not sent by a browser
-  // The origin of a sandboxed frame is the text "null", which is not a URL. We also accept the
-  // `host` header, because a proxy may have changed the host in the request's URL.
+  // Refuse an origin that is not a URL, such as the text "null" from a sandboxed frame. The
+  // origin's host may match either the request's URL or the `host` header, because a proxy may have
+  // changed the host in the URL.
   const host = URL.canParse(origin) ? new URL(origin).host : undefined;
   return host !== undefined &&
     (host === new URL(url).host || host === headers.get("host"));

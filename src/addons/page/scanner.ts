@@ -1,6 +1,6 @@
 /**
  * Decides when the status page scans the server for locks, and tells each viewer whether a scan has
- * covered their search.
+ * looked for locks since their latest search.
  */
 
 import { isTimeout } from "../../backends/postgres/failure.ts";
@@ -32,8 +32,8 @@ export const PARTIAL_LIST_AFTER_MS = 400;
 
 /**
  * The pause between two scans, as a multiple of a scan's duration. The search factor applies if
- * someone has searched since the last scan started, and the idle factor otherwise. With that
- * factor, an idle page sends fewer than 5 commands a second to a server with a million keys.
+ * someone has searched since the last scan started, and the idle factor otherwise. With the idle
+ * factor, the page sends fewer than 5 commands a second to a server with a million keys.
  */
 const SEARCH_PAUSE_FACTOR = 20;
 const IDLE_PAUSE_FACTOR = 400;
@@ -43,20 +43,20 @@ const IDLE_PAUSE_FACTOR = 400;
  */
 const MAX_URGENT_PAUSE_MS = 10_000;
 /**
- * The shortest pause between scans while nobody searches. It is also the pause after the first scan
- * that times out.
+ * The shortest pause between scans while nobody searches. If a scan times out for the first time
+ * since the last success, all viewers get this pause.
  */
 const MIN_IDLE_PAUSE_MS = 4_500;
 /**
- * The pause after a scan that took long and then failed, as a multiple of its duration. The factor
- * is smaller than the others, so that the page recovers soon.
+ * If a scan fails after more than `PARTIAL_LIST_AFTER_MS`, the next pause is this multiple of the
+ * scan's duration. It is smaller than the search and idle factors, so that the page recovers soon.
  */
 const RETRY_PAUSE_FACTOR = 4;
 const MAX_RETRY_PAUSE_MS = 30_000;
 /**
  * Cloudflare Workers cancel a scan without notice, for example when the viewer closes the tab. So a
- * running scan counts as failed after this multiple of the previous scan's duration, but not before
- * `MIN_CANCELLED_AFTER_MS`.
+ * scan counts as failed once it has been running this many times as long as the previous scan took,
+ * and for at least `MIN_CANCELLED_AFTER_MS`.
  */
 const CANCELLED_AFTER_FACTOR = 4;
 const MIN_CANCELLED_AFTER_MS = 3_000;
@@ -177,7 +177,8 @@ export class Scanner {
 
   /**
    * Runs a scan, and records its outcome. It rejects only if the scan fails within
-   * `PARTIAL_LIST_AFTER_MS`, because only then is a request sure to be waiting for the error.
+   * `PARTIAL_LIST_AFTER_MS`. After that time, the request may have stopped waiting for the scan, so
+   * that nobody would handle the rejection.
    */
   async #runAndRecordScan(scan: Scan): Promise<void> {
     this.#runningScan = scan;
@@ -235,8 +236,8 @@ export class Scanner {
   }
 
   /**
-   * Records a scan that timed out. Such a scan loads the server most, so repeated timeouts are
-   * followed by the usual pauses, which grow with the duration of a scan.
+   * Records a scan that timed out. Such a scan loads the server most. So from the second timeout
+   * on, the next pause is a multiple of the scan's duration, as it is after a successful scan.
    */
   #recordTimedOutScan(scan: Scan, tookMs: number, error: string): void {
     if (this.#hasTimedOut) {
@@ -263,17 +264,18 @@ function computePauses(durationsMs: readonly number[]): Pauses {
 }
 
 /**
- * Whether `scan` started after `search` or because of it. Such a scan can't miss a lock that has
- * been held since the search.
+ * Whether `scan` started after the viewer made `search`, or was started by that search. Such a scan
+ * can't miss a lock that has been held since the search.
  */
 function didScanStartAfter(scan: Scan, { id, at }: Search): boolean {
   return scan.startedAt > at || (id !== "" && id === scan.searchId);
 }
 
 /**
- * Returns the earliest time at which "Scan now" can start the next scan. The button can't skip two
- * pauses in a row. If it started the last scan early, the viewer has to wait for the pause that
- * applies to a search, up to `MAX_URGENT_PAUSE_MS`.
+ * Returns the earliest time at which "Scan now" can start the next scan. That is normally as soon
+ * as the last scan has ended. But the button must not skip two pauses in a row. So if it has
+ * already started the last scan early, the viewer waits for `searchPauseMs`, up to
+ * `MAX_URGENT_PAUSE_MS`.
  */
 function earliestUrgentScanAt(
   { endedAt, isEarly, searchPauseMs }: FinishedScan,
@@ -287,8 +289,8 @@ function toFixedPauses(ms: number): Pauses {
 }
 
 /**
- * Whether a scan timed out because it is a single statement, and the server stores too many rows
- * for that.
+ * Whether `error` is a timeout on a backend that scans in a single statement, as PostgreSQL does.
+ * That statement times out if the server stores too many rows.
  */
 function isFullScanTimeout(backend: Backend, error: unknown): boolean {
   return backend.scansInOneStep === true && error instanceof LockBackendError &&

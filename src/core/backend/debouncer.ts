@@ -33,14 +33,18 @@ export interface Debouncer {
 }
 
 /**
- * How long a call waits, after the last call of its burst was due to run, before it polls to see
- * whether that call has run.
+ * The earlier calls of a burst poll to see whether its last call has run. They do so this many
+ * milliseconds after the last call was due to run.
  */
 export const DEBOUNCE_REPOLL_MS = 20;
 /**
- * A call stops waiting if a later call from the same process is going to poll anyway. That poll
- * must come at most this many milliseconds after the earlier call would poll.
+ * A call gets the reply `done`, instead of polling again, if a later call from the same process
+ * will poll soon enough. The later call's poll may come up to this many milliseconds after the poll
+ * that it replaces.
  */
 export const DEBOUNCE_TOLERANCE_MS = 5;
-/** How long the server remembers a burst of calls, in addition to a few debounce intervals. */
+/**
+ * The state of a debounced key expires on the server after four debounce intervals plus this many
+ * milliseconds, counted from the last time that the state was written.
+ */
 export const BURST_MEMORY_MS = 10_000;

@@ -6,7 +6,10 @@
 import { warnOnce } from "../util/warn.ts";
 
 const YEAR_MS = 365 * 86_400_000;
-/** Every Unix timestamp since 2020 is greater than this, if it is mistaken for a duration. */
+/**
+ * A Unix timestamp from 2020 or later that is passed as a duration means at least 50 years. So a
+ * shorter duration can't be a current timestamp.
+ */
 const MIN_TIMESTAMP_MS = 50 * YEAR_MS;
 
 /**

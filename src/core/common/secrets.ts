@@ -11,8 +11,9 @@ const SQL_PARAMETERS = /(?<=\$1 = ').*|(?<=decode\(')[0-9a-f]+/gs;
 const BEARER_TOKEN = /(?<=Bearer )[^"]+/g;
 const URLS = /\b[a-z][\w+.-]*:\/\/(?:\S*@)?[^\s"'`<>]+/gi;
 /**
- * Matches a URL that is a source location in a stack trace, which we keep. In a file URL, `@`
- * starts an npm scope. In any other URL, it could follow a password.
+ * Matches a URL that is a source location in a stack trace, so that it isn't redacted. Only a file
+ * URL may contain `@`, which starts an npm scope there. In any other URL, the text before `@` could
+ * be a password.
  */
 const SOURCE_LOCATION = /^(?:file:\/\/\/\S*|[^@]*):\d+:\d+[),]*$/;
 
@@ -36,7 +37,8 @@ function toRedacted(value: unknown, depthLeft: number): unknown {
       .replace(URLS, (url) => SOURCE_LOCATION.test(url) ? url : "<URL>");
   }
   if (Array.isArray(value)) {
-    // An array of anything but errors may be a command with its arguments.
+    // Drop an array unless it contains only errors. Any other array may be a command with its
+    // arguments, which can be secret.
     if (!value.every(isError)) return undefined;
     const redacted = value.map((element) => toRedacted(element, depthLeft));
     return redacted.every((element, i) => element === value[i])
@@ -96,9 +98,10 @@ function toRedactedError(error: Error, depthLeft: number): Error {
 }
 
 /**
- * Removes every occurrence of `secret` from `error`, and returns the error. This is for errors that
- * the caller recognizes by their class and properties, and so must get in their original form. The
- * error is therefore changed in place, and copied only if it is read-only.
+ * Removes every occurrence of `secret` from `error`, and returns the error. The user's code may
+ * recognize the error by its class and properties, for example if it comes from their ORM. So
+ * unlike `withoutSecrets()`, this function keeps all properties. It changes the error in place, and
+ * copies it only if it is read-only.
  */
 export function redactInPlace(error: unknown, secret: string): unknown {
   const replacements = new Map<unknown, unknown>();
@@ -134,7 +137,10 @@ export function redactInPlace(error: unknown, secret: string): unknown {
   }
 }
 
-/** Whether `value` is an array or a plain object, and therefore not part of a client. */
+/**
+ * Whether `value` is an array or a plain object. `redactInPlace()` changes only those and errors,
+ * because an instance of another class could be part of a database client.
+ */
 function isPlainData(value: unknown): boolean {
   return Array.isArray(value) ||
     (value as object | undefined)?.constructor === Object;

@@ -14,7 +14,10 @@
 /** The minimum number of deletions before the entries are copied to a new `Map` again. */
 const MIN_DELETIONS = 256;
 
-/** A replacement for `Map`, with only the methods that the library needs. */
+/**
+ * A map that lets V8 free deleted entries sooner than a `Map` does: see the top of this file. It
+ * has only the methods that the library needs.
+ */
 export class HighChurnMap<Key, Value> {
   #map = new Map<Key, Value>();
   #deletions = 0;

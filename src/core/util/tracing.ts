@@ -13,7 +13,7 @@ export type TracedOperation =
   /** A shared timer fires, or a notification arrives. That work belongs to no single caller. */
   | { readonly name: "background" };
 
-/** A call that may wait for a lock. It includes all its attempts. */
+/** A call that may wait for a lock. All attempts of the call count as one traced operation. */
 export type TracedCall =
   & {
     /** The client or the backend. */
