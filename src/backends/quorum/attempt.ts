@@ -27,13 +27,13 @@ import { mayBeGranted, type VoteTracker } from "./votes.ts";
 
 export type Vote = Grant | Refusal;
 
-/** How long we remember that a server failed an attempt, if it gets no further attempt. */
+/** How long a server counts as recently failed after its time in `failedAt`. */
 const REMEMBERED_MS = 10_000;
 
 /**
- * The servers that have failed an attempt, and have not replied in time to any attempt since. The
- * value is when the server last failed, replied late, or had not yet replied when we counted the
- * votes.
+ * The servers that may be down, each with the time of the latest sign of that. A server is added
+ * when it fails an attempt to acquire a lock, or replies too late. Its time is updated whenever we
+ * count votes without its reply. It is removed when it replies to an attempt in time.
  */
 const failedAt = new WeakMap<Backend, number>();
 
@@ -66,8 +66,9 @@ export function tryAcquireOnMajority(
     areVotesReleased = true;
     pendingVotes.isWanted = false;
     for (const [serverIndex, vote] of outcomes.entries()) {
-      // A server that has not replied yet may grant the lock. It gets a clean-up now, and another
-      // one if its reply turns out to be a possible grant.
+      // A server that has not replied yet may still grant the lock, so release the lock there too.
+      // If its reply later shows that it may have granted the lock, `voteTracker` sends a second
+      // release.
       if (vote === undefined || mayBeGranted(vote)) {
         servers[serverIndex]!.discard(claim);
       }
@@ -101,25 +102,26 @@ export function tryAcquireOnMajority(
       }
       if (granted >= majority) return combineGrants(outcomes);
       const hasMajorityReplied = granted + refused >= majority;
-      // Once a majority has replied, count a missing server that has failed recently as a vote
-      // against. Otherwise callers that have split the votes would keep them until that server
-      // times out. Each vote that is then released would go to a new caller, who is refused by the
-      // other servers, and so nobody would get the free lock.
+      // Once a majority has replied, assume that a server without a reply won't grant the lock if
+      // it has failed recently. Otherwise callers that each have the lock on too few servers would
+      // keep it there until the failed server times out. Whenever one of them gave up, a new caller
+      // would get the lock on the freed servers only, and so nobody would ever get a majority.
       const against = refused + failed +
         (hasMajorityReplied ? presumedDown : 0);
       if (against > maxMinority) releaseVotesOnce(outcomes);
-      // Too few servers are up to know whether the lock is taken.
+      // So many servers have failed that we can't tell whether the lock is taken.
       if (failed > maxMinority) {
         throw noMajorityError("acquire", claim.key, outcomes);
       }
       // Report the lock as taken if too many servers refused it. Do the same if a majority has
-      // replied, and we have already released our votes because they can't form a majority.
+      // replied, but too few granted the lock, so that we have already released it again.
       const isRefused = refused > maxMinority ||
         (hasMajorityReplied && areVotesReleased);
       return isRefused ? combineRefusals(outcomes) : undefined;
     },
   }, claim.ttlMs).then(async (result) => {
-    // Give the release of our votes a moment, because the process may exit right after a refusal.
+    // After a refusal, we are still releasing the lock on the servers that granted it. Wait briefly
+    // for those releases, because the process may exit as soon as we return.
     if (!result.granted) await waitBrieflyForDiscards(quorum);
     return result;
   });
@@ -141,7 +143,7 @@ function combineRefusals(outcomes: ServerOutcomes<Vote>): Refusal {
   }
   const freeInMs = outcomes.map((vote) => {
     if (isFailure(vote)) return Infinity;
-    // Count a server as free if it granted the lock, because we release that vote immediately. The
+    // Count a server as free if it granted the lock, because we immediately release it there. The
     // same goes for a server that has not replied, because it may have granted the lock too.
     return vote?.granted === false ? vote.retryAfterMs ?? Infinity : 0;
   }).sort((a, b) => a - b);

@@ -18,7 +18,7 @@ import {
 import type { VoteTracker } from "./votes.ts";
 
 /**
- * Gives the lock of `previousClaim` to `owner` on all servers, and returns the majority's verdict.
+ * Gives the lock of `previousClaim` to `owner` on all servers, and returns the majority's reply.
  * Rejects if too many servers failed.
  */
 export function changeOwnerOnMajority(
@@ -29,12 +29,13 @@ export function changeOwnerOnMajority(
 ): Promise<Verdict> {
   const claim = { key: previousClaim.key, owner, ttlMs: previousClaim.ttlMs };
   const pendingVotes = voteTracker.startExpectingVotes(claim);
-  // Clean up after the previous owner only if the library generated it. A custom owner may acquire
-  // the lock again, and a late clean-up would release that new lock.
+  // A server that misses the change gets a release for the previous owner, but only if the library
+  // generated that owner. A custom owner may acquire the lock again, and a delayed release would
+  // then free its new lock.
   const isGenerated = decodeOwnerLease(previousClaim.owner) !== undefined;
   let needsCleanUp = false;
-  // A server would keep the lock under the previous owner if it missed the change, or if it granted
-  // the lock only after the change had reached it.
+  // Releases the previous owner's lock on a server that didn't confirm the change. The change may
+  // have failed there, or may have arrived before the attempt that acquired the lock.
   const discardPreviousOwnerIfMissed = (
     outcome: unknown,
     serverIndex: number,
@@ -52,9 +53,9 @@ export function changeOwnerOnMajority(
       send: (server) => server.rename!(previousClaim, owner),
       onReply(outcome, serverIndex) {
         discardPreviousOwnerIfMissed(outcome, serverIndex);
-        // A server that changes the owner has in effect granted the lock to the new owner. Track
-        // the reply as a vote, so that it is released if the new owner has finished by the time it
-        // arrives.
+        // A server that changes the owner has in effect granted the lock to the new owner. So treat
+        // its reply like a reply to an attempt: if the new owner has finished before the reply
+        // arrives, the lock is released on that server.
         const vote = outcome === "done" ? GRANTED : { granted: false } as const;
         voteTracker.keepOrReleaseVote(
           claim,

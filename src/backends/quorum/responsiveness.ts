@@ -73,8 +73,9 @@ export async function rejectIfUnresponsive<T>(
   request: Promise<T>,
 ): Promise<T> {
   const clock = clockOf(server);
-  // Record the reply, so that the quorum sees that this server is busy rather than down. A backlog
-  // of commands for turn locks also delays the server's replies to the quorum's requests.
+  // A backlog of requests like this one, for turn locks, delays the server's replies to the
+  // quorum's own requests. Record the reply, so that the quorum sees that the server is only busy,
+  // and gives it more time.
   request.then(() => recordServerReply(server), () => {});
   let cancelTimer = () => {};
   const timeout = new Promise<never>((_, reject) => {

@@ -50,9 +50,9 @@ const FIRST_PAUSE_MS = 3;
  */
 const MAX_PAUSE_MS = 100;
 /**
- * The pause between two attempts doubles each time. If the lock is still taken once the pause is
- * longer than this, its holder must be a caller that never waits, and so bypasses the turn lock.
- * The waiter then asks the servers to reserve the lock for it: see
+ * The pause between two attempts doubles each time. Once it is longer than this, the waiter assumes
+ * that the lock is going to callers that don't wait, and that therefore bypass the turn lock. From
+ * then on, the waiter's attempts ask the servers to reserve the lock at its next release: see
  * `redis/features/quorum_server.ts`.
  */
 const RESERVE_AFTER_PAUSE_MS = 10;
@@ -77,8 +77,8 @@ export const turnKeyOf = (key: string): string => `${key}:turn`;
 export function installTurnWaitStrategy(quorum: Quorum): void {
   setWaitStrategy(quorum, (wanted, settings, options) => {
     const registry = registryOf(quorum);
-    // Count the wait as a pending task, so that if releaseAll() cancels the wait, it doesn't return
-    // before the turn lock is released.
+    // Count the wait as a pending task, so that a `releaseAll()` that cancels the wait doesn't
+    // return before the turn lock is released.
     registry.addPendingTask();
     return waitForTurnThenLock(quorum, wanted, settings, options)
       .finally(() => registry.removePendingTask());
@@ -211,7 +211,8 @@ async function waitForTurnLock(
             rejectOnAbort(signal!, server.findQueue(turn.key)),
           ));
       if (queue === undefined) {
-        // The server has no queues, or has not replied to the probe.
+        // The server has no queues, or has not replied to the probe. We can't wait there, so make
+        // other waiters try this server last too.
         markUnresponsive(server);
         continue;
       }
@@ -254,8 +255,9 @@ async function waitForTurnLock(
       return { refusal: result, wasQueued };
     } catch (error) {
       if (signal?.aborted) throw abortReasonOf(signal);
-      // Continue with the next server. Waiters on different servers aren't served in order, so make
-      // other calls avoid this server only if it had its full timeout to reply.
+      // Continue with the next server. Marking this server as unresponsive sends other waiters to
+      // the next server too, and waiters that queue on different servers aren't served in order. So
+      // mark the server only if we gave it its full timeout to reply.
       if (replyMs >= timeoutMs && isServerUnavailable(error)) {
         markUnresponsive(server);
       }
@@ -285,8 +287,9 @@ async function pollQuorumForLock(
   let pauseMs = FIRST_PAUSE_MS;
   try {
     for (;; pauseMs = Math.min(pauseMs * 2, MAX_PAUSE_MS)) {
-      // Each attempt uses a new owner. The clean-up after a failed attempt may reach a server late,
-      // and with the same owner it would release what the next attempt has acquired there.
+      // Each attempt uses a new owner. After a failed attempt, we release the lock on the servers
+      // that may have granted it. Such a release can arrive late, and with the same owner it would
+      // free the lock that the next attempt has acquired on that server.
       const hasTurn = pauseMs > RESERVE_AFTER_PAUSE_MS;
       const claim = {
         ...createClaimWithNewOwner(wanted, label, settings),

@@ -35,11 +35,11 @@ type FollowUp = (verdict: Verdict | LockBackendError) => void;
 
 /** A release that is in progress while some servers have not yet replied to the attempt. */
 export interface PendingRelease {
-  /** The verdict of each server that has replied so far. */
+  /** Each server's reply to the release, or its error, if either has arrived. */
   readonly verdicts: (Verdict | LockBackendError | undefined)[];
   /**
-   * For each server, the functions to call when its verdict arrives. They clean up a late grant
-   * that the release has missed.
+   * For each server, the functions to call when it replies to the release. They release the lock
+   * again if that server may have granted it only after executing the release.
    */
   readonly followUps: FollowUp[][];
 }
@@ -68,8 +68,9 @@ export class VoteTracker {
   }
 
   /**
-   * Records that every server is about to vote on a new hold. The owner may have held the lock
-   * before, so this also resets any state of that earlier hold that would release late grants.
+   * Records that every server is about to be asked for the lock, and will owe us a reply. If the
+   * same owner has released this lock before, late grants may still be marked as unwanted. This
+   * method removes that mark, or the new grants would be released as they arrive.
    */
   startExpectingVotes(claim: Claim): PendingVotes {
     const pendingVotes = this.expectReplies(claim, this.#servers.length);
@@ -99,7 +100,8 @@ export class VoteTracker {
       const { release } = pendingVotes;
       // A release usually reaches the server right after the attempt, and removes this grant. But
       // if the client has several connections or resends commands, the server may execute the
-      // attempt after the release. So if a release is in flight, its reply decides what we do.
+      // attempt after the release. So if a release is in flight, wait for its reply, which shows
+      // whether a second release is needed.
       const isReleasePending = release &&
         release.verdicts[serverIndex] === undefined;
       if (isReleasePending) {
@@ -110,8 +112,9 @@ export class VoteTracker {
   }
 
   /**
-   * Waits for one server's reply to `release`. If the release didn't find the lock there, it may
-   * have overtaken the server's late grant, so we remove that grant with a clean-up.
+   * Waits for one server's reply to `release`. If the release didn't find the lock there, the
+   * server may have granted the lock only afterwards. We then send that server another release in
+   * the background.
    */
   #discardIfReleaseMissesVote(
     claim: Claim,
@@ -122,15 +125,16 @@ export class VoteTracker {
     (release.followUps[serverIndex] ??= []).push((verdict) => {
       this.markReplyReceived(claim, pendingVotes);
       // Do nothing if the owner has requested the lock again, because it then needs the grant. Do
-      // nothing after a failed release either, because that gets a clean-up of its own.
+      // nothing if the release failed either, because a failed release is already retried in the
+      // background.
       if (pendingVotes.isWanted || isFailure(verdict)) return;
       if (verdict !== "done") this.#servers[serverIndex]!.discard(claim);
     });
   }
 
   /**
-   * Records that we don't want this hold any more, so that a grant from a slow server is released
-   * when it arrives.
+   * Records that this owner doesn't want the lock any more, so that a grant from a slow server is
+   * released when it arrives.
    */
   markLateVotesUnwanted(hold: Hold, release?: PendingRelease): void {
     const pendingVotes = this.#pendingByHold.get(toMapKey(hold));
@@ -140,9 +144,10 @@ export class VoteTracker {
   }
 
   /**
-   * Acquires the lock again on a server that lacks it, because that server was down or lost its
-   * data. The lock can then survive the loss of another server. Call this only after a majority has
-   * extended the lock. It doesn't change when the holder expects its lease to end.
+   * Acquires the lock again on one server, so that the lock can survive the loss of another server.
+   * A server lacks the lock if it was down or has lost its data. Call this only after a majority
+   * has extended the lock. The new grant doesn't move the time at which the holder expects its
+   * lease to end.
    */
   reacquireInBackground(
     claim: Claim,

@@ -21,8 +21,8 @@ import {
 } from "./lua/reservations.ts";
 
 /**
- * Makes one attempt for a quorum's next waiter. If the lock is taken, its next release on this
- * server will reserve it for that waiter.
+ * Makes one attempt for a quorum's next waiter. If the lock is taken, the attempt leaves a marker
+ * on this server, so that the holder's release reserves the lock for that waiter.
  */
 export function acquireAsTurnHolder(
   redis: RedisAdapter,

@@ -22,9 +22,9 @@ import { isSharded } from "../commands/split.ts";
 import { METADATA_TTL_MS, WRITE_METADATA } from "../lua/held_since.ts";
 
 /**
- * A lock that has been held for at most this long gets no metadata, as long as the extension keeps
- * its original lease length. The start that `inspectLock()` reports can therefore be off by this
- * much.
+ * If a lock is extended within this time after its grant, and the new lease is as long as the
+ * first, we store no metadata. `inspectLock()` then takes the extension for the grant, so the start
+ * that it reports can be late by this much.
  */
 const MIN_HELD_MS = 1_000;
 
@@ -32,8 +32,8 @@ const MIN_HELD_MS = 1_000;
 export class HoldMetadata {
   readonly #redis: RedisAdapter;
   /**
-   * When we last wrote the metadata of each hold, oldest first. A release removes its entry, but
-   * the entry of a lost lock stays for an hour.
+   * When we last wrote the metadata for each key and owner, oldest first. A lock is removed from
+   * this map when it is released. A lost lock stays in the map for an hour.
    */
   readonly #writtenAt = new Map<string, number>();
 
@@ -42,8 +42,9 @@ export class HoldMetadata {
   }
 
   /**
-   * Writes the metadata of locks that were just extended, in the background. It skips a hold that
-   * is too young to need metadata, or whose metadata isn't due to be refreshed.
+   * Writes the metadata of locks that were just extended, in the background. It skips a lock that
+   * was only just acquired (see `MIN_HELD_MS`), or whose metadata we wrote less than half of
+   * `METADATA_TTL_MS` ago.
    */
   writeIfDue(claims: readonly (Hold & Partial<Claim>)[]): void {
     const now = systemClock.now();

@@ -50,8 +50,8 @@ import { HoldMetadata } from "./hold_metadata.ts";
 import { type FinishedHold, RecentReleases } from "./missed_releases.ts";
 
 /**
- * Records that the server has replied to a release. It takes the server's verdict, and returns the
- * verdict to report to the caller.
+ * Records that the server has replied to a release. It takes that reply, and returns the result to
+ * report to the caller.
  */
 export type FinishRelease = (verdict: Verdict) => Verdict;
 
@@ -82,20 +82,22 @@ return found`,
 
 /** Tracks and removes the locks and queued requests that one client may have left on its server. */
 export class OrphanCleaner {
-  /** Stores when each hold started. It is `undefined` for a client that may be a test double. */
+  /**
+   * Stores when each lock was acquired. It is `undefined` for a client that may be a test double.
+   */
   readonly holdMetadata: HoldMetadata | undefined;
   readonly #redis: RedisAdapter;
   readonly #cleanUps: CleanUps;
   readonly #recentReleases = new RecentReleases();
   readonly #checkForFailover: (key: string) => void;
   /**
-   * The latest search for orphans: the holds that it still has to look for, and a promise that
-   * resolves when the search has finished.
+   * The latest search for locks whose release the server has missed. `due` has the locks that it
+   * still has to look for, and `whenDone` resolves when the search has finished.
    */
   #latestSearch:
     | { readonly due: Claim[]; readonly whenDone: Promise<void> }
     | undefined;
-  /** Whether a clean-up has already sent the full text of `RELEASE_TO_NEXT`. */
+  /** Whether `#sendRemoval()` has already sent the full text of `RELEASE_TO_NEXT`. */
   #hasSentQueueScript = false;
 
   constructor(redis: RedisAdapter) {
@@ -112,19 +114,19 @@ export class OrphanCleaner {
   }
 
   /**
-   * Whether the client was closed. We stop cleaning up then, because any command after QUIT would
-   * only make the client report a closed connection.
+   * Whether the client was closed. We stop sending releases then, because any command after QUIT
+   * would only make the client report a closed connection.
    */
   get #isClosed(): boolean {
     return this.#redis.isClosed?.() ?? false;
   }
 
   /**
-   * Cancels the clean-ups for the owners of `holds`. Call this before requesting their locks. A
-   * custom owner may have held its lock before, and the clean-up of that earlier hold would release
-   * the new one.
+   * Cancels the releases that we are retrying in the background for these keys and owners. Call
+   * this before requesting their locks. A custom owner may have held its lock before, and a retry
+   * of that earlier release would free the new lock.
    *
-   * @returns A promise to await before sending the request, if a clean-up may be in flight.
+   * @returns A promise to await before sending the request, if such a release may be in flight.
    */
   cancelCleanUpsFor(
     holds: readonly FinishedHold[],
@@ -141,10 +143,11 @@ export class OrphanCleaner {
   }
 
   /**
-   * Records that `hold` is about to be released, and returns the function to call with the server's
-   * verdict. The hold is marked as finished only in that call. If it were marked earlier, a search
-   * for orphans could remove the lock before the release reaches the server, and the release would
-   * then report a lost lock.
+   * Call this before sending the release of `hold`. It removes the lock's metadata in the
+   * background, and returns the function to call with the server's reply. Only that function adds
+   * the lock to the recent releases, which we repeat after a failover. If the lock were added
+   * earlier, `startOrphanSearch()` could remove the lock before the release reaches the server, and
+   * the release would then report a lost lock.
    */
   prepareRelease(hold: Hold): FinishRelease {
     this.holdMetadata?.removeIfWritten(hold);
@@ -156,8 +159,8 @@ export class OrphanCleaner {
       }
       this.#markFinishedAndRemovePreviousOwner(hold);
       this.dequeueInBackground(hold);
-      // If the client has resent commands meanwhile, this may be the reply to a second copy of the
-      // release, whose first copy freed the lock.
+      // The server says that the owner doesn't hold the lock. But if the client has resent commands
+      // meanwhile, the release may have run twice, and freed the lock the first time.
       return resendCountBefore === this.#redis.resendCount?.()
         ? verdict
         : "unclear";
@@ -165,8 +168,9 @@ export class OrphanCleaner {
   }
 
   /**
-   * Records that a hold or a queued request has finished, so that we look for it on the server
-   * after a failover.
+   * Records that an owner is done with its lock or its queued request, so that we can remove that
+   * owner from a new primary after a failover. If a Cluster master has been replaced, this also
+   * starts the search for such owners.
    */
   markFinished(hold: Hold): void {
     this.#checkForFailover(hold.key);
@@ -174,9 +178,9 @@ export class OrphanCleaner {
   }
 
   /**
-   * Marks a hold as finished when the server may not know its owner. If we changed the lock's owner
-   * during the hold, the server may have missed that change. It would then still have the lock
-   * under the previous owner, so we remove that owner too.
+   * Replaces `markFinished()` where the server has not confirmed that this owner had the lock. If
+   * we had changed the lock's owner to this one, the server may have missed that change. It would
+   * then still have the lock under the previous owner, so we remove that owner too.
    */
   #markFinishedAndRemovePreviousOwner(hold: Hold): void {
     const previousHold = this.#recentReleases.findPreviousHold(hold);
@@ -192,9 +196,9 @@ export class OrphanCleaner {
   }
 
   /**
-   * Removes the queued request through which a hold was granted. Call this when the server says
-   * that it doesn't have the hold. A replica that was promoted before it learned of the grant still
-   * has the request in its queue.
+   * Removes the queued request through which this owner got its lock. Call this when the server
+   * says that the owner doesn't hold the lock. A replica that was promoted before it learned of the
+   * grant still has the request in its queue.
    */
   dequeueInBackground(hold: Hold): void {
     if (queueMemberOrEmpty(hold) !== "") {
@@ -206,7 +210,7 @@ export class OrphanCleaner {
    * Removes the owner of `claim` from the lock and its queue, in the background.
    *
    * @param pending The owner's last command, if it has no reply yet. That command may reach the
-   * server after the clean-up, so the clean-up is repeated afterwards.
+   * server after the removal, so we wait briefly for its reply, and then remove the owner again.
    * @param queueMember The owner's entry in the queue's sorted set, or an empty string if it has
    * none.
    */
@@ -221,26 +225,29 @@ export class OrphanCleaner {
   }
 
   /**
-   * Starts to remove the recently finished holds that the server still has. Called after a
-   * reconnect or a failover, because the server may have missed their releases.
+   * Starts to remove the recently released locks and queued requests that the server still has.
+   * Called after a reconnect or a failover, because the server may have missed their releases.
    */
   startOrphanSearch(): void {
-    // Stop the previous search, because the new one covers its holds too.
+    // Stop the previous search, because the new search looks for the same locks too.
     this.#latestSearch?.due.splice(0);
     const due = this.#recentReleases.listPossibleOrphans();
     this.#latestSearch = { due, whenDone: this.#findAndRemoveOrphans(due) };
   }
 
-  /** Resolves when the clean-ups have finished. This implements `Backend.waitForDiscards()`. */
+  /**
+   * Resolves when the releases that we are retrying in the background have finished. This
+   * implements `Backend.waitForDiscards()`.
+   */
   async waitForCleanUps(limitMs?: number): Promise<void> {
-    // A caller that passes no limit may be about to exit the process, so wait for the search for
-    // orphans too.
+    // A caller that passes no limit may be about to exit the process. So also wait for the search
+    // for locks whose release the server has missed.
     if (limitMs === undefined) await this.#latestSearch?.whenDone;
     await this.#cleanUps.waitUntilEmpty(limitMs);
   }
 
   /**
-   * Asks the server which of the `due` holds it still has, and removes those. It sends one command
+   * Asks the server which of the `due` locks it still has, and removes those. It sends one command
    * at a time, so that renewals of other locks are not delayed. Each command goes through
    * `CleanUps`, which retries it while the server is not ready.
    */
@@ -262,7 +269,8 @@ export class OrphanCleaner {
   }
 
   /**
-   * Removes the owner of a finished hold, unless the same owner may have acquired the lock again.
+   * Removes an owner from a lock that it is done with, unless the same owner may have acquired the
+   * lock again.
    */
   async #removeUnlessOwnerReused(hold: Hold): Promise<void> {
     const claim = this.#recentReleases.toClaimIfSafeToRemove(hold);
@@ -281,13 +289,14 @@ export class OrphanCleaner {
     pending?: Promise<unknown>,
   ): Promise<void> {
     const { ttlMs } = claim;
-    // A queued request can be granted as long as its queue exists, and its lease starts only then.
+    // Retry until the lock would have expired anyway. For a queued request, that takes longer: the
+    // request can be granted until its queue expires, and its lease starts only with the grant.
     const forMs = queueMember === "" ? ttlMs : ttlMs + QUEUE_TTL_MS;
     return this.#cleanUps.startWithRetries(toMapKey(claim), forMs, async () => {
       await this.#sendRemoval(claim, queueMember);
       if (pending === undefined) return;
       // Wait only briefly for the pending command. If its reply comes later, the code that receives
-      // the reply starts another clean-up.
+      // the reply has the owner removed again.
       await runOrTimeOut(systemClock, CLEAN_UP_WAIT_MS, () => pending).catch(
         () => {},
       );
@@ -335,7 +344,8 @@ export class OrphanCleaner {
 
 /**
  * Returns those of `holds` that the server may still have. If the server refuses to read their keys
- * in one command, this function returns all holds, so that each gets a clean-up of its own.
+ * in one command, this function returns all of them, so that the caller releases each one
+ * separately.
  */
 async function findHoldsOnServer(
   redis: RedisAdapter,

@@ -16,8 +16,9 @@ import { memoizePerObject } from "../../../core/util/per_object.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 
 /**
- * For each client, the attempts of custom owners that have no reply yet. An attempt is removed
- * early if its grant can't be trusted.
+ * For each client, the attempts of custom owners that have no reply yet. If a release starts to
+ * pass an owner's lock to a waiter, that owner's attempts are removed from the set. An attempt that
+ * is missing when its reply arrives counts as refused.
  */
 const pendingAttemptsOf = memoizePerObject(() => new Set<Hold>());
 
