@@ -16,12 +16,12 @@ import {
   listenForSuspension,
   UNCERTAIN_POLL_MS,
 } from "../src/child/suspension.ts";
-import { storeReleaseAndFindLoss } from "../src/commands/keep.ts";
+import { storeExitCodeAndRelease } from "../src/commands/keep.ts";
 import {
   releaseAndFindLoss,
-  waitAndFindLoss,
+  waitAndCatchLoss,
 } from "../src/lock/acquire_release.ts";
-import { watchLease } from "../src/lock/lease_watch.ts";
+import { watchAndRenewAfterSleep } from "../src/lock/lease_watch.ts";
 import process from "../src/system/process.ts";
 import { sleep } from "../src/system/timers.ts";
 
@@ -45,7 +45,11 @@ for (const { what, leftMs, failures } of SLEEPS) {
         ? Promise.reject(new LockBackendError("k", "no network"))
         : extend(request);
     const reasons: string[] = [];
-    const end = watchLease(lock, 20_000, (why) => reasons.push(why));
+    const end = watchAndRenewAfterSleep(
+      lock,
+      20_000,
+      (why) => reasons.push(why),
+    );
     const { now } = Date;
     try {
       Date.now = () => now() + wholeMs - leftMs;
@@ -80,7 +84,7 @@ test("after a sleep beyond the lease, `once` reports a failed release as a loss"
   on.release = on.inquire = (): Promise<never> =>
     Promise.reject(new LockBackendError("k", "no network"));
   clock.suspend(60_000);
-  const loss = await storeReleaseAndFindLoss(lock, () => Promise.resolve());
+  const loss = await storeExitCodeAndRelease(lock, () => Promise.resolve());
   assertEquals(loss?.reason, "unreachable");
 });
 
@@ -91,7 +95,7 @@ test("after Ctrl-Z and a sleep, the command doesn't continue before the server h
   on.inquire = () => new Promise(() => {});
   let isResumed = false;
   const suspension = listenForSuspension(lock, "stop");
-  suspension.setCommand({
+  suspension.handleCommandStart({
     suspend: () => Promise.resolve(clock.suspend(3_600_000)),
     resume: () => void (isResumed = true),
   } as RunningCommand);
@@ -110,11 +114,11 @@ test("a reply that arrived while lock-cli was suspended is not a timeout", async
       setTimeout(() => reject(loss), 0);
     }, 0)
   );
-  assertEquals(await waitAndFindLoss(reply, 500), loss);
+  assertEquals(await waitAndCatchLoss(reply, 500), loss);
 });
 
 test("after a suspension, a request without a reply still times out", async () => {
-  const waiting = waitAndFindLoss(new Promise(() => {}), 10);
+  const waiting = waitAndCatchLoss(new Promise(() => {}), 10);
   stall(200);
   assertEquals(await waiting, undefined);
 });

@@ -3,9 +3,9 @@
 import { Inject } from "@nestjs/common";
 
 import {
+  exemptFromMissingLockCheck,
   type InjectionSite,
   recordInjectionSite,
-  recordTokenRequest,
 } from "./missing_locks.ts";
 
 /** The name of a lock that is registered without one. */
@@ -32,7 +32,7 @@ export const DEFAULT_LOCK_NAME = "root";
  * ```
  */
 export function getLockToken(name: string = DEFAULT_LOCK_NAME): string {
-  recordTokenRequest(name);
+  exemptFromMissingLockCheck(name);
   return toLockToken(name);
 }
 

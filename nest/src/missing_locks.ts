@@ -30,7 +30,7 @@ export function recordRegisteredLock(name: string): void {
 }
 
 /** Records a call of `getLockToken(name)`, so that this lock is never reported as missing. */
-export function recordTokenRequest(name: string): void {
+export function exemptFromMissingLockCheck(name: string): void {
   requestedNames.add(name);
 }
 

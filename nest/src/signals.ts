@@ -69,13 +69,13 @@ export function combineLockSignals(
   if (signal === sharedSignal) return combined;
   const checkLeasesAndFindAborted = () =>
     [ownSignal, sharedSignal].find(({ aborted }) => aborted);
-  const createGetter = (name: "aborted" | "reason") => () => {
+  const createLeaseCheckingGetter = (name: "aborted" | "reason") => () => {
     checkLeasesAndFindAborted();
     return Reflect.get(AbortSignal.prototype, name, signal);
   };
   Object.defineProperties(signal, {
-    aborted: { get: createGetter("aborted") },
-    reason: { get: createGetter("reason") },
+    aborted: { get: createLeaseCheckingGetter("aborted") },
+    reason: { get: createLeaseCheckingGetter("reason") },
     throwIfAborted: {
       value: () => checkLeasesAndFindAborted()?.throwIfAborted(),
     },

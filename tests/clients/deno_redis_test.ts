@@ -13,7 +13,7 @@ import {
   LockBackendError,
   withLock,
 } from "@dreamer/utils/lock";
-import { createDenoRedisAdapter } from "../../src/backends/redis/clients/deno_redis.ts";
+import { attachDenoRedisAdapter } from "../../src/backends/redis/clients/deno_redis.ts";
 import {
   connect,
   type ConnectOptions,
@@ -134,7 +134,7 @@ test("a call that waits for a login rejects if the login fails", async () => {
 
 test("a client that was reopened does not count as closed while it reconnects", async () => {
   const client = await connect(to(server));
-  const port = createDenoRedisAdapter(client);
+  const port = attachDenoRedisAdapter(client);
   client.close();
   await assertRejects(() => port.eval("return 1", [], []));
   assertEquals(port.isClosed!(), true);
@@ -146,7 +146,7 @@ test("a client that was reopened does not count as closed while it reconnects", 
 
 test("the masters of a Cluster are not reloaded after every error", async () => {
   const sent: string[] = [];
-  const port = createDenoRedisAdapter({
+  const port = attachDenoRedisAdapter({
     get isClosed(): boolean {
       throw new Error("Not implemented");
     },

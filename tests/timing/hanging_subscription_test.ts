@@ -8,7 +8,7 @@ import { type AddressInfo, createServer, type Socket } from "node:net";
 import pg from "pg";
 
 import { createPgAdapter } from "../../src/backends/postgres/clients/pg.ts";
-import { createIoredisAdapter } from "../../src/backends/redis/clients/ioredis.ts";
+import { attachIoredisAdapter } from "../../src/backends/redis/clients/ioredis.ts";
 import type { SubscriptionListener } from "../../src/backends/shared/connections.ts";
 import { test } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
@@ -68,7 +68,7 @@ test(
     using mute = await startMute();
     const sentinels = [mute.address];
     const client = new Redis({ sentinels, name: "locks", lazyConnect: true });
-    const end = createIoredisAdapter(client).listen!(CHANNEL, LISTENER);
+    const end = attachIoredisAdapter(client).listen!(CHANNEL, LISTENER);
     await until(
       "the client has sent a request",
       () => mute.sockets[0]?.bytesRead > 0,

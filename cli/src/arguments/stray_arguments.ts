@@ -41,7 +41,7 @@ export function checkNoStrayArguments(
 ): void {
   const prefix = keys[0].slice(0, keys[0].indexOf(":") + 1);
   const hasPrefix = prefix !== "" && keys.every((it) => it.startsWith(prefix));
-  if (hasPrefix && !areKeysAroundShellLine(invocation)) return;
+  if (hasPrefix && !hasKeysAroundCommandOption(invocation)) return;
   const quotedKeys = keys.map((key) => `"${sanitizeArgument(key)}"`).join(", ");
   const problem = hasPrefix
     ? "are on both sides of -c"
@@ -55,7 +55,7 @@ export function checkNoStrayArguments(
 }
 
 /** Whether there are keys before and after `-c`, as in `run db:main -c ./task.sh db:seed`. */
-function areKeysAroundShellLine({ tokens }: Invocation): boolean {
+function hasKeysAroundCommandOption({ tokens }: Invocation): boolean {
   const commandIndex = tokens.findIndex(({ name }) => name === "command");
   return commandIndex >= 0 && tokens.slice(0, commandIndex).some(isKeyToken) &&
     tokens.slice(commandIndex).some(isKeyToken);

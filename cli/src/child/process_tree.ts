@@ -81,7 +81,7 @@ export class ProcessTree {
     // The search takes time, during which the lease may expire. So before a SIGKILL, we suspend the
     // processes that we already know. We can't kill them yet, because the search finds children
     // through their parents.
-    if (signal === "SIGKILL") this.signalLastFound("SIGSTOP");
+    if (signal === "SIGKILL") this.signalKnownProcesses("SIGSTOP");
     const processes = this.searchProcesses();
     const isLeftToNestedCli = (it: ProcessInfo) =>
       FORWARDED_BY_NESTED_CLI.test(signal) &&
@@ -146,7 +146,7 @@ export class ProcessTree {
   }
 
   /** Sends a signal to the processes from the last search. Signal 0 only checks that they exist. */
-  signalLastFound(signal: NodeJS.Signals | 0): SignalResult {
+  signalKnownProcesses(signal: NodeJS.Signals | 0): SignalResult {
     return this.#signalEach(
       signal,
       (this.#lastFound ?? []).filter(isStillRunning),
@@ -158,9 +158,9 @@ export class ProcessTree {
    * if they all belong to other users, and `gone` if none is left.
    */
   probeWithSignalZero(): SignalResult {
-    if (this.signalLastFound(0) === "sent") return "sent";
+    if (this.signalKnownProcesses(0) === "sent") return "sent";
     this.searchProcesses();
-    return this.signalLastFound(0);
+    return this.signalKnownProcesses(0);
   }
 
   #signalEach(
@@ -180,7 +180,7 @@ export class ProcessTree {
     return results.includes("denied") ? "denied" : "gone";
   }
 
-  /** Searches for the command's running processes, and remembers them for `signalLastFound()`. */
+  /** Searches for the command's running processes, and remembers them for `signalKnownProcesses()`. */
   searchProcesses(): readonly ProcessInfo[] {
     const processes = listProcesses(MARKER_VARIABLE);
     // If processes can't be listed, for example on Windows, only the command itself is known.

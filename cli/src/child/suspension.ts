@@ -61,7 +61,7 @@ export function listenForSuspension(
      * Call this once the command has started. If one of `SUSPEND_SIGNALS` has already arrived, this
      * method suspends the command and lock-cli.
      */
-    setCommand(started: RunningCommand): void {
+    handleCommandStart(started: RunningCommand): void {
       command = started;
       if (wasRequested) void suspendThenResume();
     },

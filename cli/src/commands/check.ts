@@ -35,7 +35,7 @@ export async function runCheck(
   ignoredCodes: readonly string[],
   json: boolean,
 ): Promise<number> {
-  const findings = (await collectFindings(connecting, json))
+  const findings = (await checkServersAndReportOutage(connecting, json))
     .map((it) => ({ ...it, isIgnored: ignoredCodes.includes(it.code) }));
   const dangers = findings.filter(({ level }) => level === "danger");
   if (json) print(formatJsonLine({ isSafe: dangers.length === 0, findings }));
@@ -53,7 +53,10 @@ export async function runCheck(
   return dangers.every(({ isIgnored }) => isIgnored) ? 0 : EXIT.notSafe;
 }
 
-async function collectFindings(connecting: Promise<Servers>, json: boolean) {
+async function checkServersAndReportOutage(
+  connecting: Promise<Servers>,
+  json: boolean,
+) {
   try {
     const { backend } = await connecting;
     // This is imported here so that the other subcommands don't have to load it.

@@ -9,18 +9,21 @@ import type { Hold, Verdict } from "@dreamer/utils/lock";
 import { exitCodeForSignal } from "../child/command.ts";
 import { CliError, EXIT, throwUsageError } from "../failure.ts";
 import {
-  acquireOrGetExitCode,
-  extendIfUncertain,
+  connectAndAcquireOrReport,
+  extendIfPossiblyExpired,
   formatKeys,
   type LockRequest,
   releaseAndFindLoss,
   reportLossAndRelease,
-  waitAndFindLoss,
+  waitAndCatchLoss,
 } from "../lock/acquire_release.ts";
 import { sendLeaseChange } from "../lock/lease.ts";
 import { sendWithTimeout } from "../servers/unavailable.ts";
 import { printMessage, Reporter, type Verbosity } from "../terminal/report.ts";
-import { cleanUpBeforeExit, type Servers } from "../servers/connected.ts";
+import {
+  finishReleasesBeforeExit,
+  type Servers,
+} from "../servers/connected.ts";
 import { SignalListener } from "../child/signals.ts";
 import { print } from "../terminal/streams.ts";
 import { formatJsonLine } from "../terminal/text.ts";
@@ -57,16 +60,16 @@ function decodeTokenOrThrow(input: string): string {
 export async function runAcquire(request: LockRequest): Promise<number> {
   const signals = new SignalListener();
   const reporter = new Reporter(request);
-  const acquired = await acquireOrGetExitCode(request, signals, reporter);
+  const acquired = await connectAndAcquireOrReport(request, signals, reporter);
   if (typeof acquired === "number") return acquired;
   await reporter.waitForFlush();
   const { lock, servers } = acquired;
   if (signals.firstSignal !== undefined) {
     await releaseAndFindLoss(lock);
-    await cleanUpBeforeExit(servers);
+    await finishReleasesBeforeExit(servers);
     return exitCodeForSignal(signals.firstSignal);
   }
-  await waitAndFindLoss(extendIfUncertain(lock));
+  await waitAndCatchLoss(extendIfPossiblyExpired(lock));
   if (!lock.isAcquired()) {
     await reportLossAndRelease(lock, reporter);
     return EXIT.lost;
@@ -86,7 +89,7 @@ export async function runAcquire(request: LockRequest): Promise<number> {
     return 0;
   }
   // The token couldn't be printed, so release the lock now, because nobody else could.
-  await releaseAndCleanUp(servers, { key, owner });
+  await releaseAndWaitForServers(servers, { key, owner });
   throw new CliError(
     EXIT.writeFailed,
     `cannot print the token (${printError.code ?? printError.name}), ` +
@@ -110,7 +113,7 @@ export async function runExtend(
   );
   await servers.waitForMinority?.();
   const expiresAtMs = sentAtMs + Math.min(ttlMs, leftMs);
-  reportVerdict(verdict, key, json, { expiresAtMs });
+  printSuccessOrNotHeld(verdict, key, json, { expiresAtMs });
   return isSuccess(verdict) ? 0 : EXIT.lost;
 }
 
@@ -122,12 +125,12 @@ export async function runRelease(
   { json }: Pick<Verbosity, "json">,
 ): Promise<number> {
   const owner = decodeTokenOrThrow(token);
-  const verdict = await releaseAndCleanUp(servers, { key, owner });
-  reportVerdict(verdict, key, json, { released: true });
+  const verdict = await releaseAndWaitForServers(servers, { key, owner });
+  printSuccessOrNotHeld(verdict, key, json, { released: true });
   return isSuccess(verdict) ? 0 : EXIT.lost;
 }
 
-async function releaseAndCleanUp(
+async function releaseAndWaitForServers(
   servers: Servers,
   hold: Hold,
 ): Promise<Verdict> {
@@ -135,7 +138,7 @@ async function releaseAndCleanUp(
     servers,
     () => servers.backend.release(hold),
   );
-  await cleanUpBeforeExit(servers);
+  await finishReleasesBeforeExit(servers);
   return verdict;
 }
 
@@ -146,7 +149,7 @@ function isSuccess(verdict: Verdict): boolean {
 }
 
 /** Prints an error if the token no longer held the lock. Success is only printed with `--json`. */
-function reportVerdict(
+function printSuccessOrNotHeld(
   verdict: Verdict,
   key: string,
   json: boolean,

@@ -28,7 +28,10 @@ import {
   type Verbosity,
 } from "../terminal/report.ts";
 import type { Address } from "../servers/addresses.ts";
-import { cleanUpBeforeExit, type Servers } from "../servers/connected.ts";
+import {
+  finishReleasesBeforeExit,
+  type Servers,
+} from "../servers/connected.ts";
 import { connectToServers } from "../servers/connect.ts";
 import {
   describeServerError,
@@ -96,7 +99,7 @@ export const MAX_LABEL_LENGTH = 200;
  *
  * @throws {CliError} The server is unavailable, or the key of `once` never expires.
  */
-export async function acquireOrGetExitCode(
+export async function connectAndAcquireOrReport(
   request: LockRequest,
   signals: SignalListener,
   reporter: Reporter,
@@ -128,7 +131,11 @@ export async function acquireOrGetExitCode(
       otherSignals: AbortSignal[] = [],
     ) => {
       const signal = AbortSignal.any([signals.abortSignal, ...otherSignals]);
-      return acquireWithFullLease({ ...request, waitMs }, servers, signal);
+      return acquireAndExtendShortLease(
+        { ...request, waitMs },
+        servers,
+        signal,
+      );
     };
     const job = { ...request, key, signal: signals.abortSignal };
     lock = keepMs === undefined
@@ -169,7 +176,7 @@ export async function acquireOrGetExitCode(
 }
 
 /** Acquires the lock, and extends it if less than half of `ttlMs` is left. */
-async function acquireWithFullLease(
+async function acquireAndExtendShortLease(
   { keys, permits, isShared, ttlMs, waitMs, label, isRenewed }: LockRequest,
   { backend }: Servers,
   signal: AbortSignal,
@@ -210,11 +217,11 @@ async function handleAcquireError(
 ): Promise<number> {
   if (error instanceof InterruptedError) {
     // Our request has to leave the lock's queue before the program exits.
-    await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
+    await waitAtMost(WITHDRAW_TIMEOUT_MS, finishReleasesBeforeExit(servers));
     return exitCodeForSignal(error.signal);
   }
   if (error instanceof AlreadyRunByLibraryError) {
-    await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
+    await waitAtMost(WITHDRAW_TIMEOUT_MS, finishReleasesBeforeExit(servers));
     const { keys, waitMs, conflictExitCode } = request;
     const exitCode = waitMs > 0 ? 0 : conflictExitCode;
     reporter.info(
@@ -225,7 +232,7 @@ async function handleAcquireError(
     return exitCode;
   }
   if (error instanceof AlreadyRunError && request.waitMs > 0) {
-    await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
+    await waitAtMost(WITHDRAW_TIMEOUT_MS, finishReleasesBeforeExit(servers));
     const { exitCode } = error;
     const text =
       `${formatKeys(request.keys)} was run by another host, and exited ` +
@@ -253,7 +260,7 @@ async function handleAcquireError(
     reportLockTaken(error, info, request, reporter, waitedMs);
     // If we waited and timed out, our request has to leave the lock's queue before we exit.
     if (request.waitMs > 0 || request.isStandby) {
-      await waitAtMost(WITHDRAW_TIMEOUT_MS, cleanUpBeforeExit(servers));
+      await waitAtMost(WITHDRAW_TIMEOUT_MS, finishReleasesBeforeExit(servers));
     }
     return request.conflictExitCode;
   }
@@ -303,7 +310,7 @@ function reportLockTaken(
   const isOnce = keepMs !== undefined;
   const hasFinished = error instanceof AlreadyRunError;
   const reachedPosition = hasFinished ? undefined : error.place;
-  const place = reachedPosition ?? nextQueuePosition(info);
+  const place = reachedPosition ?? positionAtEndOfQueue(info);
   const warning = isOnce && info
     ? findSkippedRunWarning(info, keepMs, hasFinished)
     : undefined;
@@ -351,7 +358,7 @@ function findSkippedRunWarning(
 }
 
 /** Returns the position that we would have had if we had joined the lock's queue. */
-function nextQueuePosition(info: LockInfo | undefined): number | undefined {
+function positionAtEndOfQueue(info: LockInfo | undefined): number | undefined {
   return info?.waiting === undefined ? undefined : info.waiting + 1;
 }
 
@@ -383,7 +390,7 @@ export async function releaseAndFindLoss(
   // lock as lost unless the server confirms the release.
   let isUncertain = !lock.isAcquired() && !lock.signal.aborted;
   const released = lock[Symbol.asyncDispose]().then(() => isUncertain = false);
-  return await waitAndFindLoss(released, limitMs) ??
+  return await waitAndCatchLoss(released, limitMs) ??
     (isUncertain ? new LockLostError(lock.key, "unreachable") : undefined);
 }
 
@@ -391,7 +398,7 @@ export async function releaseAndFindLoss(
  * Waits for `request` for at most `limitMs`. If it rejects with a `LockLostError`, returns that
  * error. Returns `undefined` after a success, a timeout or a failure of the server.
  */
-export async function waitAndFindLoss(
+export async function waitAndCatchLoss(
   request: Promise<unknown>,
   limitMs: number = RELEASE_TIMEOUT_MS,
 ): Promise<LockLostError | undefined> {
@@ -409,7 +416,9 @@ export async function waitAndFindLoss(
  * Sends an extension if the lease may have expired, for example because the system clock was
  * changed. The extension shows whether we still hold the lock, and throws if we don't.
  */
-export async function extendIfUncertain(lock: DistributedLock): Promise<void> {
+export async function extendIfPossiblyExpired(
+  lock: DistributedLock,
+): Promise<void> {
   if (!lock.isAcquired() && !lock.signal.aborted) await lock.extend();
 }
 
@@ -423,7 +432,7 @@ export const SHORT_RELEASE_TIMEOUT_MS = 250;
  * Call this after `releaseAndFindLoss()`. It retries the release if that failed, and prints a
  * warning if the server still doesn't confirm it.
  */
-export async function retryReleaseOrWarn(
+export async function confirmReleaseOrWarn(
   lock: DistributedLock,
   reporter: Reporter,
 ): Promise<void> {

@@ -31,7 +31,7 @@ const POLL_MS = 250;
 const wallClockOffsetMs = () => Date.now() - performance.now();
 /**
  * The clocks' offset when lock-cli started. The first poll compares against it, because the machine
- * may have slept, and used up part of the lease, before `watchLease()` was called.
+ * may have slept, and used up part of the lease, before `watchAndRenewAfterSleep()` was called.
  */
 const OFFSET_AT_START_MS = wallClockOffsetMs();
 
@@ -40,7 +40,7 @@ const OFFSET_AT_START_MS = wallClockOffsetMs();
  * Until then, it also extends the lock whenever the machine has slept. Returns a function that
  * stops watching.
  */
-export function watchLease(
+export function watchAndRenewAfterSleep(
   lock: DistributedLock,
   neededMs: number,
   onLost: (reason: LossReason) => void,

@@ -64,15 +64,15 @@ export function formatWaitingLine(wait: WaitStatus, columns: number): string {
   const shortTail = `${
     position === undefined ? "" : ` #${position}`
   } ${waited}`;
-  const formatWithKey = (name: string) =>
+  const formatLineWithKey = (name: string) =>
     `"${name}" held by ${holder}${heldFor}${tail}`;
   const keyColumns = Math.max(
     MIN_KEY_COLUMNS,
-    columns - displayWidthOf(formatWithKey("")),
+    columns - displayWidthOf(formatLineWithKey("")),
   );
   const candidates = [
-    `lock-cli: ${formatWithKey(key)}`,
-    formatWithKey(truncate(key, keyColumns)),
+    `lock-cli: ${formatLineWithKey(key)}`,
+    formatLineWithKey(truncate(key, keyColumns)),
     `${holder}${heldFor}${tail}`,
     `${holder}${tail}`,
     truncate(holder, columns - displayWidthOf(shortTail)) + shortTail,
@@ -106,7 +106,9 @@ interface WaitRequest {
  * Whether to report a long wait even if stderr isn't a terminal. Cron mails any output, so we do
  * that only in CI, or if the lock-cli that started this one holds a key that we are waiting for.
  */
-function isWorthLogging({ keys, waitMs, json }: WaitRequest): boolean {
+function shouldLogWithoutTerminal(
+  { keys, waitMs, json }: WaitRequest,
+): boolean {
   // If `waitMs` is 0, only `once` waits at all, for example for one lease in case the holder has
   // crashed. That wait is routine, and `once` has to skip its command silently. With `--json`, the
   // wait is already reported as events.
@@ -120,7 +122,7 @@ function isWorthLogging({ keys, waitMs, json }: WaitRequest): boolean {
 export class WaitProgress {
   readonly #keys: readonly string[];
   readonly #mayWait: boolean;
-  readonly #isWorthLogging: boolean;
+  readonly #shouldLogWithoutTerminal: boolean;
   readonly #reporter: Reporter;
   #startedAt = performance.now();
   #endedAt: number | undefined;
@@ -134,7 +136,7 @@ export class WaitProgress {
     const { keys, waitMs, isStandby = false } = request;
     this.#keys = keys;
     this.#mayWait = waitMs > 0 || isStandby;
-    this.#isWorthLogging = isWorthLogging(request);
+    this.#shouldLogWithoutTerminal = shouldLogWithoutTerminal(request);
     this.#reporter = reporter;
   }
 
@@ -166,9 +168,9 @@ export class WaitProgress {
       this.#pollTimer = setTimeout(refreshStatusLine, POLL_MS);
     };
     this.#pollTimer = setTimeout(refreshStatusLine, SHOW_AFTER_MS);
-    if (this.#isWorthLogging) {
+    if (this.#shouldLogWithoutTerminal) {
       this.#logTimer = setTimeout(
-        () => this.#logWaitUnlessShown(servers),
+        () => this.#fetchHolderAndLogWait(servers),
         LOG_AFTER_MS,
       );
     }
@@ -205,7 +207,7 @@ export class WaitProgress {
   }
 
   /** Prints one line that names the holder, unless a terminal already shows the wait. */
-  async #logWaitUnlessShown(servers: Servers): Promise<void> {
+  async #fetchHolderAndLogWait(servers: Servers): Promise<void> {
     if (this.#reporter.canShowProgress) return;
     await this.#refreshHolderInfo(servers);
     if (this.#endedAt === undefined) this.#printWaitMessage();

@@ -4,7 +4,7 @@ import type { LockEvent } from "@dreamer/utils/lock";
 import type { Servers } from "./connected.ts";
 import { throwUsageError } from "../failure.ts";
 import type { Address, PostgresAddress, RedisAddress } from "./addresses.ts";
-import { readCaCertificates } from "./certificates.ts";
+import { readCaCertificatesOrThrow } from "./certificates.ts";
 import { connectToRedis } from "./redis.ts";
 
 /** Connects to one server, or to several as a quorum. Throws a `CliError` if that fails. */
@@ -33,7 +33,7 @@ export async function connectToServers(
   }
   const ca = cacert === undefined
     ? undefined
-    : readCaCertificates(cacert, "--cacert");
+    : readCaCertificatesOrThrow(cacert, "--cacert");
   if (isPostgres(address)) {
     // This is imported here so that users of Redis don't have to load it.
     const { connectToPostgres } = await import("./postgres.ts");

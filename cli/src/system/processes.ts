@@ -258,7 +258,7 @@ export function hasTerminal(): boolean {
 }
 
 /** Whether pressing Ctrl-C would send SIGINT to lock-cli. After setsid(1), it wouldn't. */
-export function receivesCtrlC(): boolean {
+export function canReceiveCtrlC(): boolean {
   return (isWindows || hasControllingTerminal()) && isInForeground();
 }
 

@@ -11,7 +11,7 @@ const PADDED = /^[\s\p{Cf}]|[\s\p{Cf}]$/u;
  * text often does. We don't trim the value, because a stored key may really contain such
  * characters. The message names the argument, but never shows its value.
  */
-export function warnIfPadded(
+export function warnAboutSurroundingSpace(
   values: Record<string, string>,
   json: boolean,
 ): void {
@@ -24,7 +24,7 @@ export function warnIfPadded(
 }
 
 /** Warns if `result` has a number that JSON parsing may have rounded, such as a 64-bit id. */
-export function warnIfRounded(result: unknown, json: boolean): void {
+export function warnAboutHugeNumbers(result: unknown, json: boolean): void {
   if (!hasUnsafeNumber(result)) return;
   const message =
     "numbers of 16 or more digits in this result may be shown rounded";

@@ -124,10 +124,10 @@ function checkIoredisFailover({ options }: Client): CheckOutcome {
 function checkNodeRedis(client: Client): CheckOutcomes {
   const errors = { "client-errors": checkErrorListener(client) };
   if (!client.getSentinelNode) return errors;
-  return { ...errors, "client-version": checkSentinelVersion(client) };
+  return { ...errors, "client-version": checkNodeRedisSentinelVersion(client) };
 }
 
-function checkSentinelVersion(client: Client): CheckOutcome {
+function checkNodeRedisSentinelVersion(client: Client): CheckOutcome {
   // The client doesn't show its version, so look for a command that was added in 6.4.
   if (client.sExpire) return ok("This is node-redis 6.4 or later.");
   return warning(

@@ -7,7 +7,7 @@ import {
   toBackendError,
 } from "../../backends/postgres/failure.ts";
 import {
-  generateTag,
+  generateStatementTag,
   stripTagOrThrow,
   taggedSelectSql,
 } from "../../backends/postgres/sql/tags.ts";
@@ -31,7 +31,7 @@ export type TrySelect = <T>(expression: string) => Promise<T | undefined>;
  * @throws {LockBackendError} The connection has failed. The returned function throws this too if
  * the connection fails later.
  */
-export async function pingAndCreateSelect(
+export async function pingAndCreateQueryFunction(
   adapter: PostgresAdapter,
 ): Promise<TrySelect> {
   let setIsolation = "";
@@ -47,7 +47,7 @@ export async function pingAndCreateSelect(
       : error;
   };
   const sendTaggedSelect = async (value: string) => {
-    const tag = generateTag("check");
+    const tag = generateStatementTag("check");
     const sql = setIsolation +
       taggedSelectSql("check", toSqlLiteral(tag), value);
     return stripTagOrThrow(tag, await adapter.run(sql));
@@ -76,7 +76,7 @@ export async function pingAndCreateSelect(
 }
 
 /** The outcome of a check that could not read `source`. */
-export function couldNotReadOutcome(source: string): CheckOutcome {
+export function unknownBecauseUnreadable(source: string): CheckOutcome {
   return unknown(
     `The server did not let this role read ${source}.`,
     `Grant the role access to ${source}, or run the check as a role that has it.`,

@@ -32,13 +32,13 @@ const historiesByKeyOf = memoizePerObject(() => new Map<string, HoldHistory>());
  * Records that this process holds `keys` exclusively from now on. Returns a function that records
  * the release or loss of the lock. Only the first call of that function has an effect.
  */
-export function startTrackingHold(
+export function startTrackingExclusiveHolder(
   target: object,
   keys: readonly string[],
   span: Span | undefined,
 ): () => void {
   const hold = { span, since: performance.now(), until: Infinity };
-  const [histories, releaseHistories] = retainHistories(target, keys);
+  const [histories, releaseHistories] = retainHolderHistories(target, keys);
   // Forget earlier holders that no waiter's span can link to any more. A waiter links to a holder
   // only if that holder had the lock for more than half of the wait. That is impossible once more
   // time has passed since the release than the holder had the lock.
@@ -64,7 +64,7 @@ export function startTrackingWait(
   keys: readonly string[],
 ): () => Span | undefined {
   const start = performance.now();
-  const [histories, releaseHistories] = retainHistories(target, keys);
+  const [histories, releaseHistories] = retainHolderHistories(target, keys);
   return () => {
     releaseHistories();
     const end = performance.now();
@@ -78,7 +78,7 @@ export function startTrackingWait(
  * Gets or creates the history of each key, and keeps those histories until the returned function is
  * called.
  */
-function retainHistories(
+function retainHolderHistories(
   target: object,
   keys: readonly string[],
 ): [HoldHistory[], () => void] {

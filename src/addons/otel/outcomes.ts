@@ -9,7 +9,7 @@ import { isFromShutdown } from "../../core/hold/registry.ts";
 import { abortReasonOf } from "../../core/util/aborts.ts";
 import type { TracedCall } from "../../core/util/tracing.ts";
 import type { JobOutcome } from "../idempotency/shared/outcome.ts";
-import { presentOutcomeOrThrow } from "../idempotency/shared/present.ts";
+import { toCallerResultOrThrow } from "../idempotency/shared/present.ts";
 import type { AttemptOutcome } from "../../api/once/shared_attempts.ts";
 
 /** The attributes that a span gets when it ends. With an `error.type`, its status is an error. */
@@ -82,7 +82,7 @@ export function attributesForResult(
     reason === "UNAVAILABLE"
       ? { ...attributesForOutcome("failed"), "error.type": reason }
       : attributesForOutcome("refused", reason);
-  return presentOutcomeOrThrow(outcome, operation.fingerprint, {
+  return toCallerResultOrThrow(outcome, operation.fingerprint, {
     replay: ({ base64 }) =>
       base64 === undefined
         ? attributesForRefusal("RESPONSE_GONE")

@@ -46,7 +46,7 @@ const PAGE_SCRIPT_HEADER = "x-lock-page";
  * same browser. Browsers report the source in `sec-fetch-site` over HTTPS, and in
  * `origin` for every POST.
  */
-export function isFromPage({ headers, url }: Request): boolean {
+export function isFromOwnPageScript({ headers, url }: Request): boolean {
   if (!headers.has(PAGE_SCRIPT_HEADER)) return false;
   const site = headers.get("sec-fetch-site");
   if (site !== null) return site === "same-origin";

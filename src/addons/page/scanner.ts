@@ -117,9 +117,12 @@ export class Scanner {
   }
 
   /** Starts a scan if one is due, and gives a running scan a moment to finish. */
-  async scanIfDue(search: Search, requestedAt: number): Promise<void> {
+  async scanIfDueAndWaitBriefly(
+    search: Search,
+    requestedAt: number,
+  ): Promise<void> {
     const now = systemClock.now();
-    if (this.#isRequestScoped) this.#recordFailureIfCancelled(now);
+    if (this.#isRequestScoped) this.#markOverdueScanAsFailed(now);
     if (this.#runningScan === undefined) {
       if (now < this.#nextScanAt(search)) return;
       const finished = this.#runAndRecordScan({
@@ -146,15 +149,15 @@ export class Scanner {
     const lastScan = this.#lastScan;
     if (lastScan === undefined) return {};
     const hasSucceeded = lastScan.error === undefined;
-    const msUntilIfIdle = (at: number) =>
+    const msUntilUnlessScanning = (at: number) =>
       this.#runningScan === undefined ? Math.max(0, at - now) : undefined;
     return {
       hasScanned: hasSucceeded && didScanStartAfter(lastScan, search),
       scanAgeMs: hasSucceeded ? now - lastScan.startedAt : undefined,
       scanError: lastScan.error,
       scanPauseMs: lastScan.idlePauseMs,
-      nextScanMs: msUntilIfIdle(this.#nextScanAt(search)),
-      soonestScanMs: msUntilIfIdle(earliestUrgentScanAt(lastScan)),
+      nextScanMs: msUntilUnlessScanning(this.#nextScanAt(search)),
+      soonestScanMs: msUntilUnlessScanning(earliestUrgentScanAt(lastScan)),
     };
   }
 
@@ -187,10 +190,10 @@ export class Scanner {
     try {
       await this.#scanLocks(scan.startedAt);
       this.#hasTimedOut = false;
-      this.#recordScanAndDuration(scan, elapsedMs());
+      this.#recordScanAndComputePauses(scan, elapsedMs());
     } catch (error) {
       const message = error instanceof Error ? error.message : String(error);
-      if (isFullScanTimeout(this.#backend, error)) {
+      if (isSingleStatementScanTimeout(this.#backend, error)) {
         return this.#recordTimedOutScan(scan, elapsedMs(), message);
       }
       if (elapsedMs() > PARTIAL_LIST_AFTER_MS) {
@@ -198,9 +201,13 @@ export class Scanner {
           elapsedMs() * RETRY_PAUSE_FACTOR,
           MAX_RETRY_PAUSE_MS,
         );
-        return this.#recordFinishedScan(scan, toFixedPauses(ms), message);
+        return this.#recordFinishedScan(
+          scan,
+          samePauseForAllViewers(ms),
+          message,
+        );
       }
-      this.#recordFinishedScan(scan, toFixedPauses(0), message);
+      this.#recordFinishedScan(scan, samePauseForAllViewers(0), message);
       throw error;
     }
   }
@@ -210,7 +217,7 @@ export class Scanner {
     this.#lastScan = { ...scan, ...pauses, endedAt: systemClock.now(), error };
   }
 
-  #recordFailureIfCancelled(now: number): void {
+  #markOverdueScanAsFailed(now: number): void {
     const scan = this.#runningScan;
     const [lastMs = 0] = this.#recentDurationsMs;
     const limitMs = Math.max(
@@ -220,13 +227,17 @@ export class Scanner {
     if (scan === undefined || now - scan.startedAt < limitMs) return;
     this.#recordFinishedScan(
       scan,
-      toFixedPauses(0),
+      samePauseForAllViewers(0),
       "the scan did not finish within its request",
     );
   }
 
   /** Records a finished scan, and derives the next pauses from its duration. */
-  #recordScanAndDuration(scan: Scan, tookMs: number, error?: string): void {
+  #recordScanAndComputePauses(
+    scan: Scan,
+    tookMs: number,
+    error?: string,
+  ): void {
     this.#recentDurationsMs = [tookMs, ...this.#recentDurationsMs].slice(0, 2);
     this.#recordFinishedScan(
       scan,
@@ -241,12 +252,16 @@ export class Scanner {
    */
   #recordTimedOutScan(scan: Scan, tookMs: number, error: string): void {
     if (this.#hasTimedOut) {
-      return this.#recordScanAndDuration(scan, tookMs, error);
+      return this.#recordScanAndComputePauses(scan, tookMs, error);
     }
     // The first timeout may just be due to a stalled connection, so only a short pause follows.
     this.#hasTimedOut = true;
     this.#recentDurationsMs = [];
-    this.#recordFinishedScan(scan, toFixedPauses(MIN_IDLE_PAUSE_MS), error);
+    this.#recordFinishedScan(
+      scan,
+      samePauseForAllViewers(MIN_IDLE_PAUSE_MS),
+      error,
+    );
   }
 }
 
@@ -284,7 +299,7 @@ function earliestUrgentScanAt(
 }
 
 /** Returns the same pause for all viewers. */
-function toFixedPauses(ms: number): Pauses {
+function samePauseForAllViewers(ms: number): Pauses {
   return { searchPauseMs: ms, idlePauseMs: ms };
 }
 
@@ -292,7 +307,10 @@ function toFixedPauses(ms: number): Pauses {
  * Whether `error` is a timeout on a backend that scans in a single statement, as PostgreSQL does.
  * That statement times out if the server stores too many rows.
  */
-function isFullScanTimeout(backend: Backend, error: unknown): boolean {
+function isSingleStatementScanTimeout(
+  backend: Backend,
+  error: unknown,
+): boolean {
   return backend.scansInOneStep === true && error instanceof LockBackendError &&
     isTimeout(error);
 }

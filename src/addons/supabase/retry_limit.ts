@@ -33,7 +33,10 @@ const RETRY_MS_BY_OPERATION: Partial<Record<Operation, number>> = {
  * contains the length of its lease. If a retry arrived after the call had given up, it could change
  * a lock that the same owner has acquired since.
  */
-export function retryLimitMs(operation: Operation, argument: object): number {
+export function tokenRetryLimitMs(
+  operation: Operation,
+  argument: object,
+): number {
   return RETRY_MS_BY_OPERATION[operation] ??
     listLeaseLengths(argument).reduce(
       (ms, it) => Math.min(ms, it / 2),

@@ -31,7 +31,7 @@ const CHECK_ROLE = `
     RAISE insufficient_privilege;
   END IF;`;
 
-const callSql = (name: FunctionName) =>
+const callAndSetReplySql = (name: FunctionName) =>
   `reply := dreamer_lock.${name}(argument);`;
 
 /**
@@ -43,7 +43,7 @@ const callSql = (name: FunctionName) =>
  * token 0, and if that succeeds, raises the token to 1. So the write with the token 0 fails for
  * every duplicate. That write also locks the row, so concurrent duplicates run one at a time.
  */
-const onlyOnceSql = (firstSql: string, duplicateSql: string) => `
+const deduplicatedRequestSql = (firstSql: string, duplicateSql: string) => `
     receipt := jsonb_build_object('key', 'dreamer_lock:receipt:' || nonce, 'value', '', 'ms', 86400000);
     IF dreamer_lock.write((receipt || '{"token": 0}')::text)::boolean THEN
       PERFORM dreamer_lock.write((receipt || '{"token": 1}')::text);
@@ -79,19 +79,25 @@ const SPECIAL_OPERATIONS: Partial<Record<Operation, string>> = {
     "jsonb_extract_path_text(argument::jsonb, 'owner')",
   ),
   force_release: releaseAndWithdrawSql(
-    callSql("force_release"),
+    callAndSetReplySql("force_release"),
     "jsonb_array_elements_text(argument::jsonb->'owners')",
   ),
   // A late copy of a request that shortens a lease could end it while its holder relies on it.
-  prolong: onlyOnceSql(callSql("prolong"), callSql("inquire")),
+  prolong: deduplicatedRequestSql(
+    callAndSetReplySql("prolong"),
+    callAndSetReplySql("inquire"),
+  ),
   // A late copy of the request would delete the result of the next run of `once()`.
-  forget_result: onlyOnceSql(callSql("forget_result"), "reply := 'false';"),
+  forget_result: deduplicatedRequestSql(
+    callAndSetReplySql("forget_result"),
+    "reply := 'false';",
+  ),
   inspect: `
     IF argument LIKE '[%' THEN
       SELECT json_agg(dreamer_lock.inspect(one)::json ORDER BY n) INTO reply
         FROM json_array_elements_text(argument::json) WITH ORDINALITY each (one, n);
     ELSE
-      ${callSql("inspect")}
+      ${callAndSetReplySql("inspect")}
     END IF;`,
   status: `
     PERFORM dreamer_lock.check_transaction();
@@ -105,7 +111,7 @@ const SPECIAL_OPERATIONS: Partial<Record<Operation, string>> = {
 function caseBranchesSql(): string {
   const plainOperations = FUNCTIONS
     .filter((name) => name !== "sweep" && name !== "unswept_ms")
-    .map((name) => [name, ` ${callSql(name)}`]);
+    .map((name) => [name, ` ${callAndSetReplySql(name)}`]);
   return Object.entries({
     ...Object.fromEntries(plainOperations),
     ...SPECIAL_OPERATIONS,

@@ -24,7 +24,7 @@ export function createDeduplicatingSender<T>(
     });
     return reply;
   };
-  const awaitOrResendIfOvertaken = async (reply: Promise<T>) => {
+  const probeAndResendIfLost = async (reply: Promise<T>) => {
     const isOvertaken = await Promise.race([
       reply.then(() => false),
       probe().then(() => true),
@@ -38,5 +38,5 @@ export function createDeduplicatingSender<T>(
   return () =>
     latestReply === undefined
       ? sendAndTrackReply()
-      : awaitOrResendIfOvertaken(latestReply);
+      : probeAndResendIfLost(latestReply);
 }

@@ -14,7 +14,7 @@ const backendsByClient = new WeakMap<object, Map<string, Backend>>();
  * Checks the user's `options`, and returns the cached backend for this client and key prefix, or
  * creates it. With `onEvent` or `label`, it always creates a new backend.
  */
-export function getOrCreateBackend(
+export function checkOptionsAndGetBackend(
   client: object,
   options: PostgresOptions,
   createBackend: (options: PostgresOptions) => Backend,
@@ -58,14 +58,14 @@ export function installBackendPerPool(
     return Object(options) === readPoolOptions() ? options! : client;
   };
   const backendsByPool = new WeakMap<object, Backend>();
-  const registerForCurrentPool = (backend: Backend): Backend => {
+  const installBackendForCurrentPool = (backend: Backend): Backend => {
     backendsByPool.set(identifyCurrentPool(), backend);
     backend.copyForRequest = () => {
       const current = backendsByPool.get(identifyCurrentPool()) ??
-        registerForCurrentPool(createBackend());
+        installBackendForCurrentPool(createBackend());
       return current === backend ? undefined : current;
     };
     return backend;
   };
-  registerForCurrentPool(firstBackend);
+  installBackendForCurrentPool(firstBackend);
 }

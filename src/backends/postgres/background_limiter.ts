@@ -34,7 +34,7 @@ export class BackgroundLimiter {
   }
 
   /** Calls `sendStatement` as soon as the limit allows, and returns its result. */
-  sendWhenAllowed<T>(sendStatement: () => Promise<T>): Promise<T> {
+  sendWhenBelowLimit<T>(sendStatement: () => Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       const sendAndSettle = () => sendStatement().then(resolve, reject);
       const onFinished = () => {

@@ -52,7 +52,7 @@ export class ReleaseFlusher {
   readonly #releaseAgain: (hold: Hold) => void;
   /** The releases that may not be on disk yet, by key. */
   readonly #unflushedByKey = new Map<string, Set<RecentRelease>>();
-  /** Until this time, a running `#flushUntilNoneLeft()` takes care of new releases too. */
+  /** Until this time, a running `#flushUntilAllOnDisk()` takes care of new releases too. */
   #busyUntil = -Infinity;
   /** Cancels the timer for the next flush. */
   #cancelTimer = () => {};
@@ -75,7 +75,7 @@ export class ReleaseFlusher {
       releasesOfKey.add({ ...hold, repliedAt }),
     );
     if (repliedAt < this.#busyUntil) return;
-    void runTraced({ name: "background" }, () => this.#flushUntilNoneLeft());
+    void runTraced({ name: "background" }, () => this.#flushUntilAllOnDisk());
   }
 
   /**
@@ -99,7 +99,7 @@ export class ReleaseFlusher {
 
   /** Flushes without waiting for more releases, and cancels the timer if no release is left. */
   async flushNow(): Promise<void> {
-    await this.#flushAndRepeatUndone();
+    await this.#flushAndRepeatLostReleases();
     // Keep the timer if another release has finished in the meantime.
     if (this.#isFlushNeeded) return;
     this.#cancelTimer();
@@ -110,7 +110,7 @@ export class ReleaseFlusher {
     return this.#unflushedByKey.size > 0 && !this.#database.isClosed;
   }
 
-  async #flushUntilNoneLeft(): Promise<void> {
+  async #flushUntilAllOnDisk(): Promise<void> {
     while (this.#isFlushNeeded) {
       const now = systemClock.now();
       this.#busyUntil = now + FLUSH_TIMEOUT_MS;
@@ -131,16 +131,18 @@ export class ReleaseFlusher {
         // send would then block another connection of the pool.
         const flushing = new Promise<void>((resolve, reject) => {
           this.#cancelTimer = resolve;
-          this.#flushAndRepeatUndone().then(resolve, reject);
+          this.#flushAndRepeatLostReleases().then(resolve, reject);
         });
         await runOrTimeOut(systemClock, RESEND_AFTER_MS, () => flushing)
-          .catch(() => Promise.race([flushing, this.#flushAndRepeatUndone()]));
+          .catch(() =>
+            Promise.race([flushing, this.#flushAndRepeatLostReleases()])
+          );
       }
     }
     this.#busyUntil = -Infinity;
   }
 
-  async #flushAndRepeatUndone(): Promise<void> {
+  async #flushAndRepeatLostReleases(): Promise<void> {
     if (!this.#isFlushNeeded) return;
     const releases = [...this.#unflushedByKey.values()].flatMap((
       releasesOfKey,

@@ -11,7 +11,7 @@ import {
   GRANTED,
   type Refusal,
 } from "../../core/backend/backend.ts";
-import { waitBrieflyForDiscards } from "../../core/backend/clean_ups.ts";
+import { waitBrieflyForBackgroundReleases } from "../../core/backend/clean_ups.ts";
 import {
   isFailure,
   isSuccessfulReply,
@@ -61,7 +61,7 @@ export function tryAcquireOnMajority(
   const pendingVotes = voteTracker.startExpectingVotes(claim);
   const dueAt = clock.now() + serverTimeoutOf(quorum, claim.ttlMs);
   let areVotesReleased = false;
-  const releaseVotesOnce = (outcomes: ServerOutcomes<Vote>) => {
+  const releasePartialGrantsOnce = (outcomes: ServerOutcomes<Vote>) => {
     if (areVotesReleased) return;
     areVotesReleased = true;
     pendingVotes.isWanted = false;
@@ -80,7 +80,12 @@ export function tryAcquireOnMajority(
       const now = clock.now();
       if (now > dueAt) failedAt.set(servers[serverIndex]!, now);
       else if (!isFailure(vote)) failedAt.delete(servers[serverIndex]!);
-      voteTracker.keepOrReleaseVote(claim, pendingVotes, vote, serverIndex);
+      voteTracker.recordVoteAndReleaseUnwanted(
+        claim,
+        pendingVotes,
+        vote,
+        serverIndex,
+      );
     },
     decide(outcomes) {
       let granted = 0;
@@ -108,7 +113,7 @@ export function tryAcquireOnMajority(
       // would get the lock on the freed servers only, and so nobody would ever get a majority.
       const against = refused + failed +
         (hasMajorityReplied ? presumedDown : 0);
-      if (against > maxMinority) releaseVotesOnce(outcomes);
+      if (against > maxMinority) releasePartialGrantsOnce(outcomes);
       // So many servers have failed that we can't tell whether the lock is taken.
       if (failed > maxMinority) {
         throw noMajorityError("acquire", claim.key, outcomes);
@@ -122,7 +127,7 @@ export function tryAcquireOnMajority(
   }, claim.ttlMs).then(async (result) => {
     // After a refusal, we are still releasing the lock on the servers that granted it. Wait briefly
     // for those releases, because the process may exit as soon as we return.
-    if (!result.granted) await waitBrieflyForDiscards(quorum);
+    if (!result.granted) await waitBrieflyForBackgroundReleases(quorum);
     return result;
   });
 }

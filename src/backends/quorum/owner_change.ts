@@ -36,7 +36,7 @@ export function changeOwnerOnMajority(
   let needsCleanUp = false;
   // Releases the previous owner's lock on a server that didn't confirm the change. The change may
   // have failed there, or may have arrived before the attempt that acquired the lock.
-  const discardPreviousOwnerIfMissed = (
+  const releasePreviousOwnerIfUnchanged = (
     outcome: unknown,
     serverIndex: number,
   ) => {
@@ -52,12 +52,12 @@ export function changeOwnerOnMajority(
     {
       send: (server) => server.rename!(previousClaim, owner),
       onReply(outcome, serverIndex) {
-        discardPreviousOwnerIfMissed(outcome, serverIndex);
+        releasePreviousOwnerIfUnchanged(outcome, serverIndex);
         // A server that changes the owner has in effect granted the lock to the new owner. So treat
         // its reply like a reply to an attempt: if the new owner has finished before the reply
         // arrives, the lock is released on that server.
         const vote = outcome === "done" ? GRANTED : { granted: false } as const;
-        voteTracker.keepOrReleaseVote(
+        voteTracker.recordVoteAndReleaseUnwanted(
           claim,
           pendingVotes,
           isFailure(outcome) ? outcome : vote,
@@ -73,7 +73,7 @@ export function changeOwnerOnMajority(
         if (isFailure(verdict)) throw verdict;
         needsCleanUp = isGenerated && verdict === "done";
         if (needsCleanUp) voteTracker.markLateVotesUnwanted(previousClaim);
-        outcomes.forEach(discardPreviousOwnerIfMissed);
+        outcomes.forEach(releasePreviousOwnerIfUnchanged);
         return verdict;
       },
     },

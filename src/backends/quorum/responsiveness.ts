@@ -66,7 +66,7 @@ export function isServerUnavailable(error: unknown): boolean {
  * take two round trips, and the limit applies to each. If the server turns out to be unavailable,
  * it is also marked as unresponsive.
  */
-export async function rejectIfUnresponsive<T>(
+export async function markAndRejectIfUnresponsive<T>(
   server: Backend,
   key: string,
   limitMs: number,
@@ -120,15 +120,15 @@ const serverWatcherOf = memoizePerObject((server: Backend) => {
   const scheduleNextPoll = () => {
     cancelTimer();
     cancelTimer = clockOf(server).setTimer(
-      () => void checkResponsiveness(),
+      () => void abortWaitersIfPingFails(),
       POLL_INTERVAL_MS,
     );
   };
-  const checkResponsiveness = async () => {
+  const abortWaitersIfPingFails = async () => {
     const [first] = waiters;
     const { hold, limitMs } = first!;
     try {
-      await rejectIfUnresponsive(
+      await markAndRejectIfUnresponsive(
         server,
         hold.key,
         limitMs,

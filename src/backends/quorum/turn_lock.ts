@@ -12,7 +12,7 @@ import {
   createClaimWithNewOwner,
 } from "../../core/attempt/attempt.ts";
 import type { OwnerlessClaim, Refusal } from "../../core/backend/backend.ts";
-import { waitBrieflyForCleanUp } from "../../core/backend/clean_ups.ts";
+import { runAndWaitBriefly } from "../../core/backend/clean_ups.ts";
 import { replyTimeoutMs } from "../../core/backend/timeout.ts";
 import {
   hasNoReply,
@@ -29,8 +29,8 @@ import { waitManagerOf } from "../../core/wait/wait_manager.ts";
 import { setWaitStrategy } from "../../core/wait/wait.ts";
 import {
   isServerUnavailable,
+  markAndRejectIfUnresponsive,
   markUnresponsive,
-  rejectIfUnresponsive,
   sortUnresponsiveLast,
   wasRecentlyUnresponsive,
   withAbortIfUnresponsive,
@@ -132,11 +132,14 @@ async function waitForTurnThenLock(
         result.setGrantingQueue(createTurnReleaseHooks(quorum, turn));
         return result;
       }
-      await releaseTurnQuietly(turn);
+      await releaseTurnLockWithoutThrowing(turn);
       if (result !== undefined) return refusal ?? result;
     } catch (error) {
       // Wait for the release of the turn lock, because the process may exit right after the error.
-      await waitBrieflyForCleanUp(clock, () => releaseTurnQuietly(turn));
+      await runAndWaitBriefly(
+        clock,
+        () => releaseTurnLockWithoutThrowing(turn),
+      );
       throw error;
     }
     await pause(
@@ -163,7 +166,7 @@ function createTurnReleaseHooks(
       // as the quorum's lock is released, and the turn lock would then stay on its server.
       const [verdict] = await Promise.all([
         releasing,
-        releaseTurnQuietly(turn),
+        releaseTurnLockWithoutThrowing(turn),
       ]);
       return verdict;
     },
@@ -171,7 +174,9 @@ function createTurnReleaseHooks(
       // Count the turn lock's release as a pending task, so that releaseAll() waits for it.
       const registry = registryOf(quorum);
       registry.addPendingTask();
-      void releaseTurnQuietly(turn).finally(() => registry.removePendingTask());
+      void releaseTurnLockWithoutThrowing(turn).finally(() =>
+        registry.removePendingTask()
+      );
     },
   };
 }
@@ -201,7 +206,7 @@ async function waitForTurnLock(
       runOrTimeOut(
         quorum.clock,
         remainingWaitMs() + replyMs,
-        () => rejectIfUnresponsive(server, turn.key, timeoutMs, request),
+        () => markAndRejectIfUnresponsive(server, turn.key, timeoutMs, request),
       );
     try {
       // If we don't know yet whether the client has a real server with wait queues, probe it first.
@@ -230,7 +235,8 @@ async function waitForTurnLock(
             // late grant, or it would block the other waiters.
             pendingAttempt.then(
               (late) =>
-                void (late instanceof HeldLock && releaseTurnQuietly(late)),
+                void (late instanceof HeldLock &&
+                  releaseTurnLockWithoutThrowing(late)),
               () => {},
             );
             throw error;
@@ -334,12 +340,14 @@ async function pollQuorumForLock(
  * It never rejects. It waits for the reply or a timeout, unless the server was recently
  * unresponsive.
  */
-async function releaseTurnQuietly(turn: HeldLock | undefined): Promise<void> {
+async function releaseTurnLockWithoutThrowing(
+  turn: HeldLock | undefined,
+): Promise<void> {
   if (turn === undefined) return;
   const { backend, claim } = turn;
   const isUnresponsive = wasRecentlyUnresponsive(backend);
   const releasing = turn.ownership.releaseUnlessReleased();
-  const released = rejectIfUnresponsive(
+  const released = markAndRejectIfUnresponsive(
     backend,
     claim.key,
     TURN_RELEASE_TIMEOUT_MS,

@@ -15,7 +15,7 @@ import type {
   Verdict,
 } from "../../core/backend/backend.ts";
 import { LockBackendError } from "../../core/common/errors.ts";
-import { toMapKey } from "../../core/backend/map_key.ts";
+import { joinOwnerAndKey } from "../../core/backend/map_key.ts";
 import { isFailure } from "./quorum.ts";
 
 /** The replies that servers still owe us for one key and owner. */
@@ -58,8 +58,8 @@ export class VoteTracker {
   }
 
   /** Records that `count` more replies are to come for the key and owner of `hold`. */
-  expectReplies(hold: Hold, count: number): PendingVotes {
-    const mapKey = toMapKey(hold);
+  addExpectedReplies(hold: Hold, count: number): PendingVotes {
+    const mapKey = joinOwnerAndKey(hold);
     const pendingVotes = this.#pendingByHold.get(mapKey) ??
       { missingReplies: 0, isWanted: true };
     this.#pendingByHold.set(mapKey, pendingVotes);
@@ -73,7 +73,7 @@ export class VoteTracker {
    * method removes that mark, or the new grants would be released as they arrive.
    */
   startExpectingVotes(claim: Claim): PendingVotes {
-    const pendingVotes = this.expectReplies(claim, this.#servers.length);
+    const pendingVotes = this.addExpectedReplies(claim, this.#servers.length);
     pendingVotes.isWanted = true;
     pendingVotes.release = undefined;
     return pendingVotes;
@@ -82,7 +82,7 @@ export class VoteTracker {
   /** Records that one expected reply has arrived. */
   markReplyReceived(hold: Hold, pendingVotes: PendingVotes): void {
     if (--pendingVotes.missingReplies === 0) {
-      this.#pendingByHold.delete(toMapKey(hold));
+      this.#pendingByHold.delete(joinOwnerAndKey(hold));
     }
   }
 
@@ -90,7 +90,7 @@ export class VoteTracker {
    * Handles one server's reply to an attempt. If the server may have granted the lock, but the
    * attempt has failed or the lock has been released since, the lock is removed from that server.
    */
-  keepOrReleaseVote(
+  recordVoteAndReleaseUnwanted(
     claim: Claim,
     pendingVotes: PendingVotes,
     outcome: VoteOutcome,
@@ -105,7 +105,7 @@ export class VoteTracker {
       const isReleasePending = release &&
         release.verdicts[serverIndex] === undefined;
       if (isReleasePending) {
-        this.#discardIfReleaseMissesVote(claim, release, serverIndex);
+        this.#releaseAgainIfGrantSurvives(claim, release, serverIndex);
       } else this.#servers[serverIndex]!.discard(claim);
     }
     this.markReplyReceived(claim, pendingVotes);
@@ -116,12 +116,12 @@ export class VoteTracker {
    * server may have granted the lock only afterwards. We then send that server another release in
    * the background.
    */
-  #discardIfReleaseMissesVote(
+  #releaseAgainIfGrantSurvives(
     claim: Claim,
     release: PendingRelease,
     serverIndex: number,
   ): void {
-    const pendingVotes = this.expectReplies(claim, 1);
+    const pendingVotes = this.addExpectedReplies(claim, 1);
     (release.followUps[serverIndex] ??= []).push((verdict) => {
       this.markReplyReceived(claim, pendingVotes);
       // Do nothing if the owner has requested the lock again, because it then needs the grant. Do
@@ -137,7 +137,7 @@ export class VoteTracker {
    * released when it arrives.
    */
   markLateVotesUnwanted(hold: Hold, release?: PendingRelease): void {
-    const pendingVotes = this.#pendingByHold.get(toMapKey(hold));
+    const pendingVotes = this.#pendingByHold.get(joinOwnerAndKey(hold));
     if (pendingVotes === undefined) return;
     pendingVotes.isWanted = false;
     pendingVotes.release = release;
@@ -155,11 +155,16 @@ export class VoteTracker {
     serverIndex: number,
   ): void {
     if (!isWanted) return;
-    const pendingVotes = this.expectReplies(claim, 1);
+    const pendingVotes = this.addExpectedReplies(claim, 1);
     this.#servers[serverIndex]!.tryAcquire({ ...claim, isVote: true })
       .catch(() => new LockBackendError(claim.key, ""))
       .then((outcome) =>
-        this.keepOrReleaseVote(claim, pendingVotes, outcome, serverIndex)
+        this.recordVoteAndReleaseUnwanted(
+          claim,
+          pendingVotes,
+          outcome,
+          serverIndex,
+        )
       );
   }
 }

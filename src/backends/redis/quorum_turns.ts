@@ -12,9 +12,9 @@ import type {
 } from "../../core/backend/backend.ts";
 import type { RedisAdapter } from "./clients/adapter.ts";
 import { createBackendErrorThrower } from "./commands/failure.ts";
-import { derivedKey, lockAndDerivedKeys } from "./commands/keys.ts";
+import { derivedKey, lockQueueFenceHoldersKeys } from "./commands/keys.ts";
 import { runScript } from "./commands/script.ts";
-import { withFullTextIfCustomOwner } from "./lua/release.ts";
+import { useEvalIfCustomOwner } from "./lua/release.ts";
 import {
   ACQUIRE_AS_TURN_HOLDER,
   RELEASE_OR_RESERVE,
@@ -29,7 +29,7 @@ export function acquireAsTurnHolder(
   { key, owner, ttlMs }: Claim,
   fencing: "with token" | "without token",
 ): Promise<Grant | Refusal> {
-  const [lock, , fence] = lockAndDerivedKeys(redis, key);
+  const [lock, , fence] = lockQueueFenceHoldersKeys(redis, key);
   const keys = [lock, fence, derivedKey(redis, key, "watch")] as const;
   const isFenced = fencing === "with token";
   const args = [owner, String(ttlMs), isFenced ? "1" : ""] as const;
@@ -41,16 +41,16 @@ export function acquireAsTurnHolder(
  * lock is reserved for that waiter instead of becoming free. The result `wanted` means that the
  * lock is still held, because it has waiters in this server's own queue.
  */
-export function releaseOrReserveForTurn(
+export function releaseOrReserveForWaiter(
   redis: RedisAdapter,
   hold: Hold,
 ): Promise<Verdict | "wanted"> {
   const { key, owner } = hold;
-  const [lock, queue] = lockAndDerivedKeys(redis, key);
+  const [lock, queue] = lockQueueFenceHoldersKeys(redis, key);
   const keys = [lock, queue, derivedKey(redis, key, "watch")] as const;
   return runScript(
     redis,
-    withFullTextIfCustomOwner(hold, RELEASE_OR_RESERVE),
+    useEvalIfCustomOwner(hold, RELEASE_OR_RESERVE),
     keys,
     [
       owner,

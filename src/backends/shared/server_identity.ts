@@ -50,7 +50,7 @@ const databasesOf = /* @__PURE__ */ memoizePerObject((_: object) =>
  * Returns a string that identifies the server, database and key prefix in a client's options. It
  * leaves out the user and password, because a proxy may replace its client only to rotate them.
  */
-function formatAddress(
+function formatAddressAndRecordSentinels(
   options: unknown,
   groups: ServerIdentity["groups"],
 ): string {
@@ -65,7 +65,7 @@ function formatAddress(
   );
   const sentinels = Array.from(
     allOptions.sentinels ?? [],
-    (it) => formatAddress(it, groups),
+    (it) => formatAddressAndRecordSentinels(it, groups),
   );
   return [parts, project, assignSentinelGroup(sentinels, groups)].join();
 }
@@ -91,7 +91,7 @@ export function recordServerIdentity(backend: Backend, client: object): void {
   if (isRequestScopedPlatform || identities.has(backend)) return;
   const { options } = client as ServerIdentity["client"];
   const groups = new Map<string, string>();
-  const addresses = [formatAddress(options, groups)];
+  const addresses = [formatAddressAndRecordSentinels(options, groups)];
   identities.set(backend, { client, options, addresses, groups });
 }
 
@@ -137,7 +137,7 @@ function tryAcceptCurrentServer(
   const { options } = client;
   if (options === undefined && databasesOf(client).size > 1) return false;
   if (options === identity.options) return true;
-  const address = formatAddress(options, identity.groups);
+  const address = formatAddressAndRecordSentinels(options, identity.groups);
   if (address !== addresses.at(-1)) {
     if (addresses.includes(address) || registryOf(backend).isBusy) return false;
     addresses.push(address);

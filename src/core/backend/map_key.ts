@@ -7,6 +7,6 @@ import type { Hold } from "./claim.ts";
  * owner's length. A separator alone would be ambiguous, because users can choose both the key and
  * the owner, and either could contain that separator.
  */
-export function toMapKey({ key, owner }: Hold): string {
+export function joinOwnerAndKey({ key, owner }: Hold): string {
   return `${owner.length}:${owner}${key}`;
 }

@@ -105,9 +105,9 @@ function toRedactedError(error: Error, depthLeft: number): Error {
  */
 export function redactInPlace(error: unknown, secret: string): unknown {
   const replacements = new Map<unknown, unknown>();
-  return redactAndRemember(error);
+  return redactRecursively(error);
 
-  function redactAndRemember(value: unknown): unknown {
+  function redactRecursively(value: unknown): unknown {
     if (typeof value === "string") return value.replaceAll(secret, "…");
     if (!isError(value) && !isPlainData(value)) return value;
     if (replacements.has(value)) return replacements.get(value);
@@ -119,7 +119,7 @@ export function redactInPlace(error: unknown, secret: string): unknown {
       const original = name === "stack"
         ? (value as Error).stack
         : descriptor.value;
-      const redacted = redactAndRemember(original);
+      const redacted = redactRecursively(original);
       if (Object.is(redacted, original)) continue;
       isReadOnly ||= !Reflect.set(value as object, name, redacted);
       properties[name] = {

@@ -49,7 +49,11 @@ export class ExtraWait {
    * Call this when the server grants the lock to `entry`. If we had already withdrawn that request
    * without ever using the lock, this records the grant as late. Otherwise it does nothing.
    */
-  recordGrantIfTooLate(key: string, entry: QueueEntry, now: number): void {
+  recordGrantIfAlreadyWithdrawn(
+    key: string,
+    entry: QueueEntry,
+    now: number,
+  ): void {
     const { owner, state, requests } = entry;
     if (state !== "over" || requests.releaseReply !== undefined) return;
     for (const [otherKey, { forgetAt }] of this.#lateGrants) {

@@ -28,7 +28,7 @@ export class FinishedRequests {
   #addedCount = 0;
 
   /** Remembers a request that was released, withdrawn or replaced. */
-  addUnlessPlainAttempt(key: string, entry: QueueEntry): void {
+  addIfEverQueued(key: string, entry: QueueEntry): void {
     // A plain attempt never entered the server's queue, so the server can't grant it the lock
     // later.
     if (!entry.isPlainAttempt) {

@@ -17,7 +17,7 @@ const ROTATION_MS = 30_000;
  *
  * @returns When to try again, or `undefined` if the waiters have to give up.
  */
-export function planLoginRetryOrGiveUp(
+export function recordRefusedLoginAndPlanRetry(
   queue: LocalQueue,
   now: number,
 ): number | undefined {

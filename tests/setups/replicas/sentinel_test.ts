@@ -2,7 +2,7 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, type LockEvent, redis } from "@dreamer/utils/lock";
-import { createNodeRedisAdapter } from "../../../src/backends/redis/clients/node_redis.ts";
+import { attachNodeRedisAdapter } from "../../../src/backends/redis/clients/node_redis.ts";
 import { type Proxy, startProxy } from "../../support/network/proxy.ts";
 import { type RedisServer, startRedis } from "../../support/redis/server.ts";
 import { after, before, isFull, test, timersEnd } from "../../support/test.ts";
@@ -174,7 +174,7 @@ test("a lock leaves all connections of its pool to the application", async () =>
 
 test("subscriptions add no listeners to the pooled clients", async () => {
   await using it = await open("redis", { masterPoolSize: 2 });
-  const port = createNodeRedisAdapter(it.client);
+  const port = attachNodeRedisAdapter(it.client);
   for (let i = 0; i < 6; i++) {
     let close = () => {};
     await new Promise<void>((onReady, onFail) => {

@@ -9,7 +9,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { PostgresBackend } from "../../../src/backends/postgres/backend.ts";
 import { createAdapterOrThrow } from "../../../src/backends/postgres/clients/detect.ts";
 import { SETUP_IF_OUTDATED } from "../../../src/backends/postgres/schema.ts";
-import { tryCreateRedisAdapter } from "../../../src/backends/redis/clients/detect.ts";
+import { tryAttachRedisAdapter } from "../../../src/backends/redis/clients/detect.ts";
 import { direct, type Whole } from "../redis/direct.ts";
 import { pgKind } from "../postgres/clients.ts";
 import { startSmallPostgres } from "../postgres/server.ts";
@@ -86,7 +86,7 @@ async function redisStore(closing: AsyncDisposableStack): Promise<Store> {
   const server = closing.use(await startRedis());
   const client = new Redis(server.url);
   closing.use({ [Symbol.asyncDispose]: async () => void await client.quit() });
-  const { evalSha: _, onReady: __, ...adapter } = tryCreateRedisAdapter(
+  const { evalSha: _, onReady: __, ...adapter } = tryAttachRedisAdapter(
     client,
   )!;
   const run: typeof adapter.eval = (lua, keys, args) =>

@@ -34,7 +34,7 @@ const waitingCallsOf = memoizePerObject(() =>
  *
  * @throws As a rejection: the error of `run`, or a {@linkcode LockBackendError}.
  */
-export async function debounceAndRunIfChosen(
+export async function runDebounced(
   backend: Backend,
   key: string,
   waitMs: number,

@@ -1,6 +1,6 @@
 /** Provides the `signal` and the `holdUntil()` that the callback of `streamWithLock()` gets. */
 
-import { beforeEachSignalRead, onAbort } from "../../../core/util/aborts.ts";
+import { installSignalReadHook, onAbort } from "../../../core/util/aborts.ts";
 
 const TOO_LATE_MESSAGE =
   "holdUntil() was called after the lock's release, so this work has no lock. Call it before the body ends";
@@ -8,10 +8,10 @@ const TOO_LATE_MESSAGE =
 /** The user's work for one response: its signal, and the promises that delay the lock's release. */
 export class StreamWork {
   readonly #abortController = new AbortController();
-  /** The promises from `holdUntil()` that `waitForPendingWork()` has not waited for yet. */
+  /** The promises from `holdUntil()` that `waitForWorkAndFinish()` has not waited for yet. */
   readonly #pendingWork: Promise<unknown>[] = [];
   #isTooLateToHold = false;
-  #stopFollowingCaller = () => {};
+  #removeCallerAbortListener = () => {};
 
   /** Tells the work to stop. */
   readonly signal: AbortSignal = this.#abortController.signal;
@@ -27,7 +27,7 @@ export class StreamWork {
 
   /**
    * Makes `this.signal` abort when `lockSignal` or `callerSignal` aborts. Once
-   * `waitForPendingWork()` has finished, `callerSignal` is ignored.
+   * `waitForWorkAndFinish()` has finished, `callerSignal` is ignored.
    */
   followAbortSignals(
     lockSignal: AbortSignal,
@@ -35,15 +35,18 @@ export class StreamWork {
   ): void {
     // After the process was paused, the work may read its signal before any timer has noticed that
     // the lease expired. Reading `lockSignal.aborted` checks the lease, so do that on each read.
-    beforeEachSignalRead(this.signal, () => lockSignal.aborted);
+    installSignalReadHook(this.signal, () => lockSignal.aborted);
     onAbort(lockSignal, () => this.abort(lockSignal.reason));
     if (callerSignal === undefined) return;
     const abortWithCallerReason = () => this.abort(callerSignal.reason);
-    this.#stopFollowingCaller = onAbort(callerSignal, abortWithCallerReason);
+    this.#removeCallerAbortListener = onAbort(
+      callerSignal,
+      abortWithCallerReason,
+    );
     if (callerSignal.aborted) abortWithCallerReason();
   }
 
-  /** Makes `waitForPendingWork()` wait for `promise`. */
+  /** Makes `waitForWorkAndFinish()` wait for `promise`. */
   holdUntil(promise: PromiseLike<unknown>): void {
     this.#pendingWork.push(
       Promise.resolve(promise).catch((it) => this.logUnexpectedError(it)),
@@ -55,13 +58,13 @@ export class StreamWork {
    * Waits for all promises passed to `holdUntil()`, including those that are added while it waits.
    * After that, the lock may be released.
    */
-  async waitForPendingWork(lockSignal: AbortSignal): Promise<void> {
+  async waitForWorkAndFinish(lockSignal: AbortSignal): Promise<void> {
     while (this.#pendingWork.length > 0) await this.#pendingWork.shift();
     // From now on, `holdUntil()` logs an error, because the work passed to it would run without the
     // lock. It logs nothing if the lock was lost, because the aborted signal has already told the
     // user.
     this.#isTooLateToHold = !lockSignal.aborted;
-    this.#stopFollowingCaller();
+    this.#removeCallerAbortListener();
   }
 
   /**

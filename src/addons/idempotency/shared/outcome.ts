@@ -6,7 +6,7 @@ import { startWithWaitUntil } from "../../../core/util/platform.ts";
 import { runOnce } from "../../../api/once.ts";
 import type { StoredEntry, WorkRun } from "./run.ts";
 import type { SharedSettings } from "./settings.ts";
-import { appendUnstoredWarning } from "./unstored.ts";
+import { appendResultNotStoredWarning } from "./unstored.ts";
 
 /**
  * After the work has finished, how long we wait for its result to be stored before we give it to
@@ -79,7 +79,7 @@ export function runOrFindResult<R>(job: Job<R>): Promise<JobOutcome<R>> {
       }
     };
     const start = () =>
-      attemptUntilRunOrFound(job, onRun)
+      runOrWaitForResult(job, onRun)
         .then(resolve, reject)
         .finally(() => clearTimeout(timer));
     startWithWaitUntil(job.settings.waitUntil, start);
@@ -90,13 +90,13 @@ export function runOrFindResult<R>(job: Job<R>): Promise<JobOutcome<R>> {
  * Like `runOrFindResult()`, but never runs the work. Returns `undefined` if no call with this key
  * has stored a result or is still running.
  */
-export async function findWithoutRunning<R>(
+export async function waitForResultWithoutRunning<R>(
   job: Job<R>,
 ): Promise<JobOutcome<R> | undefined> {
   const runNothing = () => Promise.reject(new NothingToStore());
   const attempt = await tryRunAndStore(job, runNothing, job.settings.waitMs);
   if (attempt.type === "failed") {
-    return reportUnavailableOrThrow(job, attempt.error);
+    return reportLockErrorOrRethrow(job, attempt.error);
   }
   return attempt.type === "not-stored" ? undefined : attempt;
 }
@@ -107,7 +107,7 @@ export async function findWithoutRunning<R>(
  *
  * @param onRun Called when this job's work has finished, before its result is stored.
  */
-async function attemptUntilRunOrFound<R>(
+async function runOrWaitForResult<R>(
   job: Job<R>,
   onRun: (run: WorkRun<R>) => void,
 ): Promise<JobOutcome<R>> {
@@ -121,10 +121,10 @@ async function attemptUntilRunOrFound<R>(
   for (let { waitMs } = job.settings;;) {
     const attempt = await tryRunAndStore(job, runAndRecord, waitMs);
     if (ownRun !== undefined) {
-      return await handleStoreResult(job, ownRun, attempt);
+      return await handleStoreFailureAndFinish(job, ownRun, attempt);
     }
     if (attempt.type === "failed") {
-      return reportUnavailableOrThrow(job, attempt.error);
+      return reportLockErrorOrRethrow(job, attempt.error);
     }
     if (attempt.type !== "not-stored") return attempt;
     // Instead of running our work, `once()` waited for a concurrent call in this process, and that
@@ -176,13 +176,15 @@ async function tryRunAndStore<R>(
  * passes that error to `onError`, and the caller still gets the result. Throwing would only make
  * the caller retry work that is already done.
  */
-async function handleStoreResult<R>(
+async function handleStoreFailureAndFinish<R>(
   job: Job<R>,
   run: WorkRun<R>,
   attempt: AttemptResult,
 ): Promise<JobOutcome<R>> {
   if (run.type !== "threw" && attempt.type === "failed") {
-    if (run.type === "final") appendUnstoredWarning(job.target, attempt.error);
+    if (run.type === "final") {
+      appendResultNotStoredWarning(job.target, attempt.error);
+    }
     job.settings.callOnError(attempt.error);
     // If the lock was lost before the result was stored, acquire it again, only to store that
     // result. Unless a retry has taken the key in the meantime, this still prevents a second run.
@@ -198,7 +200,7 @@ async function handleStoreResult<R>(
  * Passes a `LockError` to `onError`, and returns `{ type: "unavailable" }`. Any other error is a
  * mistake in the program, and is rethrown.
  */
-function reportUnavailableOrThrow<R>(
+function reportLockErrorOrRethrow<R>(
   { settings }: Job<R>,
   error: unknown,
 ): JobOutcome<R> {

@@ -21,7 +21,7 @@ export interface OutcomePresenter<R> {
  * result is replayed only if its call had the same `fingerprint`, and otherwise the call is
  * refused.
  */
-export function presentOutcomeOrThrow<R>(
+export function toCallerResultOrThrow<R>(
   outcome: JobOutcome<R>,
   fingerprint: string,
   { replay, refuse }: OutcomePresenter<R>,

@@ -19,7 +19,7 @@ const REMEDY = ". To outlast such an outage or pause, raise ttl";
  * changes the error in place, because `isTransient` depends on facts that the library has recorded
  * for this error object, which a copy wouldn't have.
  */
-export function appendUnstoredWarning(
+export function appendResultNotStoredWarning(
   target: LockTarget,
   error: unknown,
 ): void {

@@ -34,7 +34,7 @@ function toLogDistance(ms: number): number {
 }
 
 /** Returns the distance from "now" to the nearest tick of the axis that covers all `durations`. */
-function coveringTickDistance(...durations: number[]): number {
+function axisLengthToFit(...durations: number[]): number {
   const longestSeconds = Math.max(...durations.filter(isFinite)) / 1_000;
   return toLogDistance(
     1_000 *
@@ -49,13 +49,13 @@ export function createTimeScale(
   now: number,
 ): TimeScale {
   const holds = rows.flatMap(({ key }) => trackedLocks.get(key)?.holds ?? []);
-  const pastDistance = coveringTickDistance(
+  const pastDistance = axisLengthToFit(
     60_000,
     ...holds.map(({ since }) => now - since),
     ...rows.map((row) => longestWaitMs(row, now)),
   );
   const totalDistance = pastDistance +
-    coveringTickDistance(10_000, ...holds.map(({ endsAt }) => endsAt - now));
+    axisLengthToFit(10_000, ...holds.map(({ endsAt }) => endsAt - now));
   return (at) => {
     const fraction =
       (pastDistance + Math.sign(at - now) * toLogDistance(at - now)) /

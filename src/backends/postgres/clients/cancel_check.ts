@@ -25,7 +25,9 @@ interface CancellingClient {
  * reply takes about that long or longer, the function rejects even if the server reports success.
  * The client may have cancelled the statement while its commit was waiting for a standby.
  */
-export function createCancelAwareSender(client: { unsafe: SendSql }): SendSql {
+export function createLateReplyRejectingSender(
+  client: { unsafe: SendSql },
+): SendSql {
   const cancelling = client as unknown as CancellingClient;
   const timeoutSeconds = cancelling.options?.query_timeout ?? 0;
   if (!(timeoutSeconds > 0)) return (sql, values) => client.unsafe(sql, values);

@@ -15,7 +15,7 @@ import { wrongReplyError } from "../failure.ts";
 import { SELECT_ON_PRIMARY } from "../text.ts";
 
 /** Generates the tag for one call of the statement `name`. */
-export function generateTag(name: string): string {
+export function generateStatementTag(name: string): string {
   return `${name}:${generateRandomId()}`;
 }
 

@@ -5,7 +5,7 @@
 import { memoizePerObject } from "../../../core/util/per_object.ts";
 import type { RedisAdapter } from "../clients/adapter.ts";
 
-const getOrCreateReconnectTracker = memoizePerObject((redis: RedisAdapter) => {
+const getOrInstallReconnectTracker = memoizePerObject((redis: RedisAdapter) => {
   const reconnects = { count: 0, listeners: new Set<() => void>() };
   redis.onReady?.(() => {
     reconnects.count++;
@@ -18,8 +18,8 @@ const getOrCreateReconnectTracker = memoizePerObject((redis: RedisAdapter) => {
  * Returns a number that grows each time the client connects. It stays 0 if the client doesn't
  * report its connections.
  */
-export function connectionCountOf(redis: RedisAdapter): number {
-  return getOrCreateReconnectTracker(redis).count;
+export function trackAndCountConnections(redis: RedisAdapter): number {
+  return getOrInstallReconnectTracker(redis).count;
 }
 
 /** Calls `listener` each time the client connects. Returns a function that removes the listener. */
@@ -27,7 +27,7 @@ export function onReconnect(
   redis: RedisAdapter,
   listener: () => void,
 ): () => void {
-  const { listeners } = getOrCreateReconnectTracker(redis);
+  const { listeners } = getOrInstallReconnectTracker(redis);
   listeners.add(listener);
   return () => void listeners.delete(listener);
 }

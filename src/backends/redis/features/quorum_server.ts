@@ -13,7 +13,7 @@ import { orphanCleanerOf } from "../recovery/orphans.ts";
 import { RESERVATION_OWNER } from "../lua/reservations.ts";
 import {
   acquireAsTurnHolder,
-  releaseOrReserveForTurn,
+  releaseOrReserveForWaiter,
 } from "../quorum_turns.ts";
 import { tokenRaisingFeature } from "./fencing.ts";
 
@@ -26,15 +26,16 @@ export const quorumServerFeature: Feature = (redis, backend) => {
     ...fencingMethods,
     acquireAsTurnHolder,
     async releaseAsMember(hold) {
-      const finishRelease = orphanCleanerOf(redis).prepareRelease(hold);
-      const verdict = await releaseOrReserveForTurn(redis, hold);
+      const finishRelease = orphanCleanerOf(redis)
+        .removeMetadataAndTrackRelease(hold);
+      const verdict = await releaseOrReserveForWaiter(redis, hold);
       return verdict === "wanted"
         ? await backend.release(hold)
         : finishRelease(verdict);
     },
     finishTurn(key) {
       // If this fails, the reservation expires soon anyway.
-      releaseOrReserveForTurn(redis, { key, owner: RESERVATION_OWNER }).catch(
+      releaseOrReserveForWaiter(redis, { key, owner: RESERVATION_OWNER }).catch(
         () => {},
       );
     },

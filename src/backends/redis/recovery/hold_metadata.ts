@@ -8,7 +8,7 @@
  */
 
 import type { Claim, Hold } from "../../../core/backend/backend.ts";
-import { toMapKey } from "../../../core/backend/map_key.ts";
+import { joinOwnerAndKey } from "../../../core/backend/map_key.ts";
 import { decodeOwnerLease } from "../../../core/common/owner_lease.ts";
 import { systemClock } from "../../../core/util/clock.ts";
 import {
@@ -46,10 +46,11 @@ export class HoldMetadata {
    * was only just acquired (see `MIN_HELD_MS`), or whose metadata we wrote less than half of
    * `METADATA_TTL_MS` ago.
    */
-  writeIfDue(claims: readonly (Hold & Partial<Claim>)[]): void {
+  writeUnlessRecent(claims: readonly (Hold & Partial<Claim>)[]): void {
     const now = systemClock.now();
     const dueClaims = claims.filter((claim) => {
-      const writtenAt = this.#writtenAt.get(toMapKey(claim)) ?? -Infinity;
+      const writtenAt = this.#writtenAt.get(joinOwnerAndKey(claim)) ??
+        -Infinity;
       const { heldMs = 0, owner, ttlMs } = claim;
       const leaseMs = decodeOwnerLease(owner)?.leaseMs;
       const hasDifferentLease = leaseMs !== undefined && ttlMs !== leaseMs;
@@ -63,8 +64,8 @@ export class HoldMetadata {
       this.#writtenAt.delete(name);
     }
     for (const claim of dueClaims) {
-      this.#writtenAt.delete(toMapKey(claim));
-      this.#writtenAt.set(toMapKey(claim), now);
+      this.#writtenAt.delete(joinOwnerAndKey(claim));
+      this.#writtenAt.set(joinOwnerAndKey(claim), now);
     }
     const name = findProcessName() ?? "";
     this.#sendInBackground(dueClaims.map((claim) => [
@@ -76,7 +77,9 @@ export class HoldMetadata {
 
   /** Removes the metadata of a hold that is about to be released, if we have written any. */
   removeIfWritten(hold: Hold): void {
-    if (this.#writtenAt.size > 0 && this.#writtenAt.delete(toMapKey(hold))) {
+    if (
+      this.#writtenAt.size > 0 && this.#writtenAt.delete(joinOwnerAndKey(hold))
+    ) {
       this.#sendInBackground([[hold, "", ""]]);
     }
   }

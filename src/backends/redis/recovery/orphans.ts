@@ -6,19 +6,19 @@
  * until the server confirms the removal or the lease has expired. Every hold has its own owner, so
  * this never takes a lock from anyone else. Two methods apply the remedy:
  *
- * - `removeOwnerInBackground()`, if a command got no reply, or its caller has given up.
- * - `startOrphanSearch()`, if a server that missed our latest releases may have taken over.
+ * - `releaseAndDequeueInBackground()`, if a command got no reply, or its caller has given up.
+ * - `startRemovingOrphans()`, if a server that missed our latest releases may have taken over.
  *
  * An orphan that is left behind in any other way expires with its lease.
  */
 
 import type { Claim, Hold, Verdict } from "../../../core/backend/backend.ts";
 import { CLEAN_UP_WAIT_MS } from "../../../core/backend/clean_ups.ts";
-import { toMapKey } from "../../../core/backend/map_key.ts";
+import { joinOwnerAndKey } from "../../../core/backend/map_key.ts";
 import { decodeOwnerLease } from "../../../core/common/owner_lease.ts";
 import {
   hasFencingToken,
-  hasInbox,
+  hasNotificationChannel,
   permitsOf,
   SEVERAL_HOLDERS,
 } from "../../../core/common/owners.ts";
@@ -30,7 +30,7 @@ import { mayBeTestDouble, type RedisAdapter } from "../clients/adapter.ts";
 import { mayConcernOnlySomeKeys, toBackendError } from "../commands/failure.ts";
 import {
   derivedKey,
-  lockAndDerivedKeys,
+  lockQueueFenceHoldersKeys,
   withSlotMoveGuardKey,
 } from "../commands/keys.ts";
 import { createFailoverDetector } from "../commands/failovers.ts";
@@ -97,7 +97,7 @@ export class OrphanCleaner {
   #latestSearch:
     | { readonly due: Claim[]; readonly whenDone: Promise<void> }
     | undefined;
-  /** Whether `#sendRemoval()` has already sent the full text of `RELEASE_TO_NEXT`. */
+  /** Whether `#sendReleaseAndDequeue()` has already sent the full text of `RELEASE_TO_NEXT`. */
   #hasSentQueueScript = false;
 
   constructor(redis: RedisAdapter) {
@@ -105,12 +105,12 @@ export class OrphanCleaner {
     this.#cleanUps = new CleanUps(() => this.#isClosed);
     this.#checkForFailover = createFailoverDetector(
       redis,
-      () => this.startOrphanSearch(),
+      () => this.startRemovingOrphans(),
     );
     this.holdMetadata = mayBeTestDouble(redis)
       ? undefined
       : new HoldMetadata(redis);
-    onReconnect(redis, () => this.startOrphanSearch());
+    onReconnect(redis, () => this.startRemovingOrphans());
   }
 
   /**
@@ -128,7 +128,7 @@ export class OrphanCleaner {
    *
    * @returns A promise to await before sending the request, if such a release may be in flight.
    */
-  cancelCleanUpsFor(
+  cancelBackgroundReleasesFor(
     holds: readonly FinishedHold[],
   ): Promise<unknown> | undefined {
     this.#checkForFailover(holds[0]!.key);
@@ -137,7 +137,7 @@ export class OrphanCleaner {
     }
     if (this.#cleanUps.isEmpty) return undefined;
     const inFlight = holds.flatMap((hold) =>
-      this.#cleanUps.cancel(toMapKey(hold)) ?? []
+      this.#cleanUps.stopRetriesAndAwaitInFlight(joinOwnerAndKey(hold)) ?? []
     );
     return inFlight.length > 0 ? Promise.all(inFlight) : undefined;
   }
@@ -146,19 +146,19 @@ export class OrphanCleaner {
    * Call this before sending the release of `hold`. It removes the lock's metadata in the
    * background, and returns the function to call with the server's reply. Only that function adds
    * the lock to the recent releases, which we repeat after a failover. If the lock were added
-   * earlier, `startOrphanSearch()` could remove the lock before the release reaches the server, and
+   * earlier, `startRemovingOrphans()` could remove the lock before the release reaches the server, and
    * the release would then report a lost lock.
    */
-  prepareRelease(hold: Hold): FinishRelease {
+  removeMetadataAndTrackRelease(hold: Hold): FinishRelease {
     this.holdMetadata?.removeIfWritten(hold);
     const resendCountBefore = this.#redis.resendCount?.();
     return (verdict) => {
       if (verdict === "done") {
-        this.markFinished(hold);
+        this.markFinishedAndDetectFailover(hold);
         return verdict;
       }
       this.#markFinishedAndRemovePreviousOwner(hold);
-      this.dequeueInBackground(hold);
+      this.removeStaleRequestInBackground(hold);
       // The server says that the owner doesn't hold the lock. But if the client has resent commands
       // meanwhile, the release may have run twice, and freed the lock the first time.
       return resendCountBefore === this.#redis.resendCount?.()
@@ -172,21 +172,21 @@ export class OrphanCleaner {
    * owner from a new primary after a failover. If a Cluster master has been replaced, this also
    * starts the search for such owners.
    */
-  markFinished(hold: Hold): void {
+  markFinishedAndDetectFailover(hold: Hold): void {
     this.#checkForFailover(hold.key);
     this.#recentReleases.recordFinished(hold);
   }
 
   /**
-   * Replaces `markFinished()` where the server has not confirmed that this owner had the lock. If
+   * Replaces `markFinishedAndDetectFailover()` where the server has not confirmed that this owner had the lock. If
    * we had changed the lock's owner to this one, the server may have missed that change. It would
    * then still have the lock under the previous owner, so we remove that owner too.
    */
   #markFinishedAndRemovePreviousOwner(hold: Hold): void {
-    const previousHold = this.#recentReleases.findPreviousHold(hold);
-    this.markFinished(hold);
+    const previousHold = this.#recentReleases.findHoldBeforeOwnerChange(hold);
+    this.markFinishedAndDetectFailover(hold);
     if (previousHold !== undefined) {
-      void this.#removeUnlessOwnerReused(previousHold);
+      void this.#releaseUnlessOwnerReusable(previousHold);
     }
   }
 
@@ -200,9 +200,9 @@ export class OrphanCleaner {
    * says that the owner doesn't hold the lock. A replica that was promoted before it learned of the
    * grant still has the request in its queue.
    */
-  dequeueInBackground(hold: Hold): void {
+  removeStaleRequestInBackground(hold: Hold): void {
     if (queueMemberOrEmpty(hold) !== "") {
-      void this.#removeUnlessOwnerReused(hold);
+      void this.#releaseUnlessOwnerReusable(hold);
     }
   }
 
@@ -214,13 +214,13 @@ export class OrphanCleaner {
    * @param queueMember The owner's entry in the queue's sorted set, or an empty string if it has
    * none.
    */
-  removeOwnerInBackground(
+  releaseAndDequeueInBackground(
     claim: Claim,
     pending?: Promise<unknown>,
     queueMember: string = queueMemberOrEmpty(claim),
   ): void {
     this.holdMetadata?.removeIfWritten(claim);
-    void this.#removeWithRetries(claim, queueMember, pending);
+    void this.#releaseAndDequeueWithRetries(claim, queueMember, pending);
     this.#markFinishedAndRemovePreviousOwner(claim);
   }
 
@@ -228,7 +228,7 @@ export class OrphanCleaner {
    * Starts to remove the recently released locks and queued requests that the server still has.
    * Called after a reconnect or a failover, because the server may have missed their releases.
    */
-  startOrphanSearch(): void {
+  startRemovingOrphans(): void {
     // Stop the previous search, because the new search looks for the same locks too.
     this.#latestSearch?.due.splice(0);
     const due = this.#recentReleases.listPossibleOrphans();
@@ -239,11 +239,11 @@ export class OrphanCleaner {
    * Resolves when the releases that we are retrying in the background have finished. This
    * implements `Backend.waitForDiscards()`.
    */
-  async waitForCleanUps(limitMs?: number): Promise<void> {
+  async waitForBackgroundReleases(limitMs?: number): Promise<void> {
     // A caller that passes no limit may be about to exit the process. So also wait for the search
     // for locks whose release the server has missed.
     if (limitMs === undefined) await this.#latestSearch?.whenDone;
-    await this.#cleanUps.waitUntilEmpty(limitMs);
+    await this.#cleanUps.waitUntilEmptyOrGiveUp(limitMs);
   }
 
   /**
@@ -261,8 +261,10 @@ export class OrphanCleaner {
         `search ${due.length}`,
         forMs,
         async () => {
-          const found = await findHoldsOnServer(this.#redis, batch);
-          for (const hold of found) await this.#removeUnlessOwnerReused(hold);
+          const found = await askServerWhichLocksRemain(this.#redis, batch);
+          for (const hold of found) {
+            await this.#releaseUnlessOwnerReusable(hold);
+          }
         },
       );
     }
@@ -272,10 +274,13 @@ export class OrphanCleaner {
    * Removes an owner from a lock that it is done with, unless the same owner may have acquired the
    * lock again.
    */
-  async #removeUnlessOwnerReused(hold: Hold): Promise<void> {
-    const claim = this.#recentReleases.toClaimIfSafeToRemove(hold);
+  async #releaseUnlessOwnerReusable(hold: Hold): Promise<void> {
+    const claim = this.#recentReleases.toClaimUnlessOwnerReusable(hold);
     if (claim !== undefined) {
-      await this.#removeWithRetries(claim, queueMemberOrEmpty(claim));
+      await this.#releaseAndDequeueWithRetries(
+        claim,
+        queueMemberOrEmpty(claim),
+      );
     }
   }
 
@@ -283,7 +288,7 @@ export class OrphanCleaner {
    * Removes the owner of `claim` from the lock and its queue, and retries in the background if that
    * fails. Resolves after the first try, whether or not it succeeded.
    */
-  #removeWithRetries(
+  #releaseAndDequeueWithRetries(
     claim: Claim,
     queueMember: string,
     pending?: Promise<unknown>,
@@ -292,16 +297,20 @@ export class OrphanCleaner {
     // Retry until the lock would have expired anyway. For a queued request, that takes longer: the
     // request can be granted until its queue expires, and its lease starts only with the grant.
     const forMs = queueMember === "" ? ttlMs : ttlMs + QUEUE_TTL_MS;
-    return this.#cleanUps.startWithRetries(toMapKey(claim), forMs, async () => {
-      await this.#sendRemoval(claim, queueMember);
-      if (pending === undefined) return;
-      // Wait only briefly for the pending command. If its reply comes later, the code that receives
-      // the reply has the owner removed again.
-      await runOrTimeOut(systemClock, CLEAN_UP_WAIT_MS, () => pending).catch(
-        () => {},
-      );
-      await this.#sendRemoval(claim, queueMember);
-    });
+    return this.#cleanUps.startWithRetries(
+      joinOwnerAndKey(claim),
+      forMs,
+      async () => {
+        await this.#sendReleaseAndDequeue(claim, queueMember);
+        if (pending === undefined) return;
+        // Wait only briefly for the pending command. If its reply comes later, the code that receives
+        // the reply has the owner removed again.
+        await runOrTimeOut(systemClock, CLEAN_UP_WAIT_MS, () => pending).catch(
+          () => {},
+        );
+        await this.#sendReleaseAndDequeue(claim, queueMember);
+      },
+    );
   }
 
   /**
@@ -311,20 +320,23 @@ export class OrphanCleaner {
    * afterwards, and could then not resend the script after a NOSCRIPT error. The exception is the
    * long script `RELEASE_TO_NEXT`, whose text we send only the first time.
    */
-  async #sendRemoval(hold: Hold, queueMember: string): Promise<void> {
+  async #sendReleaseAndDequeue(hold: Hold, queueMember: string): Promise<void> {
     if (this.#isClosed) return;
     const redis = this.#redis;
     const { key, owner } = hold;
     const isPlainLock = queueMember === "" && permitsOf(owner) === 0;
-    const sendPlainRelease = () =>
+    const sendReleaseUnlessWaiters = () =>
       runScriptWithFullText(redis, ...buildReleaseCommand(redis, hold));
     try {
-      if (isPlainLock && await sendPlainRelease() !== "wanted") return;
+      if (isPlainLock && await sendReleaseUnlessWaiters() !== "wanted") return;
       const runQueueScript = this.#hasSentQueueScript
         ? runScript
         : runScriptWithFullText;
       this.#hasSentQueueScript = true;
-      const keys = withSlotMoveGuardKey(redis, lockAndDerivedKeys(redis, key));
+      const keys = withSlotMoveGuardKey(
+        redis,
+        lockQueueFenceHoldersKeys(redis, key),
+      );
       await runQueueScript(redis, RELEASE_TO_NEXT, keys, [
         owner,
         "",
@@ -347,7 +359,7 @@ export class OrphanCleaner {
  * in one command, this function returns all of them, so that the caller releases each one
  * separately.
  */
-async function findHoldsOnServer(
+async function askServerWhichLocksRemain(
   redis: RedisAdapter,
   holds: readonly Claim[],
 ): Promise<readonly Claim[]> {
@@ -370,7 +382,7 @@ async function findHoldsOnServer(
  */
 function queueMemberOrEmpty({ key, owner }: Hold): string {
   const lease = decodeOwnerLease(owner);
-  if (lease === undefined || !hasInbox(owner)) return "";
+  if (lease === undefined || !hasNotificationChannel(owner)) return "";
   const fencing = hasFencingToken(owner);
   return toQueueMember({ key, owner, ttlMs: lease.leaseMs, fencing });
 }

@@ -26,7 +26,7 @@ const pendingAttemptsOf = memoizePerObject(() => new Set<Hold>());
  * Returns the result of `attempt`. A grant becomes a refusal if a release of the same owner has
  * started to pass the lock to a waiter in the meantime: see `invalidatePendingAttempts()`.
  */
-export async function refuseIfLockPassedOn(
+export async function refuseIfPassedToWaiter(
   redis: RedisAdapter,
   { key, owner }: Hold,
   attempt: Promise<Grant | Refusal>,

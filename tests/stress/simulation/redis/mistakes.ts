@@ -17,7 +17,7 @@ export const REDIS_MISTAKES = {
   ],
   "a replica is believed": [/if refusal then/, "if false then"],
   "a release that a failover lost is not repeated": [
-    /onReconnect\(\w+, \(\) => this.startOrphanSearch\(\)\)/,
+    /onReconnect\(\w+, \(\) => this.startRemovingOrphans\(\)\)/,
     "",
   ],
   "an attempt without an answer is not cleaned up": [

@@ -21,7 +21,8 @@ function startWorker() {
   return {
     clock,
     scans,
-    press: (id: string) => scanner.scanIfDue(searchOf(id), performance.now()),
+    press: (id: string) =>
+      scanner.scanIfDueAndWaitBriefly(searchOf(id), performance.now()),
     statusOf: (id: string) => scanner.statusFor(searchOf(id)),
     [Symbol.dispose]: () => void clock.uninstall(),
   };

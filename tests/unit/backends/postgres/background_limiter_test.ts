@@ -25,7 +25,7 @@ for (const [outcome, statement] of Object.entries(STATEMENTS)) {
       for (let round = 0; round < 2; round++) {
         const sent: number[] = [];
         for (const i of all) {
-          limiter.sendWhenAllowed(() => (sent.push(i), statement())).catch(
+          limiter.sendWhenBelowLimit(() => (sent.push(i), statement())).catch(
             () => {},
           );
         }
@@ -50,7 +50,7 @@ test("more statements are sent concurrently if no lock is held, and all after re
     let sent = 0;
     const all = Array.from(
       { length: 1_500 },
-      () => limiter.sendWhenAllowed(() => Promise.resolve(sent++)),
+      () => limiter.sendWhenBelowLimit(() => Promise.resolve(sent++)),
     );
     assertEquals(sent, isClosed ? 1_500 : 1_000);
     await Promise.all(all);

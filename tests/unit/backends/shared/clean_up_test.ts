@@ -77,7 +77,7 @@ testInFakeTime("an expired clean-up is not retried", async () => {
   const triesBefore = tries.get("soon")!;
   await until("the other clean-up is retried", () => tries.get("later")! > 8);
   assertEquals(tries.get("soon"), triesBefore);
-  cleanUps.cancel("later");
+  cleanUps.stopRetriesAndAwaitInFlight("later");
   assert(cleanUps.isEmpty);
 });
 
@@ -93,7 +93,7 @@ testInFakeTime(
     );
     await new Promise((isOver) => setTimeout(isOver, 20));
     tries[0](new Error("away"));
-    await cleanUps.waitUntilEmpty();
+    await cleanUps.waitUntilEmptyOrGiveUp();
     assertEquals(tries.length, 1);
   },
 );
@@ -130,7 +130,7 @@ testInFakeTime(
     addCleanUp("other");
     back();
     await until("the other clean-up is done", () => tries.get("other")! >= 2);
-    cleanUps.cancel("silent");
+    cleanUps.stopRetriesAndAwaitInFlight("silent");
   },
 );
 
@@ -146,7 +146,7 @@ testInFakeTime(
     });
     const first = reply;
     await until("the try is repeated", () => times === 2);
-    const cancelled = cleanUps.cancel("k");
+    const cancelled = cleanUps.stopRetriesAndAwaitInFlight("k");
     let isSettled = false;
     void cancelled!.then(() => isSettled = true);
     reply();
@@ -167,14 +167,14 @@ testInFakeTime(
       60_000,
       () => isUnresponsive ? new Promise(() => {}) : Promise.resolve(),
     );
-    await cleanUps.waitUntilEmpty(1);
+    await cleanUps.waitUntilEmptyOrGiveUp(1);
     addCleanUp("k");
     await settle();
     // The server is known to be down, so there is nothing to wait for.
-    await cleanUps.waitUntilEmpty(2 ** 30);
+    await cleanUps.waitUntilEmptyOrGiveUp(2 ** 30);
     isUnresponsive = false;
     back();
-    await cleanUps.waitUntilEmpty();
+    await cleanUps.waitUntilEmptyOrGiveUp();
     assert(cleanUps.isEmpty);
   },
 );

@@ -19,12 +19,12 @@ test("a timer has to be set again once fake timers have replaced its own", () =>
   const clock = Object.assign(new FakeClock(), { timers: "real" });
   const timer = new SharedTimer(clock, () => {});
   timer.setDueAt(100);
-  assertEquals([timer.isTooLateFor(50), timer.isTooLateFor(200)], [
+  assertEquals([timer.wouldFireLaterThan(50), timer.wouldFireLaterThan(200)], [
     true,
     false,
   ]);
   clock.timers = "fake";
-  assertEquals(timer.isTooLateFor(200), true);
+  assertEquals(timer.wouldFireLaterThan(200), true);
 });
 
 test("after a stall, the backup of a dead timer fires once replies have been read", async () => {
@@ -33,7 +33,7 @@ test("after a stall, the backup of a dead timer fires once replies have been rea
   const neverFire = () => () => {};
   const timer = new SharedTimer(clock, () => order.push("backup"), neverFire);
   timer.setDueAt(0);
-  const end = timer.startBackup();
+  const end = timer.startBackupTimer();
   // This runs in the same turn of the event loop, before anything is read.
   clock.setTimer(() => order.push("timer"), 300);
   clock.stall(1_000);

@@ -101,7 +101,7 @@ test(`overtime spreads the deadlines of waiters, even if their waitMs is short (
   const extraWait = new ExtraWait(seededRandom(SEED));
   extraWait.roundTripMs = 100;
   for (const owner of ["a", "b"]) {
-    extraWait.recordGrantIfTooLate(
+    extraWait.recordGrantIfAlreadyWithdrawn(
       "k",
       { owner, state: "over", requests: {} } as never,
       0,

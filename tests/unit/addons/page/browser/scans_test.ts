@@ -6,8 +6,8 @@ import {
   firstKeysThatFitUrl,
   formatLockCount,
   summarizeEmptyList,
-  withNewestScan,
-  withScanAgeIfRare,
+  withAgeOfInfrequentScan,
+  withNewestScanStatus,
 } from "../../../../../src/addons/page/browser/scans.ts";
 import type { View } from "../../../../../src/addons/page/view.ts";
 import { test } from "../../../../support/test.ts";
@@ -61,7 +61,7 @@ test("an empty list is final only after a scan", () => {
 
 test("the headline gives the age of a scan that is rare or old, unless it has failed", () => {
   const headlineOf = (more: Partial<View>) =>
-    withScanAgeIfRare("Locks", view(more));
+    withAgeOfInfrequentScan("Locks", view(more));
   assertEquals(headlineOf({}), "Locks (last scan 2 s ago)");
   assertEquals(
     headlineOf({ scanPauseMs: 4_500, scanAgeMs: 8 * MIN }),
@@ -77,7 +77,7 @@ test("another process's newer scan counts only while the page shows all the lock
     ...{ search: "", searchId: "1", at: 0 },
   });
   const ageOf = (total: number, ...keys: string[]) =>
-    withNewestScan(
+    withNewestScanStatus(
       replyOf(["a"], { total }),
       replyOf(keys, { scanAgeMs: 8 * MIN }),
     ).scanAgeMs;
@@ -121,7 +121,10 @@ test("on a small server, the page mentions scans only after one has failed", () 
 test("the page doesn't mention a frequent scan just because the next poll is late", () => {
   const late = view({ scanPauseMs: 19_000, scanAgeMs: 21_000, nextScanMs: 0 });
   assertEquals(createScanNoticeIfNeeded(late), undefined);
-  assertEquals(withScanAgeIfRare("No locks found", late), "No locks found");
+  assertEquals(
+    withAgeOfInfrequentScan("No locks found", late),
+    "No locks found",
+  );
 });
 
 test("long keys don't make the URL of a poll too long", () => {

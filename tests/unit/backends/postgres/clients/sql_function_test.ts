@@ -4,7 +4,7 @@
  */
 import { assertEquals } from "@std/assert";
 
-import { createSqlFunctionAdapter } from "../../../../../src/backends/postgres/clients/sql_function.ts";
+import { createPostgresJsOrBunAdapter } from "../../../../../src/backends/postgres/clients/sql_function.ts";
 import { settle } from "../../../../support/time/fake_clock.ts";
 import {
   installFakeTime,
@@ -25,7 +25,7 @@ testInFakeTime(
         return Promise.resolve({ unlisten: () => Promise.resolve() });
       },
     };
-    const port = createSqlFunctionAdapter(client);
+    const port = createPostgresJsOrBunAdapter(client);
     const failed = () =>
       new Promise<string>((resolve) => {
         port.listen!("channel", {
@@ -66,7 +66,7 @@ for (const step of ["LISTEN", "the first notification"]) {
       },
     };
     const outcome = new Promise((resolve) => {
-      createSqlFunctionAdapter(client).listen!("channel", {
+      createPostgresJsOrBunAdapter(client).listen!("channel", {
         onMessage() {},
         onReady: () => resolve("ready"),
         onConnectionLost() {},
@@ -94,7 +94,7 @@ test("postgres.js keeps no listener after a refusal or a reconnect", async () =>
       begin() {},
       listen: Object.assign(listen, { channels }),
     };
-    const stop = createSqlFunctionAdapter(client).listen!("channel", {
+    const stop = createPostgresJsOrBunAdapter(client).listen!("channel", {
       onMessage() {},
       onReady() {},
       onConnectionLost() {},

@@ -1,7 +1,7 @@
 /** Scripts reach their master through the Cluster client of `@db/redis`. */
 import { assertEquals } from "@std/assert";
 
-import { createDenoRedisAdapter } from "../../../../../src/backends/redis/clients/deno_redis.ts";
+import { attachDenoRedisAdapter } from "../../../../../src/backends/redis/clients/deno_redis.ts";
 import { slotOf } from "../../../../../src/backends/redis/clients/slots.ts";
 import { test } from "../../../../support/test.ts";
 
@@ -22,6 +22,6 @@ test("a script reaches its master even if the list of slots is always out of dat
         : Promise.reject(new Error("Too many Cluster redirections?"));
     },
   };
-  const port = createDenoRedisAdapter(client as never);
+  const port = attachDenoRedisAdapter(client as never);
   assertEquals(await port.eval("return 1", ["k"], []), "done");
 });

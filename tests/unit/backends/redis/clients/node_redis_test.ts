@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
 import type { NodeRedisClient } from "../../../../../src/backends/redis/clients/node_redis.ts";
-import { createNodeRedisAdapter } from "../../../../../src/backends/redis/clients/node_redis.ts";
+import { attachNodeRedisAdapter } from "../../../../../src/backends/redis/clients/node_redis.ts";
 import { testInFakeTime } from "../../../../support/time/fake_time.ts";
 import { test } from "../../../../support/test.ts";
 import { until } from "../../../../support/time/until.ts";
@@ -48,7 +48,7 @@ const plain = { destroy: () => {}, options: {} };
 test("node-redis: only a plain client reports its reconnects", () => {
   const on = () => {};
   const onReady = (more: object) =>
-    createNodeRedisAdapter(
+    attachNodeRedisAdapter(
       fakeClient({ ...plain, on, isReady: true, ...more }).client,
     )
       .onReady;
@@ -81,7 +81,7 @@ testInFakeTime(
       duplicate() {},
     });
     let wasNotified = false;
-    createNodeRedisAdapter(cluster as unknown as NodeRedisClient).listen!(
+    attachNodeRedisAdapter(cluster as unknown as NodeRedisClient).listen!(
       "channel",
       {
         onMessage() {},

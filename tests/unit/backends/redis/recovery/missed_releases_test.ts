@@ -37,10 +37,12 @@ function forgetful(
   return {
     leftovers,
     release: (hold: { key: string; owner: string; ttlMs?: number }) =>
-      leftovers.prepareRelease(hold)("done"),
+      leftovers.removeMetadataAndTrackRelease(hold)("done"),
     /** Returns the keys that were released again since the last call. */
     repeated: () =>
-      leftovers.waitForCleanUps().then(() => released.splice(0).sort()),
+      leftovers.waitForBackgroundReleases().then(() =>
+        released.splice(0).sort()
+      ),
   };
 }
 
@@ -54,7 +56,7 @@ test("a release is repeated for as long as its lease could last, however long th
       release({ key: `${ttl} s, extended`, owner, ttlMs: 900_000 });
     }
     clock.tick(40_000);
-    leftovers.startOrphanSearch();
+    leftovers.startRemovingOrphans();
   } finally {
     clock.uninstall();
   }
@@ -70,9 +72,13 @@ testInFakeTime(
   async () => {
     const { leftovers, release, repeated } = forgetful();
     const owner = ownerFor(30);
-    leftovers.cancelCleanUpsFor([{ key: "again", owner, isChosen: true }]);
+    leftovers.cancelBackgroundReleasesFor([{
+      key: "again",
+      owner,
+      isChosen: true,
+    }]);
     for (const key of ["again", "other"]) release({ key, owner });
-    leftovers.startOrphanSearch();
+    leftovers.startRemovingOrphans();
     assertEquals(await repeated(), ["other"]);
   },
 );
@@ -85,11 +91,19 @@ testInFakeTime(
       const { leftovers, release, repeated } = forgetful();
       const owner = ownerFor(600);
       release({ key: "again", owner });
-      leftovers.startOrphanSearch();
+      leftovers.startRemovingOrphans();
       for (let i = 0; i < others; i++) {
-        leftovers.cancelCleanUpsFor([{ key: `${i}`, owner, isChosen: true }]);
+        leftovers.cancelBackgroundReleasesFor([{
+          key: `${i}`,
+          owner,
+          isChosen: true,
+        }]);
       }
-      leftovers.cancelCleanUpsFor([{ key: "again", owner, isChosen: true }]);
+      leftovers.cancelBackgroundReleasesFor([{
+        key: "again",
+        owner,
+        isChosen: true,
+      }]);
       assertEquals(await repeated(), []);
     }
   },
@@ -107,7 +121,10 @@ testInFakeTime(
     release({ key: "a", owner });
     const rounds = [];
     for (master of ["first", undefined, "second", "second", "first"]) {
-      leftovers.cancelCleanUpsFor([{ key: "a", owner: ownerFor(600) }]);
+      leftovers.cancelBackgroundReleasesFor([{
+        key: "a",
+        owner: ownerFor(600),
+      }]);
       rounds.push(await repeated());
     }
     assertEquals(rounds, [[], [], ["a"], [], ["a"]]);
@@ -127,7 +144,7 @@ testInFakeTime("releases are repeated one command at a time", async () => {
     );
     const owner = ownerFor(600);
     for (let i = 0; i < 150; i++) release({ key: `${i}`, owner });
-    leftovers.startOrphanSearch();
+    leftovers.startRemovingOrphans();
     assertEquals([(await repeated()).length, most], [150, 1]);
   }
 });
@@ -140,7 +157,7 @@ testInFakeTime(
       if (refusals-- > 0) throw new Error("LOADING Redis is loading");
     });
     release({ key: "k", owner: ownerFor(600) });
-    leftovers.startOrphanSearch();
+    leftovers.startRemovingOrphans();
     assertEquals(await repeated(), ["k"]);
   },
 );

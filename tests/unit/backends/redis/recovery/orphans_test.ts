@@ -157,7 +157,7 @@ function withOneAway(masters: Partial<RedisAdapter>) {
   const leftovers = new OrphanCleaner(port);
   const claimOf = (key: string) => ({ key, owner: "me", ttlMs: 60_000 });
   const discard = (key: string) =>
-    leftovers.removeOwnerInBackground(claimOf(key));
+    leftovers.releaseAndDequeueInBackground(claimOf(key));
   for (let i = 0; i < 100; i++) discard(`{a}${i}`);
   return {
     clock,
