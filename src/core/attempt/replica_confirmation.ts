@@ -20,8 +20,8 @@ const FIRST_REPLICA_WAIT_MS = 20;
  */
 const LONGEST_REPLICA_WAIT_MS = 320;
 /**
- * We wait at least this long for the replicas to confirm a lock, even if the call has no `waitMs`.
- * But we never wait longer than a third of the lease.
+ * The replicas get this long to confirm a lock, even if the call has no `waitMs`. If a third of the
+ * lease is shorter, that is their time limit instead.
  */
 const MIN_CONFIRMATION_MS = 1_000;
 /**

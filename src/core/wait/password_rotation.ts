@@ -21,8 +21,8 @@ export function recordRefusedLoginAndPlanRetry(
   queue: LocalQueue,
   now: number,
 ): number | undefined {
-  // Give up unless the server has already told this queue that the lock is taken. Only such a reply
-  // shows that the password used to be right.
+  // Give up unless the server has already granted the lock to this queue, or told it that the lock
+  // is taken. Both replies set `refusal`, and show that the password was right at the time.
   if (queue.refusal === undefined) return undefined;
   queue.loginRefusedAt ??= now;
   if (now - queue.loginRefusedAt >= ROTATION_MS) return undefined;
