@@ -32,8 +32,9 @@ const REMEMBERED_MS = 10_000;
 
 /**
  * The servers that may be down, each with the time of the latest sign of that. A server is added
- * when it fails an attempt to acquire a lock, or replies too late. Its time is updated whenever we
- * count votes without its reply. It is removed when it replies to an attempt in time.
+ * when it fails an attempt to acquire a lock, or replies too late. While it counts as recently
+ * failed, its time is updated whenever we count votes without its reply. The server is removed when
+ * it replies to an attempt in time.
  */
 const failedAt = new WeakMap<Backend, number>();
 

@@ -86,8 +86,9 @@ function assignSentinelGroup(
 
 /** Remembers which server `client` points to, so that `assertSameServer()` can detect a switch. */
 export function recordServerIdentity(backend: Backend, client: object): void {
-  // Record nothing on platforms such as Cloudflare Workers, which turns the check off. Requests
-  // don't share a backend there, so it does no harm if each request uses another server.
+  // On platforms such as Cloudflare Workers, record nothing, so that `assertSameServer()` never
+  // throws. Requests don't share a backend there, so it does no harm if each request uses another
+  // server.
   if (isRequestScopedPlatform || identities.has(backend)) return;
   const { options } = client as ServerIdentity["client"];
   const groups = new Map<string, string>();

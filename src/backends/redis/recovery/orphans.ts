@@ -146,8 +146,8 @@ export class OrphanCleaner {
    * Call this before sending the release of `hold`. It removes the lock's metadata in the
    * background, and returns the function to call with the server's reply. Only that function adds
    * the lock to the recent releases, which we repeat after a failover. If the lock were added
-   * earlier, `startRemovingOrphans()` could remove the lock before the release reaches the server, and
-   * the release would then report a lost lock.
+   * earlier, `startRemovingOrphans()` could remove the lock before the release reaches the server,
+   * and the release would then report a lost lock.
    */
   removeMetadataAndTrackRelease(hold: Hold): FinishRelease {
     this.holdMetadata?.removeIfWritten(hold);
@@ -178,9 +178,10 @@ export class OrphanCleaner {
   }
 
   /**
-   * Replaces `markFinishedAndDetectFailover()` where the server has not confirmed that this owner had the lock. If
-   * we had changed the lock's owner to this one, the server may have missed that change. It would
-   * then still have the lock under the previous owner, so we remove that owner too.
+   * Call this instead of `markFinishedAndDetectFailover()` if the server has not confirmed that
+   * this owner had the lock. If we had changed the lock's owner to this one, the server may have
+   * missed that change. It would then still have the lock under the previous owner, so we remove
+   * that owner too.
    */
   #markFinishedAndRemovePreviousOwner(hold: Hold): void {
     const previousHold = this.#recentReleases.findHoldBeforeOwnerChange(hold);
@@ -303,8 +304,8 @@ export class OrphanCleaner {
       async () => {
         await this.#sendReleaseAndDequeue(claim, queueMember);
         if (pending === undefined) return;
-        // Wait only briefly for the pending command. If its reply comes later, the code that receives
-        // the reply has the owner removed again.
+        // Wait only briefly for the pending command. If its reply comes later, the code that
+        // receives the reply starts another removal of the owner.
         await runOrTimeOut(systemClock, CLEAN_UP_WAIT_MS, () => pending).catch(
           () => {},
         );
