@@ -1,4 +1,7 @@
-/** `show` finds the stored result of `once()` or of an idempotent operation, and `forget` removes it. */
+/**
+ * `show` finds the stored result of `once()` or of an idempotent operation, and `forget` removes
+ * it.
+ */
 import {
   assertEquals,
   assertFalse,

@@ -1,4 +1,6 @@
-/** A key stays text in a real shell, whether Tab inserts it or the user copies it from a message. */
+/**
+ * A key stays text in a real shell, whether Tab inserts it or the user copies it from a message.
+ */
 import { assertEquals, assertStringIncludes } from "@std/assert";
 import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 

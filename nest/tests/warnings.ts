@@ -1,7 +1,9 @@
 /** Records what the package logs through NestJS. */
 import { Logger } from "@nestjs/common";
 
-/** Returns the warnings that `fn` logs. Logging is off afterwards, as in the tests' applications. */
+/**
+ * Returns the warnings that `fn` logs. Logging is off afterwards, as in the tests' applications.
+ */
 export function warningsOf(fn: () => unknown): string[] {
   const warnings: string[] = [];
   const warn = (message: string) => warnings.push(message);

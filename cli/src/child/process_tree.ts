@@ -115,8 +115,8 @@ export class ProcessTree {
     processes: readonly ProcessInfo[],
   ): boolean {
     if (marker === undefined) return false;
-    // If the process's `LOCK_JOB` doesn't start with our value, a nested lock-cli has set it too.
-    // That lock-cli couldn't append to our value, because something such as sudo had cleared its
+    // A `LOCK_JOB` that doesn't start with our value also comes from a nested lock-cli. That
+    // lock-cli couldn't append to our value, because something such as sudo had cleared its
     // environment.
     if (!marker.startsWith(this.#marker)) return true;
     const nestedPids = this.#parseNestedCliPids(marker);
@@ -180,7 +180,9 @@ export class ProcessTree {
     return results.includes("denied") ? "denied" : "gone";
   }
 
-  /** Searches for the command's running processes, and remembers them for `signalKnownProcesses()`. */
+  /**
+   * Searches for the command's running processes, and remembers them for `signalKnownProcesses()`.
+   */
   searchProcesses(): readonly ProcessInfo[] {
     const processes = listProcesses(MARKER_VARIABLE);
     // If processes can't be listed, for example on Windows, only the command itself is known.

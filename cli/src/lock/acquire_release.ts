@@ -194,7 +194,8 @@ async function acquireAndExtendShortLease(
   });
   try {
     // If we had to wait in the queue, the server may have granted the lock for less than `ttlMs`.
-    // It does so if it can't tell whether the waiter is still alive.
+    // The server does that for a waiter that may have died, so that such a waiter can't block the
+    // lock for long.
     if (lock.remainingMs < ttlMs / 2) await lock.extend();
   } catch (error) {
     await releaseAndFindLoss(lock, LOOKUP_TIMEOUT_MS).catch(() => {});

@@ -18,8 +18,9 @@ interface HoldInterval {
 }
 
 /**
- * The recent periods in which this process held one key. `users` counts the calls that currently
- * wait for or hold that key, and the history is deleted when the count reaches 0.
+ * The recent periods in which this process held one key exclusively. `users` counts the calls that
+ * currently wait for that key or hold it exclusively, and the history is deleted when the count
+ * reaches 0.
  */
 interface HoldHistory {
   users: number;
@@ -40,8 +41,8 @@ export function startTrackingExclusiveHolder(
   const hold = { span, since: performance.now(), until: Infinity };
   const [histories, releaseHistories] = retainHolderHistories(target, keys);
   // Forget earlier holders that no waiter's span can link to any more. A waiter links to a holder
-  // only if that holder had the lock for more than half of the wait. That is impossible once more
-  // time has passed since the release than the holder had the lock.
+  // only if that holder had the lock for more than half of the wait. That is impossible if the time
+  // since the release is longer than the time for which the holder had the lock.
   const mayCoverMostOfAWait = ({ since, until }: HoldInterval) =>
     until - since > hold.since - until;
   for (const history of histories) {
@@ -56,8 +57,8 @@ export function startTrackingExclusiveHolder(
 
 /**
  * Records that a call starts waiting for `keys`. Returns a function to call when the wait ends. If
- * one holder in this process had the lock for more than half of the wait, that function returns the
- * holder's `lock.hold` span.
+ * one exclusive holder in this process had the lock for more than half of the wait, that function
+ * returns the holder's `lock.hold` span.
  */
 export function startTrackingWait(
   target: object,

@@ -74,8 +74,8 @@ export function toLockReturnValue(
     try {
       await lock.extend();
     } catch (error) {
-      // `LOCK_NOT_HELD` also means that the lock was lost. In that case, an earlier `extend()`
-      // tried to acquire the lock again, got only some of its resources, and released them.
+      // A lost lock can also throw `LOCK_NOT_HELD`. That happens if an earlier `extend()` tried to
+      // acquire the lock again, got only some of its resources, and released them.
       const isGone = error instanceof LockLostError ||
         (error instanceof LockError && error.code === "LOCK_NOT_HELD");
       if (!isGone) throw error;
