@@ -43,20 +43,22 @@ const IDLE_PAUSE_FACTOR = 400;
  */
 const MAX_URGENT_PAUSE_MS = 10_000;
 /**
- * The shortest pause between scans while nobody searches. If a scan times out for the first time
- * since the last success, all viewers get this pause.
+ * The shortest pause after a successful scan while nobody searches. All viewers also get this pause
+ * if a scan that is a single statement times out for the first time since the last success.
  */
 const MIN_IDLE_PAUSE_MS = 4_500;
 /**
  * If a scan fails after more than `PARTIAL_LIST_AFTER_MS`, the next pause is this multiple of the
- * scan's duration. It is smaller than the search and idle factors, so that the page recovers soon.
+ * scan's duration, up to `MAX_RETRY_PAUSE_MS`. The factor is smaller than the search and idle
+ * factors, so that the page recovers soon. It doesn't apply to the timeout of a scan that is a
+ * single statement: see `#recordTimedOutScan()`.
  */
 const RETRY_PAUSE_FACTOR = 4;
 const MAX_RETRY_PAUSE_MS = 30_000;
 /**
- * Cloudflare Workers cancel a scan without notice, for example when the viewer closes the tab. So a
- * scan counts as failed once it has been running this many times as long as the previous scan took,
- * and for at least `MIN_CANCELLED_AFTER_MS`.
+ * Cloudflare Workers cancel a scan without notice, for example when the viewer closes the tab. So
+ * on such a platform, a scan counts as failed once it has been running this many times as long as
+ * the previous scan took, and for at least `MIN_CANCELLED_AFTER_MS`.
  */
 const CANCELLED_AFTER_FACTOR = 4;
 const MIN_CANCELLED_AFTER_MS = 3_000;

@@ -10,8 +10,8 @@ const MINUTE_MS = 60_000;
  */
 const MAX_MINUTES_WITHOUT_RELEASE = 10;
 /**
- * The SQL functions that write a row which only a sweep can delete, even if the lock is released. A
- * call that is refused the lock writes no such row.
+ * Each of these SQL functions writes a row that only a sweep can delete, even if the lock is
+ * released. A call that is refused the lock writes no such row.
  */
 const FUNCTIONS_LEAVING_ROWS = new Set<FunctionName>([
   "acquire",
