@@ -6,7 +6,7 @@
 import {
   BaseDatabase,
   nextSequenceNumber,
-  parseJsonReply,
+  parseJsonWithoutNulls,
 } from "../../backends/postgres/base_database.ts";
 import type {
   DataApi,
@@ -46,7 +46,7 @@ export class ApiDatabase extends BaseDatabase implements DataApi {
       ? { ...argument, seq: nextSequenceNumber() }
       : argument;
     try {
-      return parseJsonReply(
+      return parseJsonWithoutNulls(
         await sendOperationOrThrow(this.#client, name, fullArgument),
       );
     } catch (cause) {
@@ -63,7 +63,7 @@ export class ApiDatabase extends BaseDatabase implements DataApi {
   }
 
   async fetchStatus(): Promise<SchemaStatus> {
-    return parseJsonReply(
+    return parseJsonWithoutNulls(
       await sendOperationOrThrow(this.#client, "status", {}),
     );
   }

@@ -81,7 +81,7 @@ export function tryAcquireOnMajority(
       const now = clock.now();
       if (now > dueAt) failedAt.set(servers[serverIndex]!, now);
       else if (!isFailure(vote)) failedAt.delete(servers[serverIndex]!);
-      voteTracker.recordVoteAndReleaseUnwanted(
+      voteTracker.releaseVoteIfUnwanted(
         claim,
         pendingVotes,
         vote,

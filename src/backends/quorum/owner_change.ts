@@ -57,7 +57,7 @@ export function changeOwnerOnMajority(
         // its reply like a reply to an attempt: if the new owner has finished before the reply
         // arrives, the lock is released on that server.
         const vote = outcome === "done" ? GRANTED : { granted: false } as const;
-        voteTracker.recordVoteAndReleaseUnwanted(
+        voteTracker.releaseVoteIfUnwanted(
           claim,
           pendingVotes,
           isFailure(outcome) ? outcome : vote,

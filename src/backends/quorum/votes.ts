@@ -90,7 +90,7 @@ export class VoteTracker {
    * Handles one server's reply to an attempt. If the server may have granted the lock, but the
    * attempt has failed or the lock has been released since, the lock is removed from that server.
    */
-  recordVoteAndReleaseUnwanted(
+  releaseVoteIfUnwanted(
     claim: Claim,
     pendingVotes: PendingVotes,
     outcome: VoteOutcome,
@@ -159,7 +159,7 @@ export class VoteTracker {
     this.#servers[serverIndex]!.tryAcquire({ ...claim, isVote: true })
       .catch(() => new LockBackendError(claim.key, ""))
       .then((outcome) =>
-        this.recordVoteAndReleaseUnwanted(
+        this.releaseVoteIfUnwanted(
           claim,
           pendingVotes,
           outcome,

@@ -21,7 +21,7 @@ const runningCallsOf = /* @__PURE__ */ memoizePerObject((_: Request) =>
 
 /**
  * Calls `run`. Until it settles, records that the handler of `call` is running with `request`, so
- * that `isInsideOtherMiddleware()` can find it.
+ * that `isNestedUnderSameLock()` can find it.
  */
 export async function withCallMarkedAsRunning<T>(
   request: Request,
@@ -40,7 +40,7 @@ export async function withCallMarkedAsRunning<T>(
  * Whether the handler of another middleware is running with the same `Request` object, under the
  * same lock that `call` needs.
  */
-export function isInsideOtherMiddleware(
+export function isNestedUnderSameLock(
   request: Request,
   call: MiddlewareCall,
 ): boolean {

@@ -154,7 +154,7 @@ export class OrphanCleaner {
     const resendCountBefore = this.#redis.resendCount?.();
     return (verdict) => {
       if (verdict === "done") {
-        this.markFinishedAndDetectFailover(hold);
+        this.recordOwnerFinished(hold);
         return verdict;
       }
       this.#markFinishedAndRemovePreviousOwner(hold);
@@ -172,20 +172,20 @@ export class OrphanCleaner {
    * owner from a new primary after a failover. If a Cluster master has been replaced, this also
    * starts the search for such owners.
    */
-  markFinishedAndDetectFailover(hold: Hold): void {
+  recordOwnerFinished(hold: Hold): void {
     this.#checkForFailover(hold.key);
     this.#recentReleases.recordFinished(hold);
   }
 
   /**
-   * Call this instead of `markFinishedAndDetectFailover()` if the server has not confirmed that
+   * Call this instead of `recordOwnerFinished()` if the server has not confirmed that
    * this owner had the lock. If we had changed the lock's owner to this one, the server may have
    * missed that change. It would then still have the lock under the previous owner, so we remove
    * that owner too.
    */
   #markFinishedAndRemovePreviousOwner(hold: Hold): void {
     const previousHold = this.#recentReleases.findHoldBeforeOwnerChange(hold);
-    this.markFinishedAndDetectFailover(hold);
+    this.recordOwnerFinished(hold);
     if (previousHold !== undefined) {
       void this.#releaseUnlessOwnerReusable(previousHold);
     }
