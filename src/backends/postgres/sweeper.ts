@@ -5,8 +5,8 @@ import type { FunctionName } from "./schema.ts";
 
 const MINUTE_MS = 60_000;
 /**
- * A process that never releases its locks starts a sweep once it has written rows in this many
- * different minutes.
+ * Makes a process that never releases its locks delete unused rows too. It counts the minutes in
+ * which it has written a row, and sweeps when that count reaches this number.
  */
 const MAX_MINUTES_WITHOUT_RELEASE = 10;
 /**
