@@ -173,10 +173,10 @@ test("LockNotAcquiredFilter sends an exception to WebSockets and Socket.IO", () 
   const local = () => sent.push("an event that only this process sees");
   filter.catch(TAKEN, hostOf("ws", {}, { readyState: 1, emit: local, send }));
   const data = { ...PAYLOAD, cause: { pattern: "withdraw" } };
-  assertEquals(sent, [{ event: "exception", data }, {
-    event: "exception",
-    data,
-  }]);
+  assertEquals(sent, [
+    { event: "exception", data },
+    { event: "exception", data },
+  ]);
 });
 
 test("LockNotAcquiredFilter refuses a status other than 423 or 409", () => {

@@ -97,10 +97,10 @@ test("with telemetry, a method of WithLock() runs inside the span of its hold", 
   const inside = await (await create(Accounts)).withdraw("user1");
   const [hold] = spans.named("hold");
   assertEquals(spans.outcomes(""), ["acquired", "released"]);
-  assertEquals([inside, hold.attributes["lock.key"]], [
-    idOf(hold),
-    "app:lock-withdraw:user1",
-  ]);
+  assertEquals(
+    [inside, hold.attributes["lock.key"]],
+    [idOf(hold), "app:lock-withdraw:user1"],
+  );
 });
 
 /** Creates a service whose method runs until the test finishes it. */

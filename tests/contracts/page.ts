@@ -40,10 +40,7 @@ export async function checkListing(
   assertEquals((await fullView(page, { q: "order:12" })).total, 11);
   // The page also reads each search text as a key, while the user is still typing it.
   for (
-    const [text, found] of [["{", 1], ["{a}", 1], ["{}", 0], [
-      "}",
-      0,
-    ]] as const
+    const [text, found] of [["{", 1], ["{a}", 1], ["{}", 0], ["}", 0]] as const
   ) {
     assertEquals(
       (await fullView(page, { q: prefix + text })).total,

@@ -47,8 +47,9 @@ test("every command for JSR names the current major version, which the version t
     const text = readFileSync(join(ROOT, file), "utf8");
     assertEquals(text, withMajorVersion(text, version), file);
   }
-  const commands = (range: string) =>
-    `deno add jsr:@dreamer/utils${range} npm:ioredis
+  const commands = (
+    range: string,
+  ) => `deno add jsr:@dreamer/utils${range} npm:ioredis
     deno install -g -A jsr:@dreamer/lock-cli${range}
     bunx jsr add @dreamer/utils${range}
     bun add @dreamer/utils`;

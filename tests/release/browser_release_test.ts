@@ -261,9 +261,10 @@ test("the message of a failed release stays until the user dismisses it", async 
 });
 
 test("on a phone, the dialog keeps a margin on both sides", async () => {
-  await using world = await World.open({ canRelease: () => true }, {
-    width: 320,
-  });
+  await using world = await World.open(
+    { canRelease: () => true },
+    { width: 320 },
+  );
   await world.tab.tap("#free");
   await world.shows(`Release ${KEY}?`);
   const margins = await world.tab.read<number[]>(`{

@@ -48,11 +48,10 @@ test("Cloudflare Workers: a handler runs once, even if its client leaves", async
     assertEquals(await post(0), "409 IDEMPOTENCY_IN_PROGRESS");
     await it.set(`finish:${order}`);
     assertEquals(await first, order === "leaves" ? "left" : "201 1");
-    assertEquals([...await Promise.all(waiting), await post(0)], [
-      "201 1",
-      "201 1",
-      "201 1",
-    ]);
+    assertEquals(
+      [...await Promise.all(waiting), await post(0)],
+      ["201 1", "201 1", "201 1"],
+    );
     assertEquals(await it.get(`runs:${order}`), "1");
   }
 });

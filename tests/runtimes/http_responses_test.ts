@@ -48,10 +48,12 @@ const RESPONSES: Record<string, () => Response> = {
   "a refusal": () => new Response("declined", { status: 402 }),
   "cookies and other headers": () =>
     new Response(TEXT, {
-      headers: [["Set-Cookie", "a=1"], ["Set-Cookie", "b=2"], ["ETag", '"7"'], [
-        "Cache-Control",
-        "private",
-      ]],
+      headers: [
+        ["Set-Cookie", "a=1"],
+        ["Set-Cookie", "b=2"],
+        ["ETag", '"7"'],
+        ["Cache-Control", "private"],
+      ],
     }),
 };
 

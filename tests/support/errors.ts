@@ -59,12 +59,10 @@ export function assertBackendError(
   ...details: string[]
 ): asserts error is LockBackendError {
   assertInstanceOf(error, LockBackendError, String(error));
-  assertEquals([error.code, error.key, error.name, error.reply], [
-    "LOCK_BACKEND",
-    key,
-    "LockBackendError",
-    reply,
-  ]);
+  assertEquals(
+    [error.code, error.key, error.name, error.reply],
+    ["LOCK_BACKEND", key, "LockBackendError", reply],
+  );
   assertInstanceOf(error.cause, Error);
   assertNoSecrets(error, ...details);
 }

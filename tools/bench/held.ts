@@ -205,10 +205,14 @@ async function redlock5(client: Ioredis, ttlMs: number): Promise<Subject> {
     everyMs: ttlMs - (ttlMs * 0.01 + 2) - 500,
     hold: (key) =>
       new Promise((resolve, reject) => {
-        const finished = redlock.using([key], ttlMs, () =>
-          new Promise<void>((done) => {
-            resolve(() => (done(), finished));
-          }));
+        const finished = redlock.using(
+          [key],
+          ttlMs,
+          () =>
+            new Promise<void>((done) => {
+              resolve(() => (done(), finished));
+            }),
+        );
         finished.catch(reject);
       }),
   };

@@ -317,8 +317,8 @@ function reportLockTaken(
     : undefined;
   const text = warning ??
     `"${escapeForTerminal(key)}" is taken: held by ${
-        formatHolderWithStartTime(info)
-      }` +
+      formatHolderWithStartTime(info)
+    }` +
       formatQueueSuffix(reachedPosition, info) +
       (hasNoExpiry(info) ? `; it ${NO_EXPIRY_TEXT}` : "");
   const event = {

@@ -91,10 +91,10 @@ test("a lock is extended when only the threshold remains of its lease", async ()
   assertEquals(it.extensions, 1);
   await lock!.release();
   for (
-    const [options, afterMs] of [[{}, 1_000], [
-      { extensionThresholdMs: 7_000 },
-      3_000,
-    ]] as const
+    const [options, afterMs] of [
+      [{}, 1_000],
+      [{ extensionThresholdMs: 7_000 }, 3_000],
+    ] as const
   ) {
     it.extensions = 0;
     let finish = () => {};

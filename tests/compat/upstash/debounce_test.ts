@@ -143,10 +143,13 @@ for (const { name, open } of worlds) {
       ];
       // After this long, the last call would otherwise count as dead.
       await sleep(300);
-      assertEquals([
-        await debouncer.poll({ key, number: first, waitMs: 1, nextMs: 30 }),
-        await debouncer.poll({ key, number: last, waitMs: 1 }),
-      ], ["done", "run"]);
+      assertEquals(
+        [
+          await debouncer.poll({ key, number: first, waitMs: 1, nextMs: 30 }),
+          await debouncer.poll({ key, number: last, waitMs: 1 }),
+        ],
+        ["done", "run"],
+      );
     },
   );
 

@@ -67,10 +67,13 @@ export function faultTable(results: Results): string {
   const totals = names.map((name) => `**${passedBy(name, results)}**`);
   return [
     `The libraries differ on ${differing.length} of these ${results.size} faults, which come first.`,
-    table(["Fault", ...names], [...rows, [
-      "**✓**, without the faults marked \\*",
-      ...totals,
-    ]]),
+    table(
+      ["Fault", ...names],
+      [...rows, [
+        "**✓**, without the faults marked \\*",
+        ...totals,
+      ]],
+    ),
   ].join("\n\n");
 }
 
@@ -88,8 +91,8 @@ export function summary(results: Results): string {
     : "";
   return `On Redis and Node, this library passes ${ours} [tests with a fault](docs/faults.md), such as a pause, a
 restart or a failover. The best of the others passes ${
-    passedBy(best, results)
-  }${skipped}. Another ${fenced} faults defeat any lock
+  passedBy(best, results)
+}${skipped}. Another ${fenced} faults defeat any lock
 on one server that lacks [fencing tokens](docs/fencing.md).`;
 }
 

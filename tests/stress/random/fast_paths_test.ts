@@ -32,8 +32,10 @@ const EXPIRY_SCALE = 1_000_000;
 
 const server = useRedis();
 
-const functions = (enqueue: string, release: string) =>
-  `{enqueue = function(KEYS, ARGV) ${enqueue} end,
+const functions = (
+  enqueue: string,
+  release: string,
+) => `{enqueue = function(KEYS, ARGV) ${enqueue} end,
   release = function(KEYS, ARGV) ${release} end}`;
 
 /**

@@ -17,11 +17,14 @@ export class ClientRelay {
   /** Resolves the promise of `sendAndWaitForRoom()`, if that is waiting for room in the buffer. */
   #resumeSending = () => {};
 
-  readonly body: ReadableStream<Uint8Array> = new ReadableStream<Uint8Array>({
-    start: (controller) => void (this.#clientController = controller),
-    pull: () => this.#resumeSending(),
-    cancel: (reason) => this.#dropClient(reason),
-  }, { highWaterMark: BUFFER_BYTES, size: chunkSizeOf });
+  readonly body: ReadableStream<Uint8Array> = new ReadableStream<Uint8Array>(
+    {
+      start: (controller) => void (this.#clientController = controller),
+      pull: () => this.#resumeSending(),
+      cancel: (reason) => this.#dropClient(reason),
+    },
+    { highWaterMark: BUFFER_BYTES, size: chunkSizeOf },
+  );
 
   /** @param onClientGone Called if the client leaves or stops reading. */
   constructor(onClientGone: (reason: unknown) => void) {

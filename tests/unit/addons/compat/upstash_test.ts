@@ -20,10 +20,10 @@ test("a Lock of @upstash/lock is FREE after a hand-off to the next waiter of its
   await settle();
   await holder.release();
   await both;
-  assertEquals([await a.getStatus(), await b.getStatus()], [
-    "FREE",
-    "ACQUIRED",
-  ]);
+  assertEquals(
+    [await a.getStatus(), await b.getStatus()],
+    ["FREE", "ACQUIRED"],
+  );
 });
 
 test("a Lock of @upstash/lock can be extended after the wall clock was set forward", async () => {

@@ -45,10 +45,10 @@ for (const isSubscribed of [false, true]) {
     const { clock, first, call } = scene();
     const delayed = call(0.3, 100);
     await clock.advance(300);
-    assertEquals([await delayed, wasRecentlyUnresponsive(first)], [
-      "done",
-      false,
-    ]);
+    assertEquals(
+      [await delayed, wasRecentlyUnresponsive(first)],
+      ["done", false],
+    );
     await clock.advance(10_000);
   });
 }
@@ -81,8 +81,8 @@ test("a short wait on a slow server is refused, and doesn't mark that server as 
   const refused = acquireLock(redlock(servers), "k", { waitMs: 100 })
     .catch((error) => error.name);
   await clock.advance(2_000);
-  assertEquals([await refused, wasRecentlyUnresponsive(first)], [
-    "LockNotAcquiredError",
-    false,
-  ]);
+  assertEquals(
+    [await refused, wasRecentlyUnresponsive(first)],
+    ["LockNotAcquiredError", false],
+  );
 });

@@ -159,11 +159,10 @@ test("a skipped waiter that returns gets its position back", async () => {
   await passOver();
   const back = await enqueue({ ...first, ticket });
   assert(!back.granted);
-  assertEquals([back.ticket, back.position, back.wasDropped], [
-    ticket,
-    1,
-    true,
-  ]);
+  assertEquals(
+    [back.ticket, back.position, back.wasDropped],
+    [ticket, 1, true],
+  );
   const again = await enqueue({ ...first, ticket });
   assertEquals(!again.granted && again.wasDropped, false);
   await passOver();

@@ -239,10 +239,10 @@ test("looking for a nested call leaves the program's stack traces as they were",
         await withLock(on, "k", () => {});
       }), LockLostError)
   );
-  assertEquals([typeof new Error().stack, Error.stackTraceLimit], [
-    "string",
-    limit,
-  ]);
+  assertEquals(
+    [typeof new Error().stack, Error.stackTraceLimit],
+    ["string", limit],
+  );
 });
 
 test("a nested call for the only permit is rejected, even after a burst of other long waits", async () => {

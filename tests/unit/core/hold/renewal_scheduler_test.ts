@@ -142,10 +142,7 @@ test("a loss includes the reply with which the server refused the renewal", asyn
   const { reason, message } = whyLost(lock);
   const why =
     "it could not be renewed, because the server replied with MISCONF";
-  assertEquals([reason, message], [
-    "unreachable",
-    `Lost the lock "k": ${why}`,
-  ]);
+  assertEquals([reason, message], ["unreachable", `Lost the lock "k": ${why}`]);
 });
 
 test("the next renewal reports the loss of a lock that was taken or deleted", async () => {

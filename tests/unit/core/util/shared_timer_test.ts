@@ -19,10 +19,10 @@ test("a timer has to be set again once fake timers have replaced its own", () =>
   const clock = Object.assign(new FakeClock(), { timers: "real" });
   const timer = new SharedTimer(clock, () => {});
   timer.setDueAt(100);
-  assertEquals([timer.wouldFireLaterThan(50), timer.wouldFireLaterThan(200)], [
-    true,
-    false,
-  ]);
+  assertEquals(
+    [timer.wouldFireLaterThan(50), timer.wouldFireLaterThan(200)],
+    [true, false],
+  );
   clock.timers = "fake";
   assertEquals(timer.wouldFireLaterThan(200), true);
 });

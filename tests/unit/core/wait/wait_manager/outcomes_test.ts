@@ -133,11 +133,10 @@ for (const idleMs of [0, 10_500]) {
   });
 }
 
-const SERVERS = [["slow", 300, "granted"], [
-  "unresponsive",
-  1e6,
-  "LOCK_BACKEND",
-]] as const;
+const SERVERS = [
+  ["slow", 300, "granted"],
+  ["unresponsive", 1e6, "LOCK_BACKEND"],
+] as const;
 
 /**
  * Sets up a lock that is taken for 2 s, on a server that can be made to ignore waiters' requests.
@@ -213,10 +212,10 @@ for (const isEndless of [false, true]) {
     const call = acquireLock(on, "k", { waitMs: 10 }).catch((error) => error);
     await clock.advance(200);
     const { code, cause } = await call;
-    assertEquals([code, /no expiry/.test(cause)], [
-      "LOCK_NOT_ACQUIRED",
-      isEndless,
-    ]);
+    assertEquals(
+      [code, /no expiry/.test(cause)],
+      ["LOCK_NOT_ACQUIRED", isEndless],
+    );
   });
 }
 
