@@ -364,6 +364,29 @@ test("a custom lock class doesn't need a close() method", async () => {
   });
 });
 
+test("a shutdown doesn't cancel a call that a custom lock has refused synchronously", async () => {
+  let callSignal: AbortSignal | undefined;
+  class Refusing extends DistributedLock {
+    lock = () => Promise.reject(new Error("unused"));
+    checkLock = () => Promise.resolve();
+    withLock(
+      _: unknown,
+      __: unknown,
+      options?: { signal?: AbortSignal },
+    ): never {
+      callSignal = options?.signal;
+      throw new RangeError("refused");
+    }
+  }
+  const adapter = () => new Refusing();
+  const imports = [DistributedLockModule.register({ config: {}, adapter })];
+  await inApp(imports, async (get) => {
+    const call = () => get(DistributedLock).withLock("a", () => 1);
+    await assertRejects(call, RangeError, "refused");
+  });
+  assertEquals(callSignal?.aborted, false);
+});
+
 /** Returns the message of the error that stops the application from starting. */
 async function startupError(
   imports: DynamicModule[],
