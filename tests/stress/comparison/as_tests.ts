@@ -13,6 +13,8 @@ import { test } from "../../support/test.ts";
 
 /** How many scenarios run concurrently. Each has about three processes, which mostly sleep. */
 const CONCURRENCY = 8;
+/** The scenarios of a file share one time limit, which grows by this much for each. */
+const LIMIT_PER_TEST_MS = 15_000;
 
 export type NamedTest = [name: string, fn: () => Promise<void>];
 
@@ -54,6 +56,7 @@ export function runAll(name: string, tests: readonly NamedTest[]): void {
   if (missing === undefined) {
     test.sideBySide(tests, async () => (await register)?.stop(), {
       atOnce: CONCURRENCY,
+      timeoutMs: Math.max(CONCURRENCY, tests.length) * LIMIT_PER_TEST_MS,
     });
   } else test.unavailable(name, missing);
 }
