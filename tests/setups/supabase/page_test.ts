@@ -16,8 +16,12 @@ for (const keyPrefix of ["", "shop:"]) {
   const locks = () => supabaseLocks(connect(), { keyPrefix });
   const where = keyPrefix ? " under a key prefix" : "";
 
-  test(`the page lists the locks${where}`, () =>
-    checkListing(locks(), locks(), "list:"));
+  // A pool holds the listed keys, because it releases them in batches. Through the API, each key
+  // needs its own request, and a busy machine can't serve them all before they time out.
+  test(`the page lists the locks${where}`, () => {
+    const pool = postgres(project.owner.client, { keyPrefix });
+    return checkListing(pool, locks(), "list:");
+  });
 
   test(`the page shows a queue${where}, and releases its holders`, () =>
     checkRelease(locks(), locks(), "queue"));
