@@ -1,7 +1,11 @@
 /** Warns in an error's message that the work has finished, but its result may not be stored. */
 
 import { getOrCreateBackend, type LockTarget } from "../../../api/connect.ts";
-import { LockError, LockLostError } from "../../../core/common/errors.ts";
+import {
+  LockError,
+  LockLostError,
+  replaceMessage,
+} from "../../../core/common/errors.ts";
 import { isWorthResending } from "../../../core/common/retries.ts";
 
 /**
@@ -24,15 +28,10 @@ export function appendResultNotStoredWarning(
   error: unknown,
 ): void {
   if (!(error instanceof LockError)) return;
-  const { message, stack } = error;
   // A custom backend may throw the same error object many times, so append the warning only once.
-  // That object may also be frozen, which is why we use `Reflect.set()`: it doesn't throw then.
-  if (message.includes(CONSEQUENCE)) return;
-  const text = message + CONSEQUENCE +
-    (mayLongerLeaseHelp(target, error) ? REMEDY : "");
-  Reflect.set(error, "message", text);
-  // Loggers print the stack, which starts with its own copy of the message.
-  Reflect.set(error, "stack", stack?.replace(message, () => text));
+  if (error.message.includes(CONSEQUENCE)) return;
+  const remedy = mayLongerLeaseHelp(target, error) ? REMEDY : "";
+  replaceMessage(error, error.message + CONSEQUENCE + remedy);
 }
 
 /** Whether a longer lease would have given us more time to store the result. */
