@@ -20,7 +20,7 @@ export class Accounts {
   }
 
   // One withdrawal at a time for each user. A second one is refused.
-  @WithLock("redis", (userId) => ["withdraw", userId])
+  @WithLock("redis", (userId) => [["withdraw", userId]])
   async withdraw(userId: string, amount: number) {
     await record(`${userId} withdrew ${amount}`);
   }

@@ -16,7 +16,7 @@ import { Cron, ScheduleModule } from "@nestjs/schedule";
 @Injectable()
 export class Accounts {
   // One withdrawal at a time for each user. A second one is refused.
-  @WithLock("redis", (userId) => ["withdraw", userId])
+  @WithLock("redis", (userId) => [["withdraw", userId]])
   async withdraw(userId: string, amount: number) {
     await record(`${userId} withdrew ${amount}`);
   }

@@ -16,7 +16,7 @@ export class Bank {
     await record(`${from} paid ${to}`);
   }
 
-  @WithLock("redis", (userId) => ["withdraw", userId], { fencing: true })
+  @WithLock("redis", (userId) => [["withdraw", userId]], { fencing: true })
   async withdraw(userId: string, @HeldLock() lock?: HeldLock) {
     lock?.signal.throwIfAborted();
     await this.debit(userId, lock?.fencingToken);

@@ -30,9 +30,9 @@ const fakeLocks = new Map<string, RedisMutex>();
  *     return `done for ${userId}`;
  *   }
  * }
- * // With decorator syntax: @WithLock("redis", (userId) => ["withdraw", userId])
+ * // With decorator syntax: @WithLock("redis", (userId) => [["withdraw", userId]])
  * const method = Object.getOwnPropertyDescriptor(Accounts.prototype, "withdraw")!;
- * WithLock("redis", (userId: string) => ["withdraw", userId])(
+ * WithLock("redis", (userId: string) => [["withdraw", userId]])(
  *   Accounts.prototype,
  *   "withdraw",
  *   method,

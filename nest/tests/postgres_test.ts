@@ -42,7 +42,7 @@ test("WithLock() and OncePerTick() work on postgres(pool)", async () => {
     }
   }
   Injectable()(Accounts);
-  decorate(Accounts, "withdraw", WithLock("db", (userId) => [userId]));
+  decorate(Accounts, "withdraw", WithLock("db", (userId) => [[userId]]));
   const tomorrow = new Date(Date.now() + 86_400_000);
   const cron = Cron(tomorrow, { name: "nightly", waitForCompletion: true });
   decorate(Accounts, "nightly", OncePerTick("db", cron));

@@ -1,5 +1,11 @@
 /** Methods of providers and controllers that run under a lock. */
-import { assert, assertEquals, assertRejects, assertThrows } from "@std/assert";
+import {
+  assert,
+  assertEquals,
+  assertRejects,
+  assertStringIncludes,
+  assertThrows,
+} from "@std/assert";
 import {
   type CallHandler,
   Controller,
@@ -75,7 +81,7 @@ test("WithLock() locks the resource that the arguments name while the method run
   decorate(
     Accounts,
     "withdraw",
-    WithLock("redis", (userId) => ["withdraw", userId]),
+    WithLock("redis", (userId) => [["withdraw", userId]]),
   );
   const accounts = await create(Accounts);
   assertEquals(await accounts.withdraw("user1", 300), 301);
@@ -92,7 +98,7 @@ test("with telemetry, a method of WithLock() runs inside the span of its hold", 
   decorate(
     Accounts,
     "withdraw",
-    WithLock("redis", (userId) => ["withdraw", userId]),
+    WithLock("redis", (userId) => [["withdraw", userId]]),
   );
   const inside = await (await create(Accounts)).withdraw("user1");
   const [hold] = spans.named("hold");
@@ -119,7 +125,7 @@ function serviceWith(
 }
 
 test("WithLock() rejects immediately if the lock is taken", async () => {
-  const service = await serviceWith(WithLock("redis", (id) => ["work", id]));
+  const service = await serviceWith(WithLock("redis", (id) => [["work", id]]));
   const first = service.work("a");
   while (!service.running.has("a")) await new Promise((go) => setTimeout(go));
   await assertRejects(() => service.work("a"), LockNotAcquiredError);
@@ -188,6 +194,68 @@ test("WithLock() locks several resources, each given as a list of parts", async 
   assertEquals(await accounts.transfer("a", "b"), [true, true, false]);
 });
 
+test("WithLock() refuses a flat array from a function, before it locks or runs anything", async () => {
+  const calls: string[] = [];
+  class Bookings {
+    book(_seats: string[]): Promise<number> {
+      return Promise.resolve(calls.push("book"));
+    }
+  }
+  decorate(
+    Bookings,
+    "book",
+    // @ts-expect-error: a flat array could mean one lock or several
+    WithLock("flat", (seats) => seats, {
+      ifTaken: () => calls.push("ifTaken"),
+    }),
+  );
+  useFakeLock("flat").withLock = () => Promise.reject(new Error("locked"));
+  const mixed = [["seat", "B1"], "seat:B2"] as string[];
+  for (const seats of [["seat:B1", "seat:B2"], ["seat:B1"], mixed]) {
+    const book = () => new Bookings().book(seats);
+    const { message } = await assertRejects(book, TypeError, "book()");
+    assertStringIncludes(message, '"seat:B1"');
+    assertStringIncludes(message, '[["seat", a], ["seat", b]]');
+  }
+  await assertRejects(() => new Bookings().book([]), TypeError, "empty array");
+  assertEquals(calls, []);
+});
+
+test("WithLock() refuses a constant flat array when it decorates the method", () => {
+  class Reports {
+    async write(): Promise<void> {}
+  }
+  assertThrows(
+    // @ts-expect-error: a flat array could mean one lock or several
+    () => decorate(Reports, "write", WithLock("redis", ["report", 7])),
+    TypeError,
+    "the resource of write() is a flat array",
+  );
+});
+
+test("WithLock() gives a custom lock a string for one resource, and an array for several", async () => {
+  const names: unknown[] = [];
+  class Bookings {
+    async book(..._seats: string[]): Promise<void> {}
+  }
+  decorate(
+    Bookings,
+    "book",
+    WithLock("custom", (...seats) => seats.map((seat) => ["seat", seat])),
+  );
+  const custom = {
+    withLock(name: unknown, fn: () => unknown) {
+      names.push(name);
+      return fn();
+    },
+  };
+  const module = Test.createTestingModule({ providers: [Bookings] });
+  const app = await module.useMocker(() => custom).compile();
+  await app.get(Bookings).book("B1");
+  await app.get(Bookings).book("B1", "B2");
+  assertEquals(names, ["seat:B1", ["seat:B1", "seat:B2"]]);
+});
+
 test("ifTaken is not called if the method finds another lock taken", async () => {
   const refusal = new LockNotAcquiredError("other", "taken");
   class Service {
@@ -209,7 +277,7 @@ test("a missing or rounded part of a resource's name throws, so that callers don
   decorate(
     Service,
     "work",
-    WithLock("redis", (...parts) => parts as string[]),
+    WithLock("redis", (...parts) => [parts as string[]]),
   );
   const service = await create(Service);
   assertEquals(await service.work("user", 7, 2n ** 64n), "done");
@@ -292,7 +360,7 @@ test("a parameter with HeldLock() gets the signal and the fencing token", async 
   decorate(
     Accounts,
     "withdraw",
-    WithLock("redis", (user) => user, { fencing }),
+    WithLock("redis", (user) => [[user]], { fencing }),
   );
   decorate(Accounts, "close", WithLock("redis", "close"));
   const accounts = await create(Accounts);
@@ -334,7 +402,7 @@ test("useFakeLock() lets WithLock() work on objects that a test creates", async 
     }
   }
   InjectLock("fake")(Accounts, undefined, 0);
-  decorate(Accounts, "withdraw", WithLock("fake", (id) => ["withdraw", id]));
+  decorate(Accounts, "withdraw", WithLock("fake", (id) => [["withdraw", id]]));
   const lock = useFakeLock("fake");
   const accounts = new Accounts(lock);
   assertEquals(await accounts.withdraw("ann"), "done ann");
@@ -409,7 +477,7 @@ test("WithLock() checks the types of the resource, the result and the method", (
   }
   decorate(Service, "work", WithLock("redis", (id) => id.toUpperCase()));
   // @ts-expect-error: the method has one parameter
-  decorate(Service, "work", WithLock("redis", (_, more) => ["a", more]));
+  decorate(Service, "work", WithLock("redis", (_, more) => [["a", more]]));
   // @ts-expect-error: the method returns a number
   decorate(Service, "work", WithLock("redis", "a", { ifTaken: () => "b" }));
   // @ts-expect-error: the method doesn't return a promise
@@ -446,7 +514,7 @@ for (const where of ["above", "below"]) {
     Query("user")(Accounts.prototype, "withdraw", 0);
     const lock = WithLock<Accounts["withdraw"]>(
       "redis",
-      (user) => ["withdraw", user],
+      (user) => [["withdraw", user]],
     );
     decorate(
       Accounts,
