@@ -71,6 +71,35 @@ testFew([
       }),
   ],
 
+  [
+    "an option with a typographic dash doesn't stand in for a missing operand",
+    () =>
+      assertRefused({
+        "run –n -- true":
+          'dash in "–n" with - or --. If it is a key, put --key',
+        "run -c true −nq": 'typographic dash in "−nq"',
+        "run －w5 -- true": 'typographic dash in "－w5"',
+        "run —wait=5 -- true": 'typographic dash in "—wait=5"',
+        "run –-no-wait -- true": 'typographic dash in "–-no-wait"',
+        "run — -- true": 'typographic dash in "—"',
+        "once --keep 1h –n -- true": 'typographic dash in "–n"',
+        "acquire ‑n --ttl 1m": 'typographic dash in "‑n"',
+        "extend k —json --ttl 1m": 'typographic dash in "—json"',
+        "release k —json": 'typographic dash in "—json"',
+        "show —server=redis://app:s3cret@db":
+          'dash in "—server=redis://***@db"',
+        "free –y": 'dash in "–y" with - or --. If it is a key, put -- before',
+        "forget —help": 'typographic dash in "—help"',
+      }),
+  ],
+
+  ["--key and -- can name a key that looks like a pasted option", async () => {
+    await assertRuns("run --key –n -- true");
+    await assertRuns("run --key=—wait --key –n -- true");
+    await assertRuns("acquire --ttl 1m -- –q");
+    assertEquals((await invoke("show", "--", "–q")).code, 0);
+  }],
+
   ["several keys need a common prefix, or --key before each", async () => {
     await assertRefused({
       "run a b -- true": "put --key before each",
@@ -89,7 +118,7 @@ testFew([
     assertEquals(Object.keys(JSON.parse(stdout)), ["5m", "day"]);
   }],
 
-  ["a single key can be any word", async () => {
+  ["a single key can be any word that isn't an option", async () => {
     await assertRuns("run --wait 5 m -- true");
     await assertRuns("run –notes -- true");
     await assertRuns("ls -q -- –notes");

@@ -8,7 +8,13 @@ import {
   sanitizeArgument,
   tryParseDurationMs,
 } from "../terminal/text.ts";
-import { type Subcommand, takesCommand } from "./subcommands.ts";
+import { ALL_OPTIONS, type Subcommand, takesCommand } from "./subcommands.ts";
+
+/**
+ * Matches the dashes at the start of an argument, if the first one is typographic. Editors and web
+ * pages often put such a dash in place of `-` or `--`.
+ */
+const TYPOGRAPHIC_DASHES = /^(?!-)[-\u2010-\u2015\u2212\ufe58\ufe63\uff0d]+/;
 
 /** A subcommand and its arguments, split at the `--` that precedes a command. */
 export interface Invocation {
@@ -27,6 +33,46 @@ interface Token {
   readonly index: number;
   readonly name?: string;
   readonly value?: string | undefined;
+}
+
+/**
+ * Throws a usage error if an operand is an option that was pasted with a typographic dash, as in
+ * `run –n -- job`. Other keys may start with such a dash. A pattern may not, because it is optional:
+ * even a misspelled option would be accepted as the pattern, and silently match nothing.
+ */
+export function checkNoPastedOption(invocation: Invocation): void {
+  const { subcommand } = invocation;
+  const isPattern = subcommand.operands[0] === "PATTERN";
+  const pasted = findOperandsWithTypographicDash(invocation).find((operand) =>
+    isPattern || spellsOption(operand.replace(TYPOGRAPHIC_DASHES, ""))
+  );
+  if (pasted === undefined) return;
+  throwUsageError(
+    adviceToReplaceDash(pasted) + adviceForLiteralKey(subcommand),
+  );
+}
+
+/**
+ * Whether `text` would be `--` or options if hyphens preceded it, as with `wait=5`, `nq` or `w5`.
+ */
+function spellsOption(text: string): boolean {
+  if (text === "" || Object.hasOwn(ALL_OPTIONS, text.split("=", 1)[0])) {
+    return true;
+  }
+  const letters = /^([a-z]+)(?:\d.*)?$/i.exec(text)?.[1];
+  const shortNames = Object.values(ALL_OPTIONS).map(({ short }) => short);
+  return letters !== undefined &&
+    [...letters].every((letter) => shortNames.includes(letter));
+}
+
+/** Says how to pass a key that looks like an option, if the subcommand has a way to do so. */
+function adviceForLiteralKey(subcommand: Subcommand): string {
+  if ("key" in subcommand.options) {
+    return ". If it is a key, put --key before it";
+  }
+  return subcommand.operands[0] === "KEY" && !takesCommand(subcommand)
+    ? ". If it is a key, put -- before it"
+    : "";
 }
 
 /**
@@ -73,21 +119,28 @@ export function adviceForStrayArgument(
     adviceForMissingSeparator(invocation);
 }
 
-/**
- * Suggests a hyphen if an operand starts with a typographic dash. Editors and web pages often put
- * such a dash in place of `-` or `--`.
- */
-export function adviceForTypographicDash(
-  { tokens }: Invocation,
-): string | undefined {
+/** Suggests a hyphen if an operand starts with a typographic dash. */
+function adviceForTypographicDash(invocation: Invocation): string | undefined {
+  const [operand] = findOperandsWithTypographicDash(invocation);
+  return operand && adviceToReplaceDash(operand);
+}
+
+function adviceToReplaceDash(operand: string): string {
+  return `replace the typographic dash in "${
+    sanitizeArgument(operand)
+  }" with - or --`;
+}
+
+/** Returns the operands that start with a typographic dash, except those after `--`. */
+function findOperandsWithTypographicDash({ tokens }: Invocation): string[] {
+  const operands: string[] = [];
   for (const { kind, value = "" } of tokens) {
-    if (kind === "option-terminator") return undefined;
-    if (kind === "positional" && /^[\u2010-\u2015\u2212]/.test(value)) {
-      return `replace the typographic dash in "${
-        sanitizeArgument(value)
-      }" with - or --`;
+    if (kind === "option-terminator") break;
+    if (kind === "positional" && TYPOGRAPHIC_DASHES.test(value)) {
+      operands.push(value);
     }
   }
+  return operands;
 }
 
 /**
