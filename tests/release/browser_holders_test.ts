@@ -65,7 +65,7 @@ for (const store of stores) {
       await shows(tab, "hung, the oldest holder, has held the lock");
       await tab.click("#rows li li:nth-child(2) .free");
       await shows(tab, `Release ${key} for ${MARKUP}?`);
-      await shows(tab, "after the other holders release it");
+      await shows(tab, "The other holders keep the lock.");
       await tab.click("#yes");
       await shows(tab, `Released ${key}. Previous holder: ${MARKUP}.`);
       await shows(tab, "shared by 2 readers, oldest hung for");
@@ -74,44 +74,6 @@ for (const store of stores) {
       assertEquals(await tab.read("document.images.length"), 0);
       assertEquals(tab.complaints, []);
       await Promise.allSettled([releaseAll(app.on, { force: true }), writer]);
-    },
-    SUBSCRIBED,
-  );
-
-  test(
-    `${store.name}: after the release of one of 101 permits, the page names the first waiter`,
-    async () => {
-      await using app = await store.connect();
-      const key = `lock:export:${store.name}`;
-      const options = { permits: 101, ttl: 600, waitMs: 60_000 };
-      for (let i = 0; i < options.permits; i++) {
-        await acquireLock(app.on, key, { ...options, label: "web" });
-      }
-      const waiters = [];
-      for (const label of [MARKUP, undefined]) {
-        waiters.push(acquireLock(app.on, key, { ...options, label }));
-        await until("it waits", async () => {
-          return (await inspectLock(app.on, key)).waiting === waiters.length;
-        });
-      }
-      await using page = await openDetails(store, key);
-      const { tab } = page;
-      const firsts = {
-        [`1. ${MARKUP}`]: MARKUP,
-        "1. (no label)": "A waiter without a label",
-      };
-      for (const [position, name] of Object.entries(firsts)) {
-        await shows(tab, position);
-        await tab.click("#rows .free");
-        await tab.click("#yes");
-        await shows(
-          tab,
-          `Previous holder: web. ${name} was first in the queue.`,
-        );
-      }
-      assertEquals(await tab.read("document.images.length"), 0);
-      await Promise.all(waiters);
-      await releaseAll(app.on, { force: true });
     },
     SUBSCRIBED,
   );
@@ -178,7 +140,7 @@ test("the dialog warns that a foreign key without an expiry may hold data, which
   const { tab } = page;
   await shows(tab, "Held by another program");
   await tab.click("#rows .free");
-  await shows(tab, `Release ${key}? The next caller can acquire the lock.`);
+  await shows(tab, `Release ${key}? Releasing the lock does not stop`);
   await tab.click("#no");
 
   await redis.command("PERSIST", key);

@@ -1,5 +1,5 @@
 /** Tests how the status page offers, confirms and reports a release, in a real browser. */
-import { assert, assertEquals } from "@std/assert";
+import { assert, assertEquals, assertRejects } from "@std/assert";
 
 import { acquireLock, inspectLock, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
@@ -30,7 +30,7 @@ test("the page highlights a lock with a long wait, and lets the user release it"
   const { tab, lock, on } = world;
   assertEquals(await tab.read("document.title"), "1 waiter – Locks");
   await tab.click("#free");
-  await world.shows("The next waiter, next, can then acquire the lock");
+  await world.shows(`Release ${KEY}?`);
   await tab.click("#yes");
   await world.shows(`Released ${KEY}`);
   await (await world.next).extend();
@@ -39,7 +39,7 @@ test("the page highlights a lock with a long wait, and lets the user release it"
   assertEquals(tab.complaints, []);
 });
 
-test("the message of a release names the first waiter, and stays the same until it is dismissed", async () => {
+test("the message of a release stays the same until it is dismissed", async () => {
   await using world = await World.open({ canRelease: () => true });
   const { tab, on } = world;
   await tab.click("#free");
@@ -52,10 +52,29 @@ test("the message of a release names the first waiter, and stays the same until 
   await world.polls(2);
   assertEquals(
     await messageOf(tab),
-    `Released ${KEY}. Previous holder: ${LABEL}. next was first in the queue.`,
+    `Released ${KEY}. Previous holder: ${LABEL}.`,
   );
   await tab.click("#dismiss");
   assertEquals(await messageOf(tab), "");
+});
+
+test("a release names no waiter, because the one that the page has seen may have given up", async () => {
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  await acquireLock(on, KEY, { label: "web-1", ttl: 600 });
+  const waiter = acquireLock(on, KEY, { label: "impatient", waitMs: 5_000 });
+  const timeout = assertRejects(() => waiter);
+  await using page = await openPage(on, `#lock=${KEY}`);
+  const { tab } = page;
+  await shows(tab, "1. impatient");
+  await tab.click("#rows .free");
+  const question = await tab.read<string>("window.ask.innerText");
+  await clock.advance(10_000);
+  await timeout;
+  await tab.click("#yes");
+  await shows(tab, "Released");
+  const texts = `${question} ${await messageOf(tab)}`;
+  assert(!/impatient|waiter|queue/.test(texts), texts);
 });
 
 test("a user can find and release a lock with the keyboard alone", async () => {
@@ -111,8 +130,8 @@ test("a screen reader announces the problem first, and explains a release before
   const withDialog = await tab.readAloud();
   assertEquals(
     withDialog.find((it) => it.startsWith("alertdialog")),
-    `alertdialog Release ${KEY}? The next waiter, next, can then acquire the ` +
-      `lock. Releasing the lock does not stop ${LABEL}, which may take ` +
+    `alertdialog Release ${KEY}? ` +
+      `Releasing the lock does not stop ${LABEL}, which may take ` +
       "a while to notice and can keep writing at the same time as the next " +
       "holder. Stop that process first if you can. If the next holder is in " +
       "the same process, its callback first waits for the old one, for up to " +
