@@ -67,7 +67,11 @@ for (const store of stores) {
       await shows(tab, `Release ${key} for ${MARKUP}?`);
       await shows(tab, "The other holders keep the lock.");
       await tab.click("#yes");
-      await shows(tab, `Released ${key}. Previous holder: ${MARKUP}.`);
+      await shows(tab, "Released");
+      assertEquals(
+        await tab.read(`document.querySelector("#status").innerText`),
+        `Released the hold of ${MARKUP} on ${key}.`,
+      );
       await shows(tab, "shared by 2 readers, oldest hung for");
       const { holders = [] } = await inspectLock(app.on, key);
       assertEquals(holders.map(({ label }) => label), ["hung", "web-3"]);
@@ -151,6 +155,6 @@ test("the dialog warns that a foreign key without an expiry may hold data, which
   assertEquals(await tab.read("window.yes.innerText"), "Delete the key");
   assertEquals(await redis.command("GET", key), "120");
   await tab.click("#yes");
-  await shows(tab, `Released ${key}.`);
+  await shows(tab, `Released the hold of another program on ${key}.`);
   assertEquals(await redis.command("EXISTS", key), 0);
 });

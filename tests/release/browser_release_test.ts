@@ -22,6 +22,8 @@ useBrowser();
 const SKIP_A_MINUTE =
   "{ const { now } = Date; Date.now = () => now() + 60_000; }";
 
+const RELEASED = `Released the hold of ${LABEL} on ${KEY}.`;
+
 const messageOf = (tab: Tab) =>
   tab.read(`document.querySelector("#status").innerText`);
 
@@ -32,7 +34,7 @@ test("the page highlights a lock with a long wait, and lets the user release it"
   await tab.click("#free");
   await world.shows(`Release ${KEY}?`);
   await tab.click("#yes");
-  await world.shows(`Released ${KEY}`);
+  await world.shows(RELEASED);
   await (await world.next).extend();
   assertEquals((await inspectLock(on, KEY)).label, "next");
   assertEquals(await lock.release(), false);
@@ -44,16 +46,13 @@ test("the message of a release stays the same until it is dismissed", async () =
   const { tab, on } = world;
   await tab.click("#free");
   await tab.click("#yes");
-  await world.shows(`Released ${KEY}`);
+  await world.shows(RELEASED);
   await (await world.next).release();
   await using _ = await acquireLock(on, KEY, { label: "later" });
   await tab.read(SKIP_A_MINUTE);
   await world.shows(`${KEY} later`);
   await world.polls(2);
-  assertEquals(
-    await messageOf(tab),
-    `Released ${KEY}. Previous holder: ${LABEL}.`,
-  );
+  assertEquals(await messageOf(tab), RELEASED);
   await tab.click("#dismiss");
   assertEquals(await messageOf(tab), "");
 });
@@ -109,7 +108,7 @@ test("a user can find and release a lock with the keyboard alone", async () => {
   assertEquals(await focused(), "Release");
   assertEquals((await inspectLock(on, KEY)).label, LABEL);
   await tab.press("Enter");
-  await world.shows(`Released ${KEY}`);
+  await world.shows(RELEASED);
   assertEquals((await inspectLock(on, KEY)).label, "next");
 });
 
