@@ -11,6 +11,7 @@ import { sleep } from "../support/time/sleep.ts";
 import { until } from "../support/time/until.ts";
 import { type Browser, shows, startBrowser } from "../support/web/browser.ts";
 import { servePage } from "../support/web/page_server.ts";
+import { confirmRelease } from "../support/web/page_world.ts";
 
 // The page refuses a client with only four methods, which can't list locks.
 const stores = useStores().filter(({ name }) => name !== "minimal");
@@ -66,7 +67,7 @@ for (const store of stores) {
       await tab.click("#rows li li:nth-child(2) .free");
       await shows(tab, `Release ${key} for ${MARKUP}?`);
       await shows(tab, "The other holders keep the lock.");
-      await tab.click("#yes");
+      await confirmRelease(tab);
       await shows(tab, "Released");
       assertEquals(
         await tab.read(`document.querySelector("#status").innerText`),
@@ -110,7 +111,7 @@ for (const hasEnded of [false, true]) {
     await shows(tab, "Held by web-1");
     await tab.click("#rows .free");
     await server.shutDown();
-    await tab.click("#yes");
+    await confirmRelease(tab);
     await shows(tab, `${key} may or may not have been released.`);
     await shows(tab, "The data below is out of date");
     // A hidden page doesn't poll, so its first read follows all of these steps.
@@ -154,7 +155,7 @@ test("the dialog warns that a foreign key without an expiry may hold data, which
   await shows(tab, "Releasing it deletes the key and its value");
   assertEquals(await tab.read("window.yes.innerText"), "Delete the key");
   assertEquals(await redis.command("GET", key), "120");
-  await tab.click("#yes");
+  await confirmRelease(tab);
   await shows(tab, `Released the hold of another program on ${key}.`);
   assertEquals(await redis.command("EXISTS", key), 0);
 });

@@ -6,9 +6,11 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { test } from "../support/test.ts";
 import { FakeClock } from "../support/time/fake_clock.ts";
+import { until } from "../support/time/until.ts";
 import { shows, type Tab } from "../support/web/browser.ts";
 import { servePage } from "../support/web/page_server.ts";
 import {
+  confirmRelease,
   KEY,
   LABEL,
   openPage,
@@ -33,7 +35,7 @@ test("the page highlights a lock with a long wait, and lets the user release it"
   assertEquals(await tab.read("document.title"), "1 waiter – Locks");
   await tab.click("#free");
   await world.shows(`Release ${KEY}?`);
-  await tab.click("#yes");
+  await confirmRelease(tab);
   await world.shows(RELEASED);
   await (await world.next).extend();
   assertEquals((await inspectLock(on, KEY)).label, "next");
@@ -45,7 +47,7 @@ test("the message of a release stays the same until it is dismissed", async () =
   await using world = await World.open({ canRelease: () => true });
   const { tab, on } = world;
   await tab.click("#free");
-  await tab.click("#yes");
+  await confirmRelease(tab);
   await world.shows(RELEASED);
   await (await world.next).release();
   await using _ = await acquireLock(on, KEY, { label: "later" });
@@ -70,7 +72,7 @@ test("a release names no waiter, because the one that the page has seen may have
   const question = await tab.read<string>("window.ask.innerText");
   await clock.advance(10_000);
   await timeout;
-  await tab.click("#yes");
+  await confirmRelease(tab);
   await shows(tab, "Released");
   const texts = `${question} ${await messageOf(tab)}`;
   assert(!/impatient|waiter|queue/.test(texts), texts);
@@ -112,6 +114,25 @@ test("a user can find and release a lock with the keyboard alone", async () => {
   assertEquals((await inspectLock(on, KEY)).label, "next");
 });
 
+for (const [gesture, width] of [["tap", 390], ["click", 1_200]] as const) {
+  test(`a double or triple ${gesture} releases nothing, even if it lands on the dialog's button`, async () => {
+    await using world = await World.open({ canRelease: () => true }, { width });
+    const { tab, on } = world;
+    await tab.read(`{
+      window.hits = 0;
+      window.yes.addEventListener("click", () => hits++);
+    }`);
+    for (const [i, selector] of ["#free", "#yes", "#yes"].entries()) {
+      await tab.clickAt(selector, i * 300);
+      await until("it has landed", () => tab.read(`ask.open && hits === ${i}`));
+      assertEquals(await tab.read("window.choice.hidden"), false);
+    }
+    assertEquals((await inspectLock(on, KEY)).label, LABEL);
+    await tab.clickAt("#yes", 3_000);
+    await world.shows(RELEASED);
+  });
+}
+
 test("a screen reader announces the problem first, and explains a release before it is confirmed", async () => {
   await using world = await World.open({ canRelease: () => true });
   const { tab } = world;
@@ -143,7 +164,7 @@ test("after a logout, a release is not reported as done", async () => {
   await world.tab.click("#free");
   world.intercept = () =>
     new Response(null, { status: 302, headers: { location: "/login" } });
-  await world.tab.click("#yes");
+  await confirmRelease(world.tab);
   await world.shows(`Releasing ${KEY} failed. You are logged out`);
 });
 
@@ -152,7 +173,7 @@ test("a release without a reply has an unknown outcome only until the page has r
   const { tab } = world;
   await tab.click("#free");
   world.intercept = () => new Response("Gateway Timeout", { status: 504 });
-  await tab.click("#yes");
+  await confirmRelease(tab);
   await world.shows(`${KEY} may or may not have been released`);
   world.intercept = undefined;
   await world.shows(`${KEY} has not been released so far.`);
@@ -165,7 +186,7 @@ test("a release that fails while the page can read the lock keeps its error", as
   const { tab, on } = world;
   on.forceReleaseOwner = () => Promise.reject(new Error("It is read-only"));
   await tab.click("#free");
-  await tab.click("#yes");
+  await confirmRelease(tab);
   await world.shows("has not been released so far.");
   await world.polls(2);
   assertEquals(
@@ -178,7 +199,7 @@ test("a release of a hold that has ended is not reported as a failure", async ()
   await using world = await World.open({ canRelease: () => true });
   await world.tab.click("#free");
   await world.lock.release();
-  await world.tab.click("#yes");
+  await confirmRelease(world.tab);
   await world.shows(`The hold of ${LABEL} on ${KEY} has ended.`);
 });
 
@@ -186,7 +207,7 @@ test("a refused release is not mistaken for a logout", async () => {
   const canRelease = ({ method }: Request) => method === "GET";
   await using world = await World.open({ canRelease });
   await world.tab.click("#free");
-  await world.tab.click("#yes");
+  await confirmRelease(world.tab);
   await world.shows("failed. You do not have permission to release locks.");
 });
 
@@ -239,7 +260,7 @@ test("the dialog says that a release is in progress", async () => {
   await using world = await World.open({ canRelease: () => true });
   await world.tab.click("#free");
   await world.tab.read("void (window.fetch = () => new Promise(() => {}))");
-  await world.tab.click("#yes");
+  await confirmRelease(world.tab);
   await world.shows(`Releasing ${KEY} …`);
   assertEquals(await world.tab.read("window.yes.checkVisibility()"), false);
 });
@@ -268,7 +289,7 @@ test("the message of a failed release stays until the user dismisses it", async 
   await using world = await World.open({ canRelease });
   const { tab } = world;
   await tab.click("#free");
-  await tab.click("#yes");
+  await confirmRelease(tab);
   await world.shows(`Releasing ${KEY} failed.`);
   await tab.read(SKIP_A_MINUTE);
   await world.polls(2);

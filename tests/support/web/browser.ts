@@ -51,6 +51,11 @@ export interface Tab {
   click(selector: string): Promise<void>;
   /** Touches the middle of the first matching element with a finger. */
   tap(selector: string): Promise<void>;
+  /**
+   * Clicks like `click()`, or like `tap()` on a phone. However busy the machine is, the event's time
+   * stamp is `atMs` after the opening of the tab.
+   */
+  clickAt(selector: string, atMs: number): Promise<void>;
   /** Presses and releases a key. */
   press(key: "Tab" | "Enter" | "Escape"): Promise<void>;
   /** Types text into the focused element. */
@@ -130,6 +135,7 @@ async function openTab(
     { name: "prefers-color-scheme", value: isDark ? "dark" : "light" },
   ]);
   await page.goto(url);
+  const openedAt = Date.now();
   return {
     complaints,
     read: (expression) => page.evaluate(expression),
@@ -137,12 +143,31 @@ async function openTab(
       linesOf(await page.accessibility.snapshot({ interestingOnly: false })),
     click: (selector) => page.click(selector),
     tap: (selector) => page.tap(selector),
+    clickAt: (selector, atMs) => sendClick(page, selector, openedAt + atMs),
     press: (key) => page.keyboard.press(key),
     type: (text) => page.keyboard.sendCharacter(text),
     hide: () => page.browser().newPage(),
     close: () => page.close(),
     picture: () => page.screenshot({ type: "webp", quality: 80 }),
   };
+}
+
+/** Clicks or taps through the DevTools protocol, because Puppeteer can't set an event's time. */
+async function sendClick(page: PuppeteerPage, selector: string, at: number) {
+  const point = await (await page.$(selector)).clickablePoint();
+  const timestamp = at / 1_000;
+  const session = await page.createCDPSession();
+  if (page.viewport().hasTouch) {
+    for (const type of ["touchStart", "touchEnd"]) {
+      const touch = { type, timestamp, touchPoints: [point] };
+      await session.send("Input.dispatchTouchEvent", touch);
+    }
+  } else {
+    for (const type of ["mousePressed", "mouseReleased"]) {
+      const click = { type, timestamp, button: "left", clickCount: 1 };
+      await session.send("Input.dispatchMouseEvent", { ...click, ...point });
+    }
+  }
 }
 
 /** An element as the browser describes it to a screen reader. */
