@@ -135,6 +135,37 @@ test('after "Scan now", the next press has to wait, but for at most 15 seconds',
   assertEquals(state.scans, 4);
 });
 
+type App = Awaited<ReturnType<typeof openApp>>;
+
+const NEW_SEARCHES: Record<string, (app: App) => Promise<unknown>> = {
+  "typing": (app) => app.search("invoice"),
+  "following a link": ({ tab }) => tab.read(`location.hash = "q=invoice"`),
+  "switching tabs": async ({ tab }) => {
+    await tab.hide();
+    await until("the tab is hidden", () => tab.read("document.hidden"));
+    await tab.show();
+  },
+};
+for (const [action, searchAgain] of Object.entries(NEW_SEARCHES)) {
+  test(`${action} doesn't cancel the scan that "Scan sooner" has promised`, async () => {
+    await using app = await openApp();
+    const { tab, state } = app;
+    await tab.click("#scan-now");
+    await shows(tab, "Scan sooner");
+    await tab.click("#scan-now");
+    await shows(tab, "the next scan starts in 10 s.");
+    await searchAgain(app);
+    await app.polls(1);
+    await app.skip(10_000);
+    await app.polls(2);
+    assertEquals(state.scans, 4);
+    // Once that scan has started, a search waits for the usual pause again.
+    await shows(tab, "Scan sooner");
+    await app.search("refund");
+    await shows(tab, "The next scan starts in 3 min.");
+  });
+}
+
 test('a search that stays open states the age of its scan, and offers "Scan now"', async () => {
   await using app = await openApp();
   const { tab } = app;

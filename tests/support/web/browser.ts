@@ -62,6 +62,8 @@ export interface Tab {
   type(text: string): Promise<void>;
   /** Hides the tab by opening another one in front of it. */
   hide(): Promise<void>;
+  /** Brings the tab to the front again. */
+  show(): Promise<void>;
   close(): Promise<void>;
   /** Takes a screenshot of the visible area, in WebP format. */
   picture(): Promise<Uint8Array>;
@@ -147,6 +149,7 @@ async function openTab(
     press: (key) => page.keyboard.press(key),
     type: (text) => page.keyboard.sendCharacter(text),
     hide: () => page.browser().newPage(),
+    show: () => page.bringToFront(),
     close: () => page.close(),
     picture: () => page.screenshot({ type: "webp", quality: 80 }),
   };
