@@ -211,8 +211,8 @@ test("a link to a search is not answered by the scan for an earlier one", async 
 test("the result of one search doesn't stand for the next while its reply is late", async () => {
   await using app = await openApp(1);
   const { tab } = app;
-  await app.skip(1_000);
   await app.search("refund");
+  await app.skip(1_000);
   await shows(tab, "No locks match your search");
   await tab.read("void (window.fetch = () => new Promise(() => {}))");
   await tab.type("s");
@@ -279,7 +279,7 @@ test("a page whose scan has timed out says why locks may be missing", async () =
 
 test("a page without locks shows its pattern, and says how to change it", async () => {
   const on = memory();
-  await using _ = await acquireLock(on, "account:ann");
+  await using _ = await acquireLock(on, "account:ann", { ttl: 600 });
   let finishScan = () => {};
   const scanned = new Promise<void>((resolve) => finishScan = resolve);
   const scan = on.scan!.bind(on);
