@@ -11,8 +11,11 @@ import { load, type PgPackage, type PgPool } from "./packages.ts";
 /** One way to lock a key. */
 export interface Subject {
   readonly name: string;
-  /** Acquires `key`, and releases it. All subjects except the bare lease wait if it is taken. */
-  hold(key: string): Promise<void>;
+  /**
+   * Acquires `key`, calls `during` and releases the key. All subjects except the bare lease wait if
+   * it is taken.
+   */
+  hold(key: string, during?: () => Promise<void>): Promise<void>;
   /** Returns how many connections it has needed for its holders and waiters. */
   connections(): number;
 }
@@ -77,7 +80,8 @@ export async function ours(
     "mod",
   );
   const options = { waitMs: 60_000, ...more };
-  return (key) => withLock(target, key, () => {}, options);
+  return (key, during) =>
+    withLock<void>(target, key, during ?? (() => {}), options);
 }
 
 export async function oursOnPostgres(
@@ -106,13 +110,14 @@ export async function bareLease(pool: PgPool): Promise<Subject> {
   const release = "DELETE FROM leases WHERE key = $1 AND owner = $2";
   return {
     name: "bare lease",
-    async hold(key) {
+    async hold(key, during) {
       const owner = crypto.randomUUID();
       for (const sql of [acquire, release]) {
         const { rowCount } = await pool.query(sql, [key, owner]);
         if (rowCount !== 1) {
           throw new Error("The lease was not acquired, or was lost");
         }
+        if (during && sql === acquire) await during();
       }
     },
     connections: () => pool.totalCount,
@@ -121,10 +126,16 @@ export async function bareLease(pool: PgPool): Promise<Subject> {
 
 /** Returns the advisory lock of a session, and that of a transaction. */
 export function advisoryLocks(pool: PgPool): Subject[] {
-  const execute = async (...statements: string[]) => {
+  const execute = async (
+    acquire: readonly string[],
+    release: string,
+    during?: () => Promise<void>,
+  ) => {
     const connection = await pool.connect();
     try {
-      for (const sql of statements) await connection.query(sql);
+      for (const sql of acquire) await connection.query(sql);
+      if (during) await during();
+      await connection.query(release);
     } finally {
       connection.release();
     }
@@ -134,13 +145,17 @@ export function advisoryLocks(pool: PgPool): Subject[] {
   const connections = () => pool.totalCount;
   return [{
     name: "pg_advisory_lock",
-    hold: (key) =>
-      execute(call("pg_advisory_lock", key), call("pg_advisory_unlock", key)),
+    hold: (key, during) =>
+      execute(
+        [call("pg_advisory_lock", key)],
+        call("pg_advisory_unlock", key),
+        during,
+      ),
     connections,
   }, {
     name: "pg_advisory_xact_lock",
-    hold: (key) =>
-      execute("BEGIN", call("pg_advisory_xact_lock", key), "COMMIT"),
+    hold: (key, during) =>
+      execute(["BEGIN", call("pg_advisory_xact_lock", key)], "COMMIT", during),
     connections,
   }];
 }
