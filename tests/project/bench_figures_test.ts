@@ -2,6 +2,7 @@
 import { assertEquals, assertStringIncludes } from "@std/assert";
 
 import type { Acquisition } from "../../tools/bench/contention.ts";
+import { firstWaitHeadline } from "../../tools/bench/first_wait_blocks.ts";
 import type { Row } from "../../tools/bench/rows.ts";
 import { columnsOf } from "../../tools/bench/runtime_tables.ts";
 import { successionsOf } from "../../tools/bench/succession.ts";
@@ -52,6 +53,38 @@ test("the caption calls the throughput about the same only if it is", () => {
   assertStringIncludes(captionFor(95), "Throughput is about the same");
   assertStringIncludes(captionFor(80), "Throughput is lower");
   assertStringIncludes(captionFor(120), "Throughput is higher");
+});
+
+test("the headline about a first wait says behind which holds another library is faster", () => {
+  const headlineFor = (...ours: number[]): string => {
+    const waits = [
+      ["PostgreSQL", "ours, withLock, waitMs", [2, 2, 2]],
+      ["PostgreSQL", "pg_advisory_lock", [1, 1, 1]],
+      ["Redis", "ours, withLock, waitMs", ours],
+      ["Redis", "one peer", [70, 150, 350]],
+      ["Redis", "another peer", [160, 110, 420]],
+    ] as const;
+    const rows = waits.flatMap(([server, lock, waitsMs]) =>
+      [10, 60, 300].map((holdMs, i) => (
+        { server, lock, "hold ms": holdMs, "wait ms": waitsMs[i] }
+      ))
+    );
+    const setup = { roundTripMs: 30 };
+    const reports = {
+      first_wait: { name: "first_wait", title: "", machine: "", setup, rows },
+    };
+    return firstWaitHeadline({ version: "", packages: {}, reports });
+  };
+  assertStringIncludes(
+    headlineFor(70.4, 90, 330),
+    "**70, 90 and 330 ms** behind holds of 10, 60 and 300 ms. " +
+      "The best of the others for each hold takes 70, 110 and 350 ms.",
+  );
+  assertStringIncludes(
+    headlineFor(95, 120, 330),
+    "so we are slower when the hold lasts 10 or 60 ms.",
+  );
+  assertStringIncludes(headlineFor(95, 120, 360), "so we are slower.");
 });
 
 test("each runtime's column has its own figure for the subject, or a dash", () => {

@@ -55,10 +55,13 @@ export async function takeTurns<Subject, Measurement>(
   subjects: readonly Subject[],
   rounds: number,
   measure: (subject: Subject, isWarmUp: boolean) => Promise<Measurement>,
+  { beforeRound }: { beforeRound?: () => Promise<void> } = {},
 ): Promise<Measurement[][]> {
   const measured: Measurement[][] = subjects.map(() => []);
+  await beforeRound?.();
   for (const subject of subjects) await measure(subject, true);
   for (let round = 0; round < rounds; round++) {
+    await beforeRound?.();
     for (const index of orderOf(round, subjects.length)) {
       measured[index].push(await measure(subjects[index], false));
     }

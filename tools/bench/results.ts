@@ -1,8 +1,7 @@
 /** The format of results.json, which main.ts writes and document.ts reads. */
 import type { Report } from "./harness.ts";
 
-/** The suites that the documentation shows for each runtime. It shows the others only for Node. */
-export const ON_EACH_RUNTIME: readonly string[] = [
+const ON_EACH_RUNTIME: readonly string[] = [
   "cold",
   "uncontended",
   "many_keys",
@@ -10,6 +9,12 @@ export const ON_EACH_RUNTIME: readonly string[] = [
   "idempotent",
   "run_idempotent",
 ];
+
+/** Whether the documentation shows a suite's results for a runtime. It shows all of them for Node. */
+export function isDocumented(suite: string, runtime: string): boolean {
+  return runtime === "node" || ON_EACH_RUNTIME.includes(suite) ||
+    (runtime === "deno" && suite === "first_wait");
+}
 
 /** Each report names its machine, because a suite can be repeated on another one. */
 export interface SavedReport extends Report {

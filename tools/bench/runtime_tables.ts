@@ -1,6 +1,6 @@
 /** Generates the blocks of docs/benchmarks.md that cover Deno, Bun and Node. */
 import { rowsToTable } from "./harness.ts";
-import { ON_EACH_RUNTIME, type Results } from "./results.ts";
+import { isDocumented, type Results } from "./results.ts";
 import { nameOf, percent, type Row, wrap } from "./rows.ts";
 
 const RUNTIMES = Object.entries({ deno: "Deno", bun: "Bun", node: "Node" });
@@ -99,9 +99,7 @@ function machineBlock(results: Results): string {
     .map(([name, version]) => `${name} ${version!.replace(/^v/, "")}`);
   const reports = RUNTIMES.flatMap(([runtime]) =>
     Object.values(results[runtime]?.reports ?? {})
-      .filter(({ name }) =>
-        runtime === "node" || ON_EACH_RUNTIME.includes(name)
-      )
+      .filter(({ name }) => isDocumented(name, runtime))
   );
   const suitesOn = new Map<string, Set<string>>();
   for (const { name, machine } of reports) {

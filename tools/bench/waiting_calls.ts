@@ -16,7 +16,7 @@ import {
   type RedlockUniversalPackage,
 } from "./packages.ts";
 
-type Hold = (key: string, during?: () => Promise<void>) => Promise<void>;
+export type Hold = (key: string, during?: () => Promise<void>) => Promise<void>;
 
 const WAIT_MS = 10_000;
 /** Some libraries limit the retries instead of the time. They pause for at least 100 ms. */
