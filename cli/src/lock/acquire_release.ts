@@ -92,6 +92,8 @@ const WITHDRAW_TIMEOUT_MS = 1_000;
 /** The message about an acquired lock mentions the wait only if it took at least this long. */
 const MIN_REPORTED_WAIT_MS = 1_000;
 export const MAX_LABEL_LENGTH = 200;
+/** The most keys that the library accepts in one lock. */
+export const MAX_KEYS = 20_000;
 
 /**
  * Connects to the servers and acquires the lock. If the lock is taken or lost, another host has run
