@@ -8,9 +8,9 @@ import { test } from "../../tests/support/test.ts";
 import { which } from "../../tools/system/find.mjs";
 import {
   escapeForTerminal,
-  formatCommandLine,
   quoteKeyForShell,
-} from "../src/terminal/text.ts";
+} from "../src/terminal/escaping.ts";
+import { formatCommandLine } from "../src/terminal/passwords.ts";
 import { callShared, launch } from "./support/cli.ts";
 import { MARKER, TEXTS } from "./support/texts.ts";
 

@@ -9,7 +9,7 @@ import { test } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
 import { which } from "../../tools/system/find.mjs";
 import { findCompletionScript } from "../src/arguments/completion.ts";
-import { escapeForTerminal } from "../src/terminal/text.ts";
+import { escapeForTerminal } from "../src/terminal/escaping.ts";
 import { callShared, scratchFile } from "./support/cli.ts";
 import { openTerminal, terminalMissing, word } from "./support/terminal.ts";
 import { MARKER, TEXTS } from "./support/texts.ts";

@@ -1,6 +1,7 @@
 /** Lists and validates the finding codes that `check --ignore` accepts. */
 import { throwUsageError } from "../failure.ts";
-import { isTypoOf, sanitizeArgument } from "../terminal/text.ts";
+import { isTypoOf } from "./typos.ts";
+import { sanitizeArgument } from "../terminal/passwords.ts";
 
 /** The codes of the findings of `checkSetup()`. A test checks that they match docs/check.md. */
 export const CHECK_CODES: readonly string[] = [

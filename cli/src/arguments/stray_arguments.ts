@@ -3,11 +3,8 @@
  * suggests the command line that the user probably meant.
  */
 import { throwUsageError } from "../failure.ts";
-import {
-  formatCommandLine,
-  sanitizeArgument,
-  tryParseDurationMs,
-} from "../terminal/text.ts";
+import { tryParseDurationMs } from "../terminal/durations.ts";
+import { formatCommandLine, sanitizeArgument } from "../terminal/passwords.ts";
 import { ALL_OPTIONS, type Subcommand, takesCommand } from "./subcommands.ts";
 
 /**

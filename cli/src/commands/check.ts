@@ -6,7 +6,7 @@ import type { Servers } from "../servers/connected.ts";
 import process from "../system/process.ts";
 import { canRedraw, printMessage } from "../terminal/report.ts";
 import { print, stdout } from "../terminal/streams.ts";
-import { formatJsonLine } from "../terminal/text.ts";
+import { formatJsonLine } from "../terminal/passwords.ts";
 
 type ReportedFinding = Finding & { readonly isIgnored: boolean };
 

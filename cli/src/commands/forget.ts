@@ -6,7 +6,8 @@ import { fetchLockState, type ViewOptions } from "./inspect.ts";
 import type { Servers } from "../servers/connected.ts";
 import { sendWithTimeout } from "../servers/unavailable.ts";
 import { print } from "../terminal/streams.ts";
-import { escapeForTerminal, formatJsonLine } from "../terminal/text.ts";
+import { escapeForTerminal } from "../terminal/escaping.ts";
+import { formatJsonLine } from "../terminal/passwords.ts";
 
 /** Removes the result that `show` displays for `key`. Returns the exit code. */
 export async function runForget(

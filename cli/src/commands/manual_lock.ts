@@ -26,7 +26,7 @@ import {
 } from "../servers/connected.ts";
 import { SignalListener } from "../child/signals.ts";
 import { print } from "../terminal/streams.ts";
-import { formatJsonLine } from "../terminal/text.ts";
+import { formatJsonLine } from "../terminal/passwords.ts";
 
 /** How many random hexadecimal digits a lock's owner string starts with. */
 const RANDOM_DIGIT_COUNT = 32;

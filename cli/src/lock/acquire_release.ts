@@ -39,7 +39,8 @@ import {
 } from "../servers/unavailable.ts";
 import { findUserName } from "../servers/user_name.ts";
 import { InterruptedError, type SignalListener } from "../child/signals.ts";
-import { escapeForTerminal, formatDuration } from "../terminal/text.ts";
+import { formatDuration } from "../terminal/durations.ts";
+import { escapeForTerminal } from "../terminal/escaping.ts";
 import { waitAtMost } from "../system/timers.ts";
 import { fetchFirstHeldLock, WaitProgress } from "./wait_progress.ts";
 

@@ -13,12 +13,9 @@ import {
 } from "../terminal/report.ts";
 import type { Servers } from "../servers/connected.ts";
 import process from "../system/process.ts";
-import {
-  displayWidthOf,
-  escapeForTerminal,
-  formatDuration,
-  truncate,
-} from "../terminal/text.ts";
+import { formatDuration } from "../terminal/durations.ts";
+import { escapeForTerminal } from "../terminal/escaping.ts";
+import { displayWidthOf, truncate } from "../terminal/tables.ts";
 
 /** How often to poll for the current holder. */
 const POLL_MS = 1_000;

@@ -3,7 +3,7 @@
  * ignored.
  */
 import { throwUsageError } from "../failure.ts";
-import { escapeForTerminal } from "../terminal/text.ts";
+import { escapeForTerminal } from "../terminal/escaping.ts";
 
 /** The parameters that turn TLS on or off. */
 export const TLS_SWITCH = /^(?:tls|ssl|ssl[-_.]?mode)$/i;
