@@ -164,8 +164,9 @@ async function runWorkers(environment: Environment) {
     const { at } = await waiting;
     for (;;) {
       await sleep(5);
-      const queue = await environment.readQueue?.() ?? waiters;
-      const position = queue.indexOf(name) + 1;
+      const queue = await environment.readQueue?.();
+      const position = (queue?.map((it) => it.name) ?? waiters).indexOf(name) +
+        1;
       // The worker may already have acquired the lock.
       if (!waiters.includes(name)) return;
       if (position > 0) {
@@ -184,6 +185,18 @@ async function runWorkers(environment: Environment) {
       await sleep(randomBetween(100, 400));
     }
   };
+  /**
+   * Waits until the first waiter has subscribed, because only then can the server see it die. On a
+   * server without notifications, this gives up in time for the kill to precede the release.
+   */
+  const waitForFirstSubscription = async () => {
+    const deadline = Date.now() + LONG_HOLD_MS / 2;
+    while (Date.now() < deadline) {
+      const [first] = await environment.readQueue?.() ?? [];
+      if (first === undefined || first.isNotifiable) return;
+      await sleep(5);
+    }
+  };
   const killWaiterAndHolder = async () => {
     await sleep(startedAt + seconds * 400 - Date.now());
     useLongHolds = true;
@@ -193,7 +206,7 @@ async function runWorkers(environment: Environment) {
     );
     // The waiters arrived after this holder, so their holds will be long too.
     useLongHolds = false;
-    await sleep(100);
+    await Promise.all([sleep(100), waitForFirstSubscription()]);
     // Kill the first waiter, which would have been the next holder.
     const [killedWaiter, release, afterWaiter] = await Promise.all([
       kill(waiters[0]),
