@@ -5,13 +5,13 @@
 import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
+import { untilNotifiable } from "../support/notifiable.ts";
 import type { ClientKind } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import {
   served,
   startWaiting,
   untilGone,
-  untilQueued,
 } from "../support/redis/queue_scene.ts";
 import { until } from "../support/time/until.ts";
 
@@ -29,13 +29,13 @@ export function subscriptionFaults(kinds: ClientKind[]): void {
         ]);
         const holder = await acquireLock(on, key);
         const next = startWaiting(there, key);
-        await untilQueued(server, key, 1);
+        await untilNotifiable(server, key, 1);
         // The connection stalls but stays open, so the server thinks that it notified the waiter.
         proxy.hold(true);
         await holder.release();
         const lock = await served(next);
         const after = startWaiting(there, key);
-        await untilQueued(server, key, 1);
+        await untilNotifiable(server, key, 1);
         // From now on, only new connections work.
         proxy.freeze();
         const subscribed = proxy.requests.length;
@@ -65,7 +65,7 @@ export function subscriptionFaults(kinds: ClientKind[]): void {
           const waitMs = isPassedOn ? 20_000 : 0;
           const holder = await acquireLock(on, key, { waitMs });
           const next = startWaiting(there, key);
-          await untilQueued(server, key, 1);
+          await untilNotifiable(server, key, 1);
           // The connection of the previous round may still be closing.
           await until("one connection is open", () => proxy.connections === 1);
           const lost = proxy.loseNext();
@@ -92,7 +92,7 @@ export function subscriptionFaults(kinds: ClientKind[]): void {
             startWaiting(there, key),
             startWaiting(there, key, { localTurns: 16 }),
           ];
-          await untilQueued(server, key, 2);
+          await untilNotifiable(server, key, 2);
           const killed = server.command("CLIENT", "KILL", "TYPE", "pubsub");
           await Promise.all([killed, holder.release()]);
           const lock = await served(Promise.race(next));
@@ -135,7 +135,7 @@ export function subscriptionFaults(kinds: ClientKind[]): void {
         const on = await scene.open();
         const holder = await acquireLock(on, "k");
         const next = startWaiting(on, "k");
-        await untilQueued(server, "k", 1);
+        await untilNotifiable(server, "k", 1);
         // The flag "t" marks a connection with client tracking.
         const findTrackingId = async (exceptId?: string) => {
           const all = String(

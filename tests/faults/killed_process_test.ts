@@ -6,12 +6,12 @@ import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
 import { concurrently } from "../support/concurrently.ts";
+import { untilNotifiable } from "../support/notifiable.ts";
 import {
   served,
   startWaiting,
   untilGone,
   untilOwnerChanges,
-  untilQueued,
   waitInProcess,
 } from "../support/redis/queue_scene.ts";
 
@@ -24,7 +24,7 @@ concurrently(({ queueTest }) => {
       waitInProcess(script, key, { ttl: 600, autoExtend: true });
       await script.next("held");
       const next = startWaiting(on, key);
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       script.kill();
       await script.exited;
       const leftMs = Number(await server.command("PTTL", key));
@@ -44,7 +44,7 @@ concurrently(({ queueTest }) => {
       // This lock is never released, as if its holder had crashed.
       const { owner } = await acquireLock(on, key, { ttl: 600 });
       waitInProcess(script, key);
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       script.kill();
       await script.exited;
       await server.command("PEXPIRE", key, 1);
@@ -64,9 +64,9 @@ concurrently(({ queueTest }) => {
     const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
     const holder = await acquireLock(on, key, { fencing: true });
     waitInProcess(script, key, { fencing: true });
-    await untilQueued(server, key, 1);
+    await untilNotifiable(server, key, 1);
     const next = startWaiting(on, key, { fencing: true });
-    await untilQueued(server, key, 2);
+    await untilNotifiable(server, key, 2);
     script.kill();
     await script.exited;
     await holder.release();

@@ -12,6 +12,7 @@ import {
   redis,
 } from "@dreamer/utils/lock";
 import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
+import { untilNotifiable } from "../support/notifiable.ts";
 import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import { assertPending } from "../support/pending.ts";
@@ -24,7 +25,6 @@ import {
   served,
   startWaiting,
   untilGone,
-  untilQueued,
 } from "../support/redis/queue_scene.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { useRedis } from "../support/servers.ts";
@@ -80,7 +80,7 @@ concurrently(({ test, queueTest }) => {
       });
       const holder = await acquireLock(there, key, PATIENT);
       const next = startWaiting(on, key, PATIENT);
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       await server.command("ACL", "SETUSER", "deaf", "resetchannels");
       // Servers newer than Redis 6.2.5 have already closed the subscription.
       await server.command("CLIENT", "KILL", "TYPE", "pubsub");
@@ -92,7 +92,7 @@ concurrently(({ test, queueTest }) => {
       const lock = await served(next);
       const last = startWaiting(on, key, PATIENT);
       await server.command("ACL", "SETUSER", "deaf", "allchannels");
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       await lock.release();
       await (await last).release();
       await untilGone(server, key);
@@ -149,7 +149,7 @@ concurrently(({ test, queueTest }) => {
       const [deaf, on] = await Promise.all([scene.open(url), scene.open()]);
       const holder = await acquireLock(deaf, key);
       const next = startWaiting(on, key);
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       const freed = await holder.release().catch((error) => error);
       const lock = await served(next);
       assert(await lock.release());

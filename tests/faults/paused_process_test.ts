@@ -9,6 +9,7 @@ import {
   type DistributedLock,
   type LockTarget,
 } from "@dreamer/utils/lock";
+import { untilNotifiable } from "../support/notifiable.ts";
 import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import type { Script } from "../support/processes/process.ts";
@@ -17,7 +18,6 @@ import {
   startWaiting,
   untilGone,
   untilOwnerChanges,
-  untilQueued,
   waitInProcess,
 } from "../support/redis/queue_scene.ts";
 import { type RedisServer, startRedis } from "../support/redis/server.ts";
@@ -131,9 +131,9 @@ concurrently(({ test, queueTest }) => {
       const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
       const holder = await acquireLock(on, key);
       waitInProcess(script, key, { ...PATIENT, ttl: TTL });
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       const next = startWaiting(on, key, PATIENT);
-      await untilQueued(server, key, 2);
+      await untilNotifiable(server, key, 2);
       script.kill("SIGSTOP");
       await holder.release();
       // The paused waiter is granted the lock, and blocks it for one lease.
@@ -141,7 +141,7 @@ concurrently(({ test, queueTest }) => {
       const lock = await served(next);
       script.kill("SIGCONT");
       // The resumed waiter queues again, and ignores the expired grant.
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       lock.assertHeld();
       const releasedAt = Date.now();
       assert(await lock.release());
@@ -160,13 +160,13 @@ concurrently(({ test, queueTest }) => {
       const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
       const first = await acquireLock(on, key);
       waitInProcess(script, key, { ttl: TTL, autoExtend: true });
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       await first.release();
       // The process gets the lock through the queue.
       await script.next("held");
       const owner = await server.command("GET", key);
       const next = startWaiting(on, key, PATIENT);
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       script.kill("SIGSTOP");
       await untilOwnerChanges(server, key, owner);
       const lock = await served(next);

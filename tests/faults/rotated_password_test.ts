@@ -7,7 +7,6 @@ import { createClient } from "redis";
 
 import {
   acquireLock,
-  inspectLock,
   lead,
   LockBackendError,
   type LockTarget,
@@ -15,6 +14,7 @@ import {
   withLock,
 } from "@dreamer/utils/lock";
 import { postgres } from "@dreamer/utils/lock/postgres";
+import { untilNotifiable } from "../support/notifiable.ts";
 import { pgKind } from "../support/postgres/clients.ts";
 import { startPostgres } from "../support/postgres/server.ts";
 import { type RedisServer, startRedis } from "../support/redis/server.ts";
@@ -23,12 +23,6 @@ import { test } from "../support/test.ts";
 import { until } from "../support/time/until.ts";
 
 const TIMERS = { allowTimers: "clients and clean-ups are still retrying" };
-
-const untilQueued = (on: LockTarget, count: number) =>
-  until(
-    "all are queued",
-    async () => (await inspectLock(on, "k")).waiting === count,
-  );
 
 const stand = (on: LockTarget) => lead(on, "k", () => "led").catch(String);
 
@@ -63,7 +57,7 @@ test(
     try {
       const leader = await acquireLock(admin, "k", { ttl: 600 });
       const standbys = Promise.all([ioredis, nodeRedis].map(stand));
-      await untilQueued(admin, 2);
+      await untilNotifiable({ on: admin }, "k", 2);
       await setPassword(server, "new");
       await sleep(3_000);
       password = ioredis.options.password = "new";
@@ -102,7 +96,7 @@ test(
       const [admin, app] = [postgres(root.client), postgres(pool)];
       const leader = await acquireLock(admin, "k", { ttl: 600 });
       const standby = stand(app);
-      await untilQueued(admin, 1);
+      await untilNotifiable({ on: admin }, "k", 1);
       await root.query("ALTER ROLE app PASSWORD 'new'");
       const changedAt = performance.now();
       logins = 0;

@@ -8,8 +8,8 @@ import { Redis } from "ioredis";
 import { acquireLock, type DistributedLock, redis } from "@dreamer/utils/lock";
 import { runCases, useStores } from "../contracts/stores.ts";
 import { PATIENT } from "../contracts/wait_suite.ts";
+import { untilNotifiable } from "../support/notifiable.ts";
 import { FakeClock, settle } from "../support/time/fake_clock.ts";
-import { areInLine } from "../support/redis/line.ts";
 import { startProxy } from "../support/network/proxy.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
@@ -59,11 +59,7 @@ async function waitFor(key: string) {
   let lock: DistributedLock | undefined;
   void acquireLock(on, key, { ttl: 600, waitMs: Infinity })
     .then((it) => lock = it, () => {});
-  await until(
-    "it is in the queue",
-    async () =>
-      areInLine(await server.command("ZRANGE", `{${key}}:line`, 0, -1), 1),
-  );
+  await untilNotifiable(server, key, 1);
   return {
     server,
     wire,

@@ -16,6 +16,7 @@ import {
   redis,
 } from "@dreamer/utils/lock";
 import type { IoredisClient } from "../../src/backends/redis/clients/ioredis.ts";
+import { untilNotifiable } from "../support/notifiable.ts";
 import { allClients, type OpenClient } from "../support/redis/clients.ts";
 import { allClusterClients } from "../support/redis/cluster_clients.ts";
 import { runtime } from "../support/processes/process.ts";
@@ -387,10 +388,13 @@ for (
     const holder = await acquireLock(other.client, key);
     const waiting = acquireLock(it.client, key, { waitMs: Infinity });
     const rejected = assertRejects(() => waiting, LockBackendError);
-    await until(
-      "the waiter is queued",
-      async () => await server.command("ZCARD", `{${key}}:line`) === 1,
-    );
+    if (isNotified) await untilNotifiable(server, key);
+    else {
+      await until(
+        "the waiter is queued",
+        async () => await server.command("ZCARD", `{${key}}:line`) === 1,
+      );
+    }
     await it.close();
     await rejected;
     await assertRejects(

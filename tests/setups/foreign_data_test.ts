@@ -10,13 +10,13 @@ import {
   LockBackendError,
   once,
 } from "@dreamer/utils/lock";
+import { untilNotifiable } from "../support/notifiable.ts";
 import { clients } from "../support/redis/clients.ts";
 import { concurrently } from "../support/concurrently.ts";
 import {
   served,
   startWaiting,
   untilGone,
-  untilQueued,
 } from "../support/redis/queue_scene.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { until } from "../support/time/until.ts";
@@ -63,7 +63,7 @@ concurrently(({ test, queueTest }) => {
       const on = await scene.open();
       await server.command("SET", key, "another library's", "PX", 60_000);
       const next = startWaiting(on, key);
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       const countScriptCalls = async () =>
         Number(
           /cmdstat_evalsha:calls=(\d+)/.exec(
@@ -99,7 +99,9 @@ concurrently(({ test, queueTest }) => {
         const waiting = [corrupt, intact].map((it) =>
           startWaiting(there, it, { fencing })
         );
-        for (const it of [corrupt, intact]) await untilQueued(server, it, 1);
+        for (const it of [corrupt, intact]) {
+          await untilNotifiable(server, it, 1);
+        }
         const beside = `{${corrupt}}:${fencing ? "fence" : "line"}`;
         await server.command("DEL", beside);
         await server.command("LPUSH", beside, "foreign");

@@ -1,17 +1,12 @@
 /** Redis users that lack a permission. Each client reports that in its own words. */
 import { assertEquals, assertRejects } from "@std/assert";
 
-import {
-  acquireLock,
-  inspectLock,
-  LockBackendError,
-  withLock,
-} from "@dreamer/utils/lock";
+import { acquireLock, LockBackendError, withLock } from "@dreamer/utils/lock";
 import { Lock } from "@dreamer/utils/lock/upstash";
+import { untilNotifiable } from "../support/notifiable.ts";
 import { clients } from "../support/redis/clients.ts";
 import { useRedis } from "../support/servers.ts";
 import { test, timersEnd } from "../support/test.ts";
-import { until } from "../support/time/until.ts";
 
 const server = useRedis();
 
@@ -235,10 +230,7 @@ for (const [nth, [permission, options, count]] of halfway.entries()) {
               localTurns: 0,
             }),
         );
-        await until(
-          "all waiters are queued",
-          async () => (await inspectLock(others.client, key)).waiting === count,
-        );
+        await untilNotifiable(server, key, count);
         await revoke(permission);
         await server.command("CONFIG", "RESETSTAT");
         return { all };

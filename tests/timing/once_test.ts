@@ -2,11 +2,10 @@
 import { assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 
-import { inspectLock } from "@dreamer/utils/lock";
+import { untilNotifiable } from "../support/notifiable.ts";
 import { spawnScript } from "../support/processes/process.ts";
 import { startRedis } from "../support/redis/server.ts";
 import { test } from "../support/test.ts";
-import { until } from "../support/time/until.ts";
 
 const caller = new URL("../support/programs/once_caller.ts", import.meta.url);
 
@@ -24,11 +23,7 @@ async function open(key: string, count: number, callers: number, ttl: number) {
     /** Ends the lease of the running call. */
     expire: () => server.command("PEXPIRE", key, 0),
     /** Resolves once `count` processes are waiting for the result. */
-    waiting: (count: number) =>
-      until(
-        `the lock has ${count} waiter(s)`,
-        async () => (await inspectLock(redis, key)).waiting === count,
-      ),
+    waiting: (count: number) => untilNotifiable({ on: redis }, key, count),
     async [Symbol.asyncDispose]() {
       for (const script of scripts) await script[Symbol.asyncDispose]();
       redis.disconnect();

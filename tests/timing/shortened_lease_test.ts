@@ -7,11 +7,11 @@ import { assert, assertEquals } from "@std/assert";
 import { acquireLock, forceRelease } from "@dreamer/utils/lock";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { concurrently } from "../support/concurrently.ts";
+import { untilNotifiable } from "../support/notifiable.ts";
 import {
   served,
   startWaiting,
   untilGone,
-  untilQueued,
   waitInProcess,
 } from "../support/redis/queue_scene.ts";
 
@@ -36,10 +36,10 @@ concurrently(({ queueTest }) => {
         const brief = isByHolder
           ? undefined
           : startWaiting(here, key, { ttl: 60, label: "brief" });
-        if (brief !== undefined) await untilQueued(server, key, 1);
+        if (brief !== undefined) await untilNotifiable(server, key, 1);
         // With a deadline, the waiter would poll once before it, and find the lock free anyway.
         const next = startWaiting(there, key, { waitMs: Infinity });
-        await untilQueued(server, key, brief === undefined ? 1 : 2);
+        await untilNotifiable(server, key, brief === undefined ? 1 : 2);
         const expire = () => server.command("PEXPIRE", key, 0);
         if (by === "its holder") await holder!.extend(60);
         if (by === "an Upstash Lock") assert(await old.extend(-60_000));
@@ -65,11 +65,11 @@ concurrently(({ queueTest }) => {
       const [on, script] = await Promise.all([scene.open(), scene.spawn()]);
       const first = await acquireLock(on, key);
       waitInProcess(script, key);
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       await first.release();
       await script.next("held");
       const next = startWaiting(on, key);
-      await untilQueued(server, key, 1);
+      await untilNotifiable(server, key, 1);
       assertEquals(await forceRelease(on, key), true);
       const lock = await served(next);
       await script.next("lost");

@@ -1,4 +1,5 @@
 /** Runs lock-cli against a Redis server that all tests of one file share. */
+import { untilNotifiable } from "../../../tests/support/notifiable.ts";
 import {
   type RedisServer,
   startRedis,
@@ -43,7 +44,7 @@ export interface OnServer {
   start(...args: Args): Cli;
   /** Runs a command under a lock, until it gets a line of input or a signal. */
   hold(...args: Args): Promise<Holder>;
-  /** Waits until the queue for `key` has `count` requests. */
+  /** Waits until the queue for `key` has `count` requests, which can be notified. */
   queued(key: string, count: number): Promise<void>;
   /** Waits until the lock of `key` has been renewed `count` times. */
   renewed(key: string, count: number): Promise<void>;
@@ -65,12 +66,7 @@ export function onServer(): OnServer {
     call: (...args) => runToExit(args, { env }),
     start: (...args) => lockCli(args, { env }),
     hold: (...args) => holdOn(env, ["run", ...args]),
-    async queued(key, count) {
-      await until(
-        `${count} requests for ${key}`,
-        async () => await server.command("ZCARD", `{${key}}:line`) === count,
-      );
-    },
+    queued: (key, count) => untilNotifiable(server, key, count),
     async renewed(key, count) {
       let renewals = 0;
       let leftBefore = Infinity;

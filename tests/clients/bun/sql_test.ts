@@ -13,6 +13,7 @@ import {
   type PostgresClient,
 } from "@dreamer/utils/lock/postgres";
 import { definedIn } from "../../examples/page_code.ts";
+import { untilNotifiable } from "../../support/notifiable.ts";
 import { pgKind } from "../../support/postgres/clients.ts";
 import { startPostgres } from "../../support/postgres/server.ts";
 import { test, timersEnd } from "../../support/test.ts";
@@ -40,7 +41,7 @@ async function whileWaiting(
     const waiting = withLock(postgres(sql), "k", () => "done", options);
     const count = async (from: string) =>
       (await db.query(`SELECT FROM ${from}`)).length;
-    await until("the waiter is queued", () => count("dreamer_lock.queue"));
+    await untilNotifiable({ on: postgres(db.client) }, "k");
     await fn({
       sql,
       waiting,
@@ -55,7 +56,7 @@ async function whileWaiting(
 for (const name of Bun ? ["Bun.sql"] : []) {
   test(`${name}: the subscription ends after the last waiter is served`, () =>
     whileWaiting(async ({ waiting, release, listeners }) => {
-      await until("the waiter has subscribed", listeners);
+      assertEquals(await listeners(), 1);
       await release();
       assertEquals(await waiting, "done");
       await until(

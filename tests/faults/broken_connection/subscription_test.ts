@@ -7,6 +7,7 @@ import { Redis } from "ioredis";
 
 import { acquireLock, type LockTarget, withLock } from "@dreamer/utils/lock";
 import { subscriptionFaults } from "../../contracts/subscription_faults.ts";
+import { untilNotifiable } from "../../support/notifiable.ts";
 import { clients } from "../../support/redis/clients.ts";
 import { startProxy } from "../../support/network/proxy.ts";
 import { startRedis } from "../../support/redis/server.ts";
@@ -39,11 +40,7 @@ test(
           await lock.release();
         });
         waiting.catch(() => {});
-        const count = () => server.command("ZCARD", "{k}:line");
-        await until(
-          "the waiter is queued",
-          async () => await count() === position,
-        );
+        await untilNotifiable(server, "k", position);
         return { waiting };
       };
       const all = [
@@ -84,17 +81,12 @@ test("a waiter keeps its position while its client subscribes again after a reco
   const options = { ttl: 60, waitMs: 30_000 };
   const wait = (name: string, on: LockTarget) =>
     withLock(on, "k", () => void order.push(name), options);
-  const untilQueued = (count: number) =>
-    until(
-      "the waiter is queued",
-      async () => await server.command("ZCARD", "{k}:line") === count,
-    );
   try {
     const lock = await acquireLock(holder, "k", { ttl: 60 });
     const waiting = [wait("first", first)];
-    await untilQueued(1);
+    await untilNotifiable(server, "k", 1);
     waiting.push(wait("second", second));
-    await untilQueued(2);
+    await untilNotifiable(server, "k", 2);
     // The new subscription hangs, and the client can't tell the server that it now polls.
     first.duplicate = (options) => {
       commands.hold(true);

@@ -12,7 +12,7 @@ import {
   type LockOptions,
 } from "@dreamer/utils/lock";
 import { concurrently } from "../../support/concurrently.ts";
-import { areInLine } from "../../support/redis/line.ts";
+import { untilNotifiable } from "../../support/notifiable.ts";
 import {
   acquireSome,
   releaseEach,
@@ -40,13 +40,17 @@ function untilQueueHas(server: RedisServer, key: string, count: number) {
  * Waits until the server can notify `count` waiters, because a release would skip any other. After a
  * failover, a client may replace its first subscription, so each must have lasted for a second.
  */
-function untilNotifiable(server: RedisServer, key: string, count: number) {
-  return until(`${count} waiters can be notified`, async () => {
+async function untilSubscriptionsLast(
+  server: RedisServer,
+  key: string,
+  count: number,
+) {
+  await until(`${count} waiters stay subscribed`, async () => {
+    await untilNotifiable(server, key, count);
     const queue = await server.command("ZRANGE", `{${key}}:line`, 0, -1);
-    if (!areInLine(queue, count)) return false;
     const channels = await server.command("PUBSUB", "CHANNELS", "lock:*");
     const isSubscribed = (member: string) =>
-      String(channels).includes(/@([0-9a-f]{16})/.exec(member)![1]);
+      String(channels).includes(/@([0-9a-f]{16})/.exec(member)?.[1] ?? member);
     const list = await server.command("CLIENT", "LIST", "TYPE", "pubsub");
     // The server counts whole seconds, so an age of 1 may be much less than a second.
     const hasNew = / name=(?!sentinel)\S* age=[01] /.test(String(list));
@@ -125,7 +129,7 @@ concurrently(({ test }) => {
 
       await holder.extend();
       assert(!signal.aborted);
-      await untilNotifiable(replica, key, 4);
+      await untilSubscriptionsLast(replica, key, 4);
       assertEquals(order, []);
       const ended = Promise.all([...all, late].map(async (waiting) => {
         const lock = await waiting;

@@ -6,8 +6,8 @@ import process from "node:process";
 import { acquireLock, redis } from "@dreamer/utils/lock";
 import type { IoredisClient } from "../../../src/backends/redis/clients/ioredis.ts";
 import { generateOwner } from "../../../src/core/common/owners.ts";
+import { untilNotifiable } from "../../support/notifiable.ts";
 import { clusterClients } from "../../support/redis/cluster_clients.ts";
-import { areInLine } from "../../support/redis/line.ts";
 import { spawnScript } from "../../support/processes/process.ts";
 import {
   type RedisCluster,
@@ -34,15 +34,6 @@ const runs = notified.map(({ name, open }) =>
     async () => {
       await using it = await open(cluster.urls);
       const key = `dead:${name}`;
-      const untilQueueHas = (count: number) =>
-        until(
-          `the queue has ${count} waiter(s)`,
-          async () =>
-            areInLine(
-              await cluster.commandFor(key, "ZRANGE", `{${key}}:line`, 0, -1),
-              count,
-            ),
-        );
       const dying = await Promise.all([1, 2].map(async () => {
         const script = spawnScript(WAITER, [name, ...cluster.urls]);
         await script.next("ready");
@@ -51,10 +42,10 @@ const runs = notified.map(({ name, open }) =>
       const holder = await acquireLock(it.client, key);
       for (const [i, script] of dying.entries()) {
         script.send({ do: "acquire", id: "it", key, options: PATIENT });
-        await untilQueueHas(i + 1);
+        await untilNotifiable({ on: it.client }, key, i + 1);
       }
       const next = acquireLock(it.client, key, PATIENT);
-      await untilQueueHas(3);
+      await untilNotifiable({ on: it.client }, key, 3);
       for (const script of dying) {
         script.kill();
         await script.exited;
@@ -74,7 +65,7 @@ const runs = notified.map(({ name, open }) =>
         `skipping two killed waiters took ${tookMs} ms`,
       );
       assertEquals(await lock.release(), true);
-      await untilQueueHas(0);
+      await untilNotifiable({ on: it.client }, key, 0);
     },
   ] as const
 );

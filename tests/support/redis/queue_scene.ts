@@ -6,7 +6,6 @@ import {
   type LockTarget,
 } from "@dreamer/utils/lock";
 import { type ClientKind, clients } from "./clients.ts";
-import { areInLine } from "./line.ts";
 import { type Script, spawnScript } from "../processes/process.ts";
 import { type Proxy, startProxy } from "../network/proxy.ts";
 import { type RedisServer, startRedis } from "./server.ts";
@@ -117,15 +116,6 @@ export async function served(
   } finally {
     clearTimeout(limit);
   }
-}
-
-/** Waits until the queue has `count` waiters, all of which can be notified. */
-export function untilQueued(server: RedisServer, key: string, count: number) {
-  return until(
-    `the queue of ${key} has ${count} waiter(s)`,
-    async () =>
-      areInLine(await server.command("ZRANGE", `{${key}}:line`, 0, -1), count),
-  );
 }
 
 /** Waits until the lock has neither a holder nor a queue. */
