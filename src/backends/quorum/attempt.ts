@@ -11,7 +11,7 @@ import {
   GRANTED,
   type Refusal,
 } from "../../core/backend/backend.ts";
-import { waitBrieflyForBackgroundReleases } from "../../core/backend/clean_ups.ts";
+import { waitBrieflyForBackgroundReleases } from "../../core/backend/clean_up_wait.ts";
 import {
   isFailure,
   isSuccessfulReply,

@@ -12,7 +12,7 @@ import {
   createClaimWithNewOwner,
 } from "../../core/attempt/attempt.ts";
 import type { OwnerlessClaim, Refusal } from "../../core/backend/backend.ts";
-import { runAndWaitBriefly } from "../../core/backend/clean_ups.ts";
+import { runAndWaitBriefly } from "../../core/backend/clean_up_wait.ts";
 import { replyTimeoutMs } from "../../core/backend/timeout.ts";
 import {
   hasNoReply,

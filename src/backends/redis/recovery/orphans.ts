@@ -13,7 +13,7 @@
  */
 
 import type { Claim, Hold, Verdict } from "../../../core/backend/backend.ts";
-import { CLEAN_UP_WAIT_MS } from "../../../core/backend/clean_ups.ts";
+import { CLEAN_UP_WAIT_MS } from "../../../core/backend/clean_up_wait.ts";
 import { joinOwnerAndKey } from "../../../core/backend/map_key.ts";
 import { decodeOwnerLease } from "../../../core/common/owner_lease.ts";
 import {
@@ -25,7 +25,7 @@ import {
 import { isCrossSlotError } from "../../../core/common/retries.ts";
 import { runOrTimeOut, systemClock } from "../../../core/util/clock.ts";
 import { memoizePerObject } from "../../../core/util/per_object.ts";
-import { CleanUps } from "../../shared/clean_up.ts";
+import { CleanUps } from "../../shared/clean_up_retries.ts";
 import { mayBeTestDouble, type RedisAdapter } from "../clients/adapter.ts";
 import { mayConcernOnlySomeKeys, toBackendError } from "../commands/failure.ts";
 import {

@@ -1,7 +1,7 @@
 /** Clean-ups are retried until they succeed, without flooding a server that is down. */
 import { assert, assertEquals } from "@std/assert";
 
-import { CleanUps } from "../../../../src/backends/shared/clean_up.ts";
+import { CleanUps } from "../../../../src/backends/shared/clean_up_retries.ts";
 import { LockBackendError } from "../../../../src/core/common/errors.ts";
 import { settle } from "../../../support/time/fake_clock.ts";
 import {
