@@ -6,7 +6,7 @@ import { assertEquals } from "@std/assert";
 import { Redis } from "ioredis";
 
 import { acquireLock, type LockTarget, withLock } from "@dreamer/utils/lock";
-import { subscriptionFaults } from "../../contracts/subscription_faults.ts";
+import { subscriptionFaults } from "../../api/contracts/subscription_faults.ts";
 import { untilNotifiable } from "../../support/notifiable.ts";
 import { clients } from "../../support/redis/clients.ts";
 import { startProxy } from "../../support/network/proxy.ts";

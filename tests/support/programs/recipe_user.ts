@@ -3,7 +3,7 @@ import { postgres } from "@dreamer/utils/lock/postgres";
 import { pgKind } from "../postgres/clients.ts";
 import { args, say } from "../processes/child.ts";
 import { allClients } from "../redis/clients.ts";
-import { loadRecipes } from "../../examples/recipes.ts";
+import { loadRecipes } from "../../project/examples/recipes.ts";
 
 const [url, recipe, key] = args;
 const locks = url.startsWith("redis:")

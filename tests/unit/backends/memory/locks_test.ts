@@ -8,7 +8,7 @@ import { RequestQueue } from "../../../../src/backends/memory/requests.ts";
 import { claimOf } from "../../../support/redis/direct.ts";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
-import { assertFew, countReads } from "../../fixtures.ts";
+import { assertFew, countReads } from "../../../support/models/fake_servers.ts";
 
 test("readers that are granted a lock together after an expiry get increasing tokens", async () => {
   const clock = new FakeClock();

@@ -24,8 +24,8 @@ import {
   remoteServers,
   testQuorum,
   TTL,
-} from "./fixtures.ts";
-import { never } from "../../fixtures.ts";
+} from "../../../support/models/quorum.ts";
+import { never } from "../../../support/models/fake_servers.ts";
 
 testQuorum(
   "a lock that is taken on a majority is refused with retryAfterMs",

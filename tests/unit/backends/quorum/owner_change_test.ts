@@ -12,7 +12,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
-import { localQuorum, testQuorum } from "./fixtures.ts";
+import { localQuorum, testQuorum } from "../../../support/models/quorum.ts";
 
 testQuorum("resume() uses the lease that is left on a majority", async (q) => {
   const lock = await q.acquire();

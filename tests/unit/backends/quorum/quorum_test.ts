@@ -26,8 +26,8 @@ import {
   remoteServers,
   testQuorum,
   TTL,
-} from "./fixtures.ts";
-import { never } from "../../fixtures.ts";
+} from "../../../support/models/quorum.ts";
+import { never } from "../../../support/models/fake_servers.ts";
 
 testQuorum(
   "if a majority is down, the error has a cause for each server",

@@ -6,8 +6,8 @@ import { wasRecentlyUnresponsive } from "../../../../src/backends/quorum/respons
 import { pause } from "../../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
-import { LONG, remoteServers } from "./fixtures.ts";
-import { never } from "../../fixtures.ts";
+import { LONG, remoteServers } from "../../../support/models/quorum.ts";
+import { never } from "../../../support/models/fake_servers.ts";
 
 for (const isSubscribed of [false, true]) {
   /** Sets up a quorum whose first server hangs, and a call that acquires a free lock on it. */

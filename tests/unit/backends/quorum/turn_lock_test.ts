@@ -25,8 +25,8 @@ import {
   remoteServers,
   testQuorum,
   TTL,
-} from "./fixtures.ts";
-import { never } from "../../fixtures.ts";
+} from "../../../support/models/quorum.ts";
+import { never } from "../../../support/models/fake_servers.ts";
 
 testQuorum(
   "a waiter gets the lock after a release or an expiry while one server is down",

@@ -25,7 +25,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { testInFakeTime } from "../../../support/time/fake_time.ts";
 import { test } from "../../../support/test.ts";
-import { never, withMethods } from "../../fixtures.ts";
+import { never, withMethods } from "../../../support/models/fake_servers.ts";
 import { pause } from "../../../../src/core/util/clock.ts";
 
 /** A server that handles requests to its replicas one at a time, and takes 30 ms for each. */

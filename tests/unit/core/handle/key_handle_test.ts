@@ -15,7 +15,7 @@ import { Lock } from "@dreamer/utils/lock/upstash";
 import { pause } from "../../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
-import { withDelayedGrants } from "../../fixtures.ts";
+import { withDelayedGrants } from "../../../support/models/fake_servers.ts";
 
 test("if one of several keys can't be released, the next release frees it", async () => {
   const on: Backend = memory({ clock: new FakeClock() });

@@ -19,7 +19,11 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { toBackendError } from "../../../../src/backends/postgres/failure.ts";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
-import { failWithoutReply, never, withFault } from "../../fixtures.ts";
+import {
+  failWithoutReply,
+  never,
+  withFault,
+} from "../../../support/models/fake_servers.ts";
 
 const TTL_MS = 12_000;
 const TERMS = { ttl: TTL_MS / 1000, autoExtend: true };

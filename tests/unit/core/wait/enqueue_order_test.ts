@@ -4,7 +4,7 @@ import { assertEquals } from "@std/assert";
 import { acquireLock } from "@dreamer/utils/lock";
 import { settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
-import { never } from "../../fixtures.ts";
+import { never } from "../../../support/models/fake_servers.ts";
 import { held, LOST_MS, outcomeOf, replace, start } from "./fixtures.ts";
 
 /** Sets up a server whose commands can overtake each other. */

@@ -7,7 +7,7 @@ import { LocalQueues } from "../../../../src/core/wait/local_queues.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { test } from "../../../support/test.ts";
 import { held, LOST_MS, replace, start } from "./fixtures.ts";
-import { assertFew, countReads } from "../../fixtures.ts";
+import { assertFew, countReads } from "../../../support/models/fake_servers.ts";
 
 for (const isTaken of [false, true]) {
   const what = isTaken ? "refused" : "granted";

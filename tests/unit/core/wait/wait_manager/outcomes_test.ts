@@ -34,7 +34,10 @@ import {
   start,
   TTL,
 } from "../fixtures.ts";
-import { never, withSlowRequests } from "../../../fixtures.ts";
+import {
+  never,
+  withSlowRequests,
+} from "../../../../support/models/fake_servers.ts";
 
 test("waiters fail immediately when the client is closed, and later ones don't", async () => {
   const { clock, on, queue, wait } = start();
