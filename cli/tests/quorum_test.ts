@@ -9,6 +9,7 @@ import {
   redlock,
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
+import { stub } from "../../tests/support/stub.ts";
 import { test } from "../../tests/support/test.ts";
 import { fetchLockState } from "../src/commands/inspect.ts";
 import { acquireUnlessAlreadyRun } from "../src/lock/once.ts";
@@ -81,7 +82,7 @@ test(
     const members = [memory(), memory(), memory()];
     const [, second, third] = members;
     const away = () => Promise.reject(new LockBackendError("k", "away"));
-    Object.assign(third, { inspect: away, release: away, tryAcquire: away });
+    stub(third, { inspect: away, release: away, tryAcquire: away });
     await acquireLock(second, "k[1]*", { label: "web-3" });
     const on = redlock(members);
     const servers = { backend: on, names: NAMES, connectionError() {} };

@@ -28,6 +28,7 @@ import {
 } from "../../support/postgres/server.ts";
 import { spawnScript } from "../../support/processes/process.ts";
 import { type RedisServer, startRedis } from "../../support/redis/server.ts";
+import { stub } from "../../support/stub.ts";
 import { after, before, test, timersEnd } from "../../support/test.ts";
 
 let redis: RedisServer;
@@ -102,7 +103,7 @@ function delayReplies(on: Backend, name: "extend" | "inquire" | "tryAcquire") {
   const send = on[name] as (what: unknown) => Promise<unknown>;
   const { promise: gate, resolve: openGate } = Promise.withResolvers<void>();
   // The request takes effect immediately, and only its reply is delayed.
-  Object.assign(on, {
+  stub(on, {
     [name]: async (what: unknown) => {
       const reply = await send.call(on, what);
       await gate;

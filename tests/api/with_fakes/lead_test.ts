@@ -25,6 +25,7 @@ import { neverCalled, wrong } from "../../support/errors.ts";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
 import { minimalBackend } from "../../../examples/minimal_backend.ts";
 import { recordWarnings } from "../../support/recorded_warnings.ts";
+import { stub } from "../../support/stub.ts";
 import { test } from "../../support/test.ts";
 
 test("lead() continues if its first grant comes too late", async () => {
@@ -54,7 +55,7 @@ test("lead() rejects if every grant comes too late", async () => {
 /** Returns a backend whose attempts get no reply. */
 function unresponsive(clock: FakeClock) {
   const tryAcquire = () => new Promise<never>(() => {});
-  return { ...minimalBackend(clock), tryAcquire };
+  return stub(minimalBackend(clock), { tryAcquire });
 }
 
 test("with waitForServer, lead() warns only once in a long outage", async () => {
@@ -63,7 +64,7 @@ test("with waitForServer, lead() warns only once in a long outage", async () => 
   const on = unresponsive(clock);
   const leading = lead(on, "k", () => "led", { waitForServer: true });
   await clock.advance(600_000);
-  Object.assign(on, minimalBackend(clock));
+  stub(on, minimalBackend(clock));
   await clock.advance(60_000);
   assertEquals([await leading, warnings.all.length], ["led", 1]);
 });
@@ -87,7 +88,7 @@ test("with waitForServer, lead() still rejects with a wrong password", async () 
 });
 
 test("lead() rejects an invalid key or function before it sends anything", async () => {
-  const on = Object.assign(memory(), { tryAcquire: neverCalled });
+  const on = stub(memory(), { tryAcquire: neverCalled });
   await assertRejects(() => lead(on, "", neverCalled), Error, "key must");
   const call = () => lead(on, "k", wrong(Promise.resolve()));
   await assertRejects(call, TypeError, "fn must be a function");

@@ -19,6 +19,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
 import { assertPending } from "../../support/pending.ts";
+import { stub } from "../../support/stub.ts";
 import { test } from "../../support/test.ts";
 
 test("releaseAll() waits for a release that is in flight", async () => {
@@ -96,7 +97,7 @@ test("releaseAll() releases a lock whose renewal is confirmed after its lease", 
 
 /** A backend that counts as a server, and that replies to releases only on `sendReplies()`. */
 function slow(clock: FakeClock): { on: Backend; sendReplies(): void } {
-  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const on = stub(memory({ clock }), { isLocal: false });
   const held: (() => void)[] = [];
   const late = <T>(reply: Promise<T>) =>
     new Promise<T>((resolve) => held.push(() => resolve(reply)));

@@ -10,6 +10,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
+import { stub } from "../../support/stub.ts";
 import { test } from "../../support/test.ts";
 
 /** Returns the outcome of a call that starts `idleMs` after a release, and meets a 5 s outage. */
@@ -17,7 +18,7 @@ async function outcome(count: number, heldMs: number, idleMs: number) {
   const clock = new FakeClock();
   const servers: Backend[] = Array.from(
     { length: count },
-    () => Object.assign(memory({ clock }), { isLocal: false }),
+    () => stub(memory({ clock }), { isLocal: false }),
   );
   const on = count === 1 ? servers[0] : redlock(servers);
   const lock = await acquireLock(on, "first", { ttl: 60 });

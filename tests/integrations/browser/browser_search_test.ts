@@ -5,6 +5,7 @@ import { acquireLock, LockBackendError, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { systemClock } from "../../../src/core/util/clock.ts";
+import { stub } from "../../support/stub.ts";
 import { test } from "../../support/test.ts";
 import { FakeClock } from "../../support/time/fake_clock.ts";
 import { until } from "../../support/time/until.ts";
@@ -39,8 +40,8 @@ async function openApp(scanMs = LARGE_SCAN_MS) {
   await using stack = new AsyncDisposableStack();
   const state = { now: 0, scans: 0, polls: 0 };
   const { now } = systemClock;
-  Object.assign(systemClock, { now: () => state.now });
-  stack.defer(() => void Object.assign(systemClock, { now }));
+  stub(systemClock, { now: () => state.now });
+  stack.defer(() => void stub(systemClock, { now }));
   const on = memory({ clock: new FakeClock() });
   stack.defer(async () => void await releaseAll(on, { force: true }));
   const scan = on.scan!.bind(on);
@@ -261,7 +262,7 @@ for (const [text, headline] of Object.entries(RESULTS)) {
 }
 
 test("a page whose scan has timed out says why locks may be missing", async () => {
-  const on = Object.assign(memory(), { scansInOneStep: true });
+  const on = stub(memory(), { scansInOneStep: true });
   on.scan = (pattern) => {
     throw new LockBackendError(pattern, "the server did not reply");
   };

@@ -4,6 +4,7 @@ import { assertStringIncludes } from "@std/assert";
 import { type LockTarget, redlock, releaseAll } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
+import { stub } from "../../support/stub.ts";
 
 /** Asserts that `releaseAll()` cancels `acquire` before its first reply, also on a quorum. */
 export async function assertCancelsFirstAttempt(
@@ -11,9 +12,9 @@ export async function assertCancelsFirstAttempt(
 ): Promise<void> {
   for (const isQuorum of [false, true]) {
     const clock = new FakeClock();
-    const never = () => new Promise(() => {});
+    const never = () => new Promise<never>(() => {});
     const unresponsive = () =>
-      Object.assign(memory({ clock }), {
+      stub(memory({ clock }), {
         tryAcquire: never,
         tryAcquireAll: never,
       });

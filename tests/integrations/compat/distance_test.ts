@@ -10,6 +10,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { LockedError, RedisMutex } from "@dreamer/utils/lock/redis-mutex";
 import { Redlock } from "@dreamer/utils/lock/redlock";
 import { Lock } from "@dreamer/utils/lock/upstash";
+import { stub } from "../../support/stub.ts";
 import { test } from "../../support/test.ts";
 import { FakeClock } from "../../support/time/fake_clock.ts";
 
@@ -61,7 +62,7 @@ async function runBehind(
   earlierCalls = 2,
 ): Promise<{ isAcquired: boolean; tookMs: number }> {
   const clock = new FakeClock();
-  const on = Object.assign(memory({ clock }), { isLocal: false });
+  const on = stub(memory({ clock }), { isLocal: false });
   const tryAcquire = on.tryAcquire.bind(on);
   const delayed =
     <A extends unknown[], R>(send: (...args: A) => Promise<R>) =>

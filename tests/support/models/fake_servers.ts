@@ -9,6 +9,7 @@ import {
 } from "@dreamer/utils/lock";
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock } from "../time/fake_clock.ts";
+import { stub } from "../stub.ts";
 
 export const never = () => new Promise<never>(() => {});
 
@@ -95,7 +96,7 @@ export function withDelayedGrants() {
   const clock = new FakeClock();
   const types: string[] = [];
   const onEvent = ({ type }: { type: string }) => void types.push(type);
-  const on: Backend = Object.assign(memory({ clock, onEvent }), {
+  const on = stub(memory({ clock, onEvent }), {
     isLocal: false,
   });
   const { promise: canReply, resolve: sendReplies } = Promise.withResolvers<

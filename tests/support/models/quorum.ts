@@ -11,6 +11,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../time/fake_clock.ts";
 import { FlakyServer, type State } from "./flaky.ts";
+import { stub } from "../stub.ts";
 import { test } from "../test.ts";
 
 export const TTL = 10;
@@ -111,4 +112,4 @@ export const LONG = { ttl: 600, waitMs: 5_000 } as const;
 
 /** Three servers that count as remote, so that calls to them can time out. */
 export const remoteServers = (clock: FakeClock): Backend[] =>
-  [0, 1, 2].map(() => Object.assign(memory({ clock }), { isLocal: false }));
+  [0, 1, 2].map(() => stub(memory({ clock }), { isLocal: false }));

@@ -8,6 +8,7 @@
 import { systemClock } from "../../../src/core/util/clock.ts";
 import type { RedisServer } from "../redis/server.ts";
 import { sleep } from "./sleep.ts";
+import { stub } from "../stub.ts";
 
 /** Keeps the library's clock steady until it is disposed. */
 export interface SteadyTime extends AsyncDisposable {
@@ -41,7 +42,7 @@ function setSteadyTimer(callback: () => void, ms: number, isAwaited?: boolean) {
 
 async function pace(stepMs: number): Promise<void> {
   isPacing = true;
-  Object.assign(systemClock, {
+  stub(systemClock, {
     now: steadyNow,
     wall: () => wall() - Math.max(lagMs, now() - stopsAt),
     setTimer: setSteadyTimer,
@@ -53,7 +54,7 @@ async function pace(stepMs: number): Promise<void> {
     await sleep(stepMs / 2);
     await Promise.allSettled([...servers].map((it) => it.command("PING")));
   }
-  Object.assign(systemClock, { now, wall, setTimer });
+  stub(systemClock, { now, wall, setTimer });
   [lagMs, stopsAt, isPacing] = [0, Infinity, false];
 }
 

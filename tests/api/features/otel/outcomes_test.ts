@@ -27,6 +27,7 @@ import { resolveBackend } from "../../../../src/api/connect.ts";
 import { useBackends } from "../../../support/backends.ts";
 import { counter, post } from "../../../support/idempotent.ts";
 import { openTelemetry } from "../../../support/telemetry.ts";
+import { stub } from "../../../support/stub.ts";
 import { test } from "../../../support/test.ts";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
 import { until } from "../../../support/time/until.ts";
@@ -368,7 +369,7 @@ test("a hold ends if it is lost before its span starts", async () => {
 
 test("an error that is not the library's has the type _OTHER", async () => {
   using spans = openTelemetry();
-  const on = Object.assign(memory(), { tryAcquireFenced: undefined });
+  const on = stub(memory(), { tryAcquireFenced: undefined });
   await assertRejects(
     () => acquireLock(on, KEY, { fencing: true }),
     RangeError,

@@ -22,6 +22,7 @@ import {
   RedlockInstance,
 } from "@dreamer/utils/lock/redlock";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
+import { stub } from "../../../support/stub.ts";
 import { test } from "../../../support/test.ts";
 
 /** Options for a single attempt. */
@@ -278,7 +279,7 @@ test("expirationTime keeps its last value after release()", async () => {
 
 test("a release that succeeds after its timeout is not reported as a loss", async () => {
   const clock = new FakeClock();
-  const on = Object.assign(memory({ clock }), { isLocal: false });
+  const on = stub(memory({ clock }), { isLocal: false });
   const lock = new RedlockInstance(await acquireLock(on, "k", { ttl: 600 }));
   const release = on.release.bind(on);
   on.release = (hold) =>

@@ -6,6 +6,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { sleep } from "../../../support/time/sleep.ts";
+import { stub } from "../../../support/stub.ts";
 import { test, timersEnd } from "../../../support/test.ts";
 import { steadyTime } from "../../../support/time/steady_time.ts";
 import { assertCancelsFirstAttempt } from "../cancellation.ts";
@@ -58,7 +59,7 @@ test("a slow server does not use up the attempts", async () => {
       return await fn(...args);
     };
   const { queue } = inner;
-  const redis = Object.assign(Object.create(inner) as typeof inner, {
+  const redis = stub(Object.create(inner) as typeof inner, {
     tryAcquire: slow(inner.tryAcquire.bind(inner)),
     release: slow(inner.release.bind(inner)),
   });
@@ -94,7 +95,7 @@ test("a slow quorum does not use up the attempts", async () => {
 /** Starts an `acquire()` with 20 s of retries, whose first attempt gets no reply. */
 function withLostAttempt() {
   const clock = new FakeClock();
-  const redis = Object.assign(memory({ clock }), { isLocal: false });
+  const redis = stub(memory({ clock }), { isLocal: false });
   const { tryAcquire } = redis;
   redis.tryAcquire = () => {
     redis.tryAcquire = tryAcquire;

@@ -17,6 +17,7 @@ import {
 } from "@dreamer/utils/lock";
 import { pause } from "../../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
+import { stub } from "../../../support/stub.ts";
 import { test } from "../../../support/test.ts";
 import {
   LIMIT_MS,
@@ -141,7 +142,7 @@ testQuorum(
     const acquiring = q.acquire();
     await q.clock.advance(LIMIT_MS / 2);
     for (const { on } of q.servers.slice(0, 2)) {
-      Object.assign(on, { lastReplyAt: q.clock.now() });
+      stub(on, { lastReplyAt: q.clock.now() });
     }
     await q.clock.advance(LIMIT_MS - 1);
     assertEquals(await now(acquiring), "pending");

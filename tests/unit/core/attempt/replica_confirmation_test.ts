@@ -24,6 +24,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { testInFakeTime } from "../../../support/time/fake_time.ts";
+import { stub } from "../../../support/stub.ts";
 import { test } from "../../../support/test.ts";
 import { never, withMethods } from "../../../support/models/fake_servers.ts";
 import { pause } from "../../../../src/core/util/clock.ts";
@@ -31,7 +32,7 @@ import { pause } from "../../../../src/core/util/clock.ts";
 /** A server that handles requests to its replicas one at a time, and takes 30 ms for each. */
 function start(more: Partial<Backend> = {}) {
   const clock = new FakeClock();
-  const on: Backend = Object.assign(memory({ clock }), more);
+  const on = stub(memory({ clock }), more);
   const server = { replicas: 1, queries: 0, open: 0, mostOpen: 0 };
   on.confirmOnReplicas = async (claims) => {
     server.queries++;
@@ -377,7 +378,7 @@ test("a missing confirmation is reported in time, even if the server is unrespon
 test("a lock that is acquired again is confirmed by its replicas, too", async () => {
   const clock = new FakeClock();
   let confirmed = 1;
-  const on: Backend = Object.assign(memory({ clock }), {
+  const on = stub(memory({ clock }), {
     confirmOnReplicas: () => Promise.resolve(confirmed),
   });
   const lock = await acquireLock(on, "k", { ttl: 10, replicas: 1 });

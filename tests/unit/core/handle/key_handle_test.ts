@@ -14,6 +14,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { Lock } from "@dreamer/utils/lock/upstash";
 import { pause } from "../../../../src/core/util/clock.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
+import { stub } from "../../../support/stub.ts";
 import { test } from "../../../support/test.ts";
 import { withDelayedGrants } from "../../../support/models/fake_servers.ts";
 
@@ -111,7 +112,7 @@ test("a lock lost to an unresponsive server is reported immediately, and freed i
   const on: Backend = memory({ clock });
   const never = () => new Promise<never>(() => {});
   let freed = 0;
-  Object.assign(on, { extend: never, release: never });
+  stub(on, { extend: never, release: never });
   on.discard = () => void freed++;
   let outcome: unknown;
   void withLock(on, "k", async (lock) => {

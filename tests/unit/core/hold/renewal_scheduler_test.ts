@@ -18,6 +18,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { toBackendError } from "../../../../src/backends/postgres/failure.ts";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
+import { stub } from "../../../support/stub.ts";
 import { test } from "../../../support/test.ts";
 import {
   failWithoutReply,
@@ -285,7 +286,7 @@ test("withLock() reports a loss during its callback, unless the callback threw",
 
 test("a failed release hides neither the result nor the error of withLock()'s callback", async () => {
   const { on } = open();
-  const failing: Backend = Object.assign(on, {
+  const failing: Backend = stub(on, {
     release: () => Promise.reject(new LockBackendError("k", "away")),
   });
   const discarded: string[] = [];

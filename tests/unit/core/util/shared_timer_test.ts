@@ -2,7 +2,9 @@
 import { assertEquals } from "@std/assert";
 
 import { SharedTimer } from "../../../../src/core/util/shared_timer.ts";
+import type { Clock } from "../../../../src/core/util/clock.ts";
 import { FakeClock } from "../../../support/time/fake_clock.ts";
+import { stub } from "../../../support/stub.ts";
 import { test } from "../../../support/test.ts";
 
 test("a timer that is set again fires only at the new time", async () => {
@@ -16,14 +18,15 @@ test("a timer that is set again fires only at the new time", async () => {
 });
 
 test("a timer has to be set again once fake timers have replaced its own", () => {
-  const clock = Object.assign(new FakeClock(), { timers: "real" });
+  const clock = new FakeClock();
+  stub<Clock>(clock, { timers: "real" });
   const timer = new SharedTimer(clock, () => {});
   timer.setDueAt(100);
   assertEquals(
     [timer.wouldFireLaterThan(50), timer.wouldFireLaterThan(200)],
     [true, false],
   );
-  clock.timers = "fake";
+  stub<Clock>(clock, { timers: "fake" });
   assertEquals(timer.wouldFireLaterThan(200), true);
 });
 

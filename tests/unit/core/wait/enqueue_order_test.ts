@@ -3,6 +3,7 @@ import { assertEquals } from "@std/assert";
 
 import { acquireLock } from "@dreamer/utils/lock";
 import { settle } from "../../../support/time/fake_clock.ts";
+import { stub } from "../../../support/stub.ts";
 import { test } from "../../../support/test.ts";
 import { never } from "../../../support/models/fake_servers.ts";
 import { held, LOST_MS, outcomeOf, replace, start } from "./fixtures.ts";
@@ -11,7 +12,7 @@ import { held, LOST_MS, outcomeOf, replace, start } from "./fixtures.ts";
 async function startPool() {
   const world = start();
   const { on, queue } = world;
-  Object.assign(queue, { canReorder: true });
+  stub(queue, { canReorder: true });
   // While the process has a waiter, its calls go straight to the server's queue.
   await acquireLock(on, "leader", { ttl: 600 });
   void acquireLock(on, "leader", { waitMs: Infinity });

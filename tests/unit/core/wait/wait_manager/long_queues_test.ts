@@ -9,6 +9,7 @@ import { pause } from "../../../../../src/core/util/clock.ts";
 import { waitManagerOf } from "../../../../../src/core/wait/wait_manager.ts";
 import { FakeClock } from "../../../../support/time/fake_clock.ts";
 import { withJitter } from "../../../../support/time/jitter.ts";
+import { stub } from "../../../../support/stub.ts";
 
 const MANY = 520;
 const inOrder = Array.from({ length: MANY }, (_, i) => i);
@@ -24,7 +25,7 @@ async function longQueue(
   const queue = on.queue!;
   if (isPolled) {
     const subscription = new Subscription({}, () => undefined);
-    Object.assign(queue, { inbox: undefined });
+    stub(queue, { inbox: undefined });
     queue.subscribe = (listener) => subscription.subscribe(listener);
   }
   const { enqueue } = queue;
@@ -140,7 +141,7 @@ withJitter(
     const { enqueue } = queue;
     queue.enqueue = (requests) =>
       pause(clock, 50).then(() => enqueue(requests));
-    Object.assign(queue, { inbox: undefined });
+    stub(queue, { inbox: undefined });
     waitManagerOf(on, queue).onDisconnected("cut");
     await clock.advance(1);
     await holder.release();

@@ -23,6 +23,7 @@ import { memory } from "@dreamer/utils/lock/memory";
 import { pause } from "../../../../../src/core/util/clock.ts";
 import { waitManagerOf } from "../../../../../src/core/wait/wait_manager.ts";
 import { FakeClock, settle } from "../../../../support/time/fake_clock.ts";
+import { stub } from "../../../../support/stub.ts";
 import { test } from "../../../../support/test.ts";
 import {
   held,
@@ -146,7 +147,7 @@ const SERVERS = [
  */
 async function taken() {
   const clock = new FakeClock();
-  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const on = stub(memory({ clock }), { isLocal: false });
   await acquireLock(on, "k", { ttl: 2 });
   const server = { isSilent: false };
   const { enqueue } = on.queue!;
@@ -162,7 +163,7 @@ for (const end of ["expired", "was released by force"]) {
   for (const [name, delayMs, outcome] of SERVERS) {
     test(`a lock that ${end} is not reported as taken if the server is ${name}`, async () => {
       const clock = new FakeClock();
-      const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+      const on = stub(memory({ clock }), { isLocal: false });
       const options = { ttl: 10, waitMs: 100 };
       await acquireLock(on, "k", options);
       await clock.advance(end === "expired" ? 11_000 : 1_000);
@@ -242,7 +243,7 @@ test("a refusal from before an outage does not count for the next waiter", async
 
 test("a slow grant is kept if there is no time for another request", async () => {
   const clock = new FakeClock();
-  const on: Backend = Object.assign(memory({ clock }), { isLocal: false });
+  const on = stub(memory({ clock }), { isLocal: false });
   const [{ tryAcquire }, { enqueue }] = [on, on.queue!];
   on.tryAcquire = (claim) =>
     pause(clock, 700).then(() => tryAcquire.call(on, claim));
@@ -276,7 +277,7 @@ for (const ttl of [2, 30]) {
   test(`the error says that the server became unresponsive during the wait (ttl ${ttl})`, async () => {
     const clock = new FakeClock();
     const on = memory({ clock });
-    Object.assign(on, { isLocal: false });
+    stub(on, { isLocal: false });
     await acquireLock(on, "k", { ttl: 600 });
     const waiting = assertRejects(
       () => acquireLock(on, "k", { ttl, waitMs: 60_000 }),
