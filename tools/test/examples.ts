@@ -30,6 +30,9 @@ const redis = memory();
 const writeReport = () => {};
 `;
 
+const TEST_PACKAGES: Record<string, string> =
+  JSON.parse(readFileSync("tests/package.json", "utf8")).devDependencies;
+
 const server = await startRedis();
 const postgres = await startPostgres();
 const rest = await startUpstash(server.url);
@@ -74,9 +77,19 @@ function moduleOf(
   const resolved = code.replace(
     /(?<= from ")[^"]+(?=";$)/gm,
     // A data URL can't import a relative path, so Deno has to resolve such a name itself.
-    (name) => imports[name]?.startsWith(".") ? name : imports[name] ?? name,
+    (name) =>
+      imports[name]?.startsWith(".")
+        ? name
+        : imports[name] ?? toSpecifierOfTests(name),
   );
   return `data:application/${language},${encodeURIComponent(resolved)}`;
+}
+
+/** Resolves a package that the manual imports but the sources don't, such as `hono/basic-auth`. */
+function toSpecifierOfTests(name: string): string {
+  const [, packageName, subpath] = /^((?:@[^/]+\/)?[^/]+)(.*)$/.exec(name)!;
+  const version = TEST_PACKAGES[packageName];
+  return version ? `npm:${packageName}@${version}${subpath}` : name;
 }
 
 /** Returns the import map of the nearest `deno.json`. */
