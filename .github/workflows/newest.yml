@@ -18,7 +18,7 @@ jobs:
           - { image: "redis:latest", program: redis-server }
           - { image: "valkey/valkey:latest", program: valkey-server }
     runs-on: ubuntu-latest
-    # The full tier takes more than 86 minutes on two cores.
+    # The full tier takes about 160 minutes on two cores.
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v7
