@@ -131,7 +131,10 @@ export function waitSuite(
   return { way, hasQueue: way !== "no queue", test: register, soon };
 }
 
-/** Returns an `untilQueued()` that also waits until the waiters can be notified, if that is their `way`. */
+/**
+ * Returns an `untilQueued()` that also waits until the waiters can be notified, if that is their
+ * `way`.
+ */
 export function withSubscriptions(
   { here, untilQueued }: WaitWorld,
   way: Way,
