@@ -27,6 +27,8 @@ let loading: Promise<void> | undefined;
 async function loadClients(): Promise<void> {
   await using server = await startRedis();
   for (const { open } of clients) await (await open(server.url)).close();
+  // Some tests open these by name, also in the tiers where `clients` leaves them out.
+  for (const name of ["redis3", "redis4", "redis5"]) await import(name);
 }
 
 /** Runs the tests that `define` adds, and then checks that the library's timers end. */
