@@ -2,7 +2,6 @@
  * Guarded transactions: after `guard()`, no one else can acquire the lock until the transaction
  * ends.
  */
-import { setTimeout as sleep } from "node:timers/promises";
 import { assertEquals, assertFalse, assertRejects } from "@std/assert";
 import pg from "pg";
 
@@ -404,13 +403,19 @@ test("a refused resume() leaves all keys for the next attempt", async () => {
   const lock = await acquireLock(on, ["guard:first", "guard:second"]);
   let resume!: () => Promise<DistributedLock>;
   let refused!: Promise<unknown>;
+  const secondKeyTried = Promise.withResolvers<void>();
+  const { rename } = on;
+  on.rename = (claim, owner) => {
+    if (claim.key === "guard:second") secondKeyTried.resolve();
+    return rename!.call(on, claim, owner);
+  };
   await admin.transaction(async (tx) => {
     await guard(tx, lock);
     const json = lock.handOver();
     resume = () => DistributedLock.resume(on, json);
     refused = assertRejects(resume, LockBackendError, "is still open");
-    // Commit after the first key has been refused, while the second could still be tried.
-    await sleep(1_500);
+    // If resume() wrongly continues with the second key, commit so that it takes that key over.
+    await Promise.race([refused, secondKeyTried.promise]);
   });
   await refused;
   assertEquals(await (await resume()).release(), true);
