@@ -18,6 +18,7 @@ interface Manifest {
   typesVersions: Record<string, Record<string, string[]>>;
   files: string[];
   links?: string[];
+  workspace: string[];
   publish: { include: string[] };
   dependencies?: Record<string, string>;
   peerDependencies: Record<string, string>;
@@ -52,6 +53,12 @@ test("the version is the same everywhere (if not, run node tools/release/version
 
 test("deno.json has no links, about which Deno would warn in every project that uses a clone", () => {
   assertEquals(read("deno.json").links, undefined);
+});
+
+test("each member of the workspace has a deno.json, or Deno would warn or fail in every project that uses a clone", () => {
+  const lacksManifest = (member: string) =>
+    !existsSync(join(ROOT, member, "deno.json"));
+  assertEquals(read("deno.json").workspace.filter(lacksManifest), []);
 });
 
 test("deno/deno.json has every entry point of deno.json", () => {
