@@ -28,6 +28,19 @@ export function untilNotifiable(
   });
 }
 
+/** Waits until `key` has one waiter, which the server can notify unless its client only polls. */
+export function untilWaiting(
+  { isNotified }: { readonly isNotified?: boolean },
+  source: Source,
+  key: string,
+): Promise<void> {
+  if (isNotified) return untilNotifiable(source, key);
+  return until(
+    `${key} has one waiter`,
+    async () => (await readQueuedOwners(source, key)).length === 1,
+  );
+}
+
 async function readQueuedOwners(
   source: Source,
   key: string,

@@ -3,7 +3,7 @@ import { assert, assertEquals } from "@std/assert";
 
 import { acquireLock, releaseAll } from "@dreamer/utils/lock";
 import { slotOf } from "../../../../src/backends/redis/clients/slots.ts";
-import { untilNotifiable } from "../../../support/notifiable.ts";
+import { untilNotifiable, untilWaiting } from "../../../support/notifiable.ts";
 import { clusterClients } from "../../../support/redis/cluster_clients.ts";
 import {
   meet,
@@ -54,7 +54,9 @@ test(
         const waits = keys.map((key) =>
           acquireLock(client, key, { waitMs: 40_000 }).catch((error) => error)
         );
-        for (const key of keys) await untilNotifiable({ on: client }, key);
+        for (const key of keys) {
+          await untilWaiting(kinds[i], { on: client }, key);
+        }
         return { lock, key: keys[0], waiting: waits[0] };
       }));
       hanging.freeze();
