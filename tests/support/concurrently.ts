@@ -1,12 +1,11 @@
 /** Overlaps tests that spend most of their time waiting. */
-import { clients } from "./redis/clients.ts";
+import { loadClientsFirst } from "./redis/load_clients.ts";
 import {
   openScene,
   type Scene,
   subscribingClients,
 } from "./redis/queue_scene.ts";
-import { startRedis } from "./redis/server.ts";
-import { before, test, timersEnd } from "./test.ts";
+import { test, timersEnd } from "./test.ts";
 
 interface Registrar {
   /** Adds a test, which must not share a server with the others. */
@@ -17,19 +16,6 @@ interface Registrar {
 
 /** A batch shares one time limit, which must also suffice in the full tier. */
 const BATCH_SIZE = 24;
-
-let loading: Promise<void> | undefined;
-
-/**
- * Opens each client once. Loading a client's package blocks the process, on a busy machine for so
- * long that the calls of concurrent tests would time out.
- */
-async function loadClients(): Promise<void> {
-  await using server = await startRedis();
-  for (const { open } of clients) await (await open(server.url)).close();
-  // Some tests open these by name, also in the tiers where `clients` leaves them out.
-  for (const name of ["redis3", "redis4", "redis5"]) await import(name);
-}
 
 /** Runs the tests that `define` adds, and then checks that the library's timers end. */
 export function concurrently(
@@ -48,7 +34,7 @@ export function concurrently(
       }
     },
   });
-  before(() => loading ??= loadClients());
+  loadClientsFirst();
   while (tests.length > 0) {
     test.sideBySide(tests.splice(0, BATCH_SIZE), timersEnd, { atOnce });
   }

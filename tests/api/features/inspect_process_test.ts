@@ -16,6 +16,7 @@ import {
 import { memory } from "@dreamer/utils/lock/memory";
 import { lockPage } from "@dreamer/utils/lock/page";
 import { useBackends } from "../../support/backends.ts";
+import { loadClientsFirst } from "../../support/redis/load_clients.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 import { fullView } from "../../support/web/page_server.ts";
@@ -39,6 +40,7 @@ async function acquireNamed(on: LockTarget, key: string, shared = false) {
 // A client with only four methods may be a test double, so it stores no notes.
 const withNotes = stores.filter(({ name }) => name !== "minimal");
 
+loadClientsFirst();
 test.sideBySide(withNotes.map(({ name, waitWorld }) => [
   `${name}: a stuck holder is named after its first renewal`,
   async () => {

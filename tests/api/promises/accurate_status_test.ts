@@ -28,6 +28,7 @@ import { claimOf } from "../../support/redis/direct.ts";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
 import { pgKind } from "../../support/postgres/clients.ts";
 import { startRedis } from "../../support/redis/server.ts";
+import { loadClientsFirst } from "../../support/redis/load_clients.ts";
 import { test, timersEnd } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 import { withClock } from "../../support/time/with_clock.ts";
@@ -45,6 +46,7 @@ async function assertClaimsNoMore(
   assert(lock.remainingMs <= remainingMs, `the server has ${remainingMs} ms`);
 }
 
+loadClientsFirst();
 test.sideBySide(
   stores.map(({ name, connect, spawn }) => [
     `${name}: a paused process sees the loss at its first check, before any timer fires`,

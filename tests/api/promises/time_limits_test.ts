@@ -25,6 +25,7 @@ import { runCases, type Store, useStores } from "../contracts/stores.ts";
 import type { PostgresServer } from "../../support/postgres/server.ts";
 import { startProxy } from "../../support/network/proxy.ts";
 import type { RedisServer } from "../../support/redis/server.ts";
+import { loadClientsFirst } from "../../support/redis/load_clients.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 import * as cases from "../contracts/cases/time_limits.ts";
@@ -175,6 +176,7 @@ const tests = stores.flatMap((store) =>
   )
 );
 
+loadClientsFirst();
 test.sideBySide(tests, () => {}, {
   atOnce: 10,
   timeoutMs: 240_000,

@@ -20,6 +20,7 @@ import type { IoredisClient } from "../../../src/backends/redis/clients/ioredis.
 import { type ClientKind, clients } from "../../support/redis/clients.ts";
 import { type Script, spawnScript } from "../../support/processes/process.ts";
 import { useRedis } from "../../support/servers.ts";
+import { loadClientsFirst } from "../../support/redis/load_clients.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
 
@@ -136,4 +137,5 @@ for (const kind of clients) {
   });
 }
 
+loadClientsFirst();
 test.sideBySide(tests);

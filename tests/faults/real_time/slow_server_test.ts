@@ -25,6 +25,7 @@ import { clients } from "../../support/redis/clients.ts";
 import { startProxy } from "../../support/network/proxy.ts";
 import { startRedis } from "../../support/redis/server.ts";
 import { stall } from "../../support/time/stall.ts";
+import { loadClientsFirst } from "../../support/redis/load_clients.ts";
 import { test, timersEnd } from "../../support/test.ts";
 import { steadyTime } from "../../support/time/steady_time.ts";
 
@@ -170,6 +171,7 @@ const later = clients.map(({ name, open }) =>
   }] as const
 );
 
+loadClientsFirst();
 // An HTTP client doesn't report that it was closed, so its clean-ups continue after the test.
 test.sideBySide([...first, ...quorums, ...steps, ...later], () => timersEnd(), {
   atOnce: 6,
