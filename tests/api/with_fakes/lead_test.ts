@@ -3,6 +3,7 @@ import {
   assert,
   assertEquals,
   assertInstanceOf,
+  assertMatch,
   assertRejects,
   assertStrictEquals,
 } from "@std/assert";
@@ -19,7 +20,7 @@ import {
   releaseAll,
   withLock,
 } from "@dreamer/utils/lock";
-import { memory } from "@dreamer/utils/lock/memory";
+import { connectTo, memory } from "@dreamer/utils/lock/memory";
 import { aborted } from "../../support/aborted.ts";
 import { neverCalled, wrong } from "../../support/errors.ts";
 import { FakeClock, settle } from "../../support/time/fake_clock.ts";
@@ -169,6 +170,35 @@ test("lead() pauses if its callback throws LockLostError while the lock is held"
   await clock.advance(5_000);
   await leading;
   assertEquals(begunAt, [0, 1_000, 2_000]);
+});
+
+test("lead() warns once if its callback keeps reporting a loss of a lock that is held", async () => {
+  using warnings = recordWarnings();
+  const clock = new FakeClock();
+  let terms = 0;
+  const leading = lead(memory({ clock }), "k", () => {
+    if (++terms > 600) return;
+    throw new LockLostError("k", "taken", undefined, "it is elsewhere");
+  });
+  await clock.advance(600_000);
+  await leading;
+  assertEquals(warnings.all.length, 1);
+  assertMatch(warnings.all[0], /lead\(\) will call .* it is elsewhere/);
+});
+
+test("lead() doesn't warn if its callback is the first to notice a real loss", async () => {
+  using warnings = recordWarnings();
+  const clock = new FakeClock();
+  const on = memory({ clock });
+  let terms = 0;
+  const leading = lead(on, "k", async ({ signal }) => {
+    if (++terms > 1) return "led";
+    await forceRelease(connectTo(on), "k");
+    assertEquals(signal.aborted, false);
+    throw new LockLostError("k", "taken");
+  });
+  await clock.advance(60_000);
+  assertEquals([await leading, warnings.all], ["led", []]);
 });
 
 test("lead() rejects if its callback loses another lock, and doesn't call it again", async () => {
