@@ -37,7 +37,15 @@ import {
 import { useRedis } from "../../tests/support/servers.ts";
 import { test as watchedTest } from "../../tests/support/test.ts";
 import { until } from "../../tests/support/time/until.ts";
-import { DistributedLockModule, getLockToken, InjectLock } from "../mod.ts";
+import {
+  connectTo,
+  DistributedLockModule,
+  getLockToken,
+  InjectLock,
+  LockBackendError,
+  LockLostError,
+  LockNotAcquiredError,
+} from "../mod.ts";
 
 const server = useRedis();
 
@@ -225,6 +233,42 @@ both("example: register two locks asynchronously", async (client, on) => {
     await first.unlock();
     await second.unlock();
   }, [MyService]);
+});
+
+test("with connectTo() as the client, a testing module sees an outage, a loss and another process", async () => {
+  const locks = memory();
+  const [client, other] = [connectTo(locks), connectTo(locks)];
+  const start = (client: LockTarget) =>
+    Test.createTestingModule({
+      imports: [DistributedLockModule.register({
+        name: "redis",
+        config: { ...configOf(client), retryOptions: { retries: 0 } },
+        adapter: redisMutexLockAdapter,
+      })],
+      providers: [MyService],
+    }).compile();
+  await using apps = new AsyncDisposableStack();
+  const app = apps.adopt(await start(client), (it) => it.close());
+  const otherApp = apps.adopt(await start(other), (it) => it.close());
+  const key = "redis:lock-my-resource";
+  const work = () => app.get(MyService).myMethod(locks, key);
+  const mutex = app.get<RedisMutex>(getLockToken("redis"));
+
+  client.goOffline();
+  await assertRejects(work, LockBackendError);
+  assert(await otherApp.get(MyService).myMethod(locks, key));
+  client.goOnline();
+  assert(await work());
+
+  await assertRejects(
+    () => mutex.withLock("my-resource", () => client.loseLock(key)),
+    LockLostError,
+  );
+
+  await otherApp.get<RedisMutex>(getLockToken("redis")).withLock(
+    "my-resource",
+    () => assertRejects(work, LockNotAcquiredError),
+  );
 });
 
 test("useFactory can inject providers from the modules in imports", async () => {

@@ -4,25 +4,34 @@
  */
 const { Test } = require("@nestjs/testing");
 const {
+  connectTo,
   DistributedLockModule,
   getLockToken,
+  LockBackendError,
+  LockLostError,
   LockNotAcquiredError,
+  memory,
   redisMutexLockAdapter,
 } = require("@dreamer/lock-nest");
+const { withLock } = require("@dreamer/utils/lock");
 
 const { Accounts } = require("./manual");
 
-test("a method is refused its lock while another has it", async () => {
-  const app = await Test.createTestingModule({
+function start(config) {
+  return Test.createTestingModule({
     imports: [
       DistributedLockModule.register({
         name: "redis",
-        config: { client: process.env.REDIS_URL },
+        config,
         adapter: redisMutexLockAdapter,
       }),
     ],
     providers: [Accounts],
   }).compile();
+}
+
+test("a method is refused its lock while another has it", async () => {
+  const app = await start({ client: process.env.REDIS_URL });
   const accounts = app.get(Accounts);
   const { unlock } = await app.get(getLockToken("redis")).lock("withdraw:me");
   await expect(accounts.withdraw("me", 1)).rejects.toThrow(
@@ -31,5 +40,19 @@ test("a method is refused its lock while another has it", async () => {
   await unlock();
   await accounts.withdraw("me", 1);
   await accounts.close("me");
+  await app.close();
+});
+
+test("a test can start an outage, and make a holder lose its lock", async () => {
+  const client = connectTo(memory());
+  const app = await start({ client, retryOptions: { retries: 0 } });
+  const accounts = app.get(Accounts);
+  client.goOffline();
+  await expect(accounts.withdraw("me", 1)).rejects.toThrow(LockBackendError);
+  client.goOnline();
+  await accounts.withdraw("me", 1);
+  await expect(
+    withLock(client, "lock:report", () => client.loseLock("lock:report")),
+  ).rejects.toThrow(LockLostError);
   await app.close();
 });
