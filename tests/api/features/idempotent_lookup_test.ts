@@ -22,7 +22,7 @@ import {
   inspectIdempotent,
   runIdempotent,
 } from "@dreamer/utils/lock/idempotency";
-import { memory } from "@dreamer/utils/lock/memory";
+import { connectTo, memory } from "@dreamer/utils/lock/memory";
 import { storedResultsFeature } from "../../../src/backends/redis/features/results.ts";
 import { resolveBackend } from "../../../src/api/connect.ts";
 import { useBackends } from "../../support/backends.ts";
@@ -39,7 +39,6 @@ import { assertPending } from "../../support/pending.ts";
 import { test } from "../../support/test.ts";
 import { FakeClock } from "../../support/time/fake_clock.ts";
 import { until } from "../../support/time/until.ts";
-import { withClock } from "../../support/time/with_clock.ts";
 
 const { onEachBackend, stores } = useBackends();
 
@@ -276,7 +275,7 @@ test(`memory: ${LATE_WRITE}`, async () => {
   const on = memory({ clock });
   let hasEnded = false;
   await Promise.all([
-    writeLate(on, withClock(on, clock), "k").finally(() => hasEnded = true),
+    writeLate(on, connectTo(on), "k").finally(() => hasEnded = true),
     until("it has ended", () => clock.advance(1_000).then(() => hasEnded)),
   ]);
 });

@@ -15,7 +15,7 @@ import {
   LockLostError,
   withLock,
 } from "@dreamer/utils/lock";
-import { memory, type MemoryOptions } from "@dreamer/utils/lock/memory";
+import { connectTo, memory } from "@dreamer/utils/lock/memory";
 import { eventContract } from "../contracts/event.ts";
 import { cutFromRedis } from "../contracts/feature_worlds.ts";
 import { cutFromPostgres } from "../contracts/postgres_worlds.ts";
@@ -54,33 +54,12 @@ for (const kind of runtimePostgresClients) {
   );
 }
 
-/** Creates a `memory()` backend whose extensions and releases can be made to fail. */
-function breakable(options: MemoryOptions) {
-  const on = memory(options);
-  let isDown = false;
-  const guarded =
-    <Args extends unknown[], Reply>(
-      send: (...args: Args) => Promise<Reply>,
-    ) =>
-    (...args: Args): Promise<Reply> => {
-      if (!isDown) return send.apply(on, args);
-      const cause = new Error("connection is closed");
-      return Promise.reject(new LockBackendError("?", "no answer", cause));
-    };
-  on.extend = guarded(on.extend);
-  on.release = guarded(on.release);
-  // Like a real backend, retry a clean-up until the server is back.
-  on.discard = (claim) => {
-    const again = () => void on.release(claim).catch(() => setTimeout(again));
-    again();
-  };
-  return { on, fail: (down: boolean) => void (isDown = down) };
-}
-
 eventContract("memory", (onEvent) => {
   const clock = new FakeClock();
+  const on = connectTo(memory({ onEvent, clock }));
   return Promise.resolve({
-    ...breakable({ onEvent, clock }),
+    on,
+    fail: (isDown: boolean) => isDown ? on.goOffline() : on.goOnline(),
     pass: (ms: number) => clock.advance(ms),
     [Symbol.asyncDispose]() {
       assertEquals(clock.pending, 0, "timers left behind");

@@ -21,7 +21,7 @@ import {
   redlock,
   releaseAll,
 } from "@dreamer/utils/lock";
-import { memory } from "@dreamer/utils/lock/memory";
+import { connectTo, memory } from "@dreamer/utils/lock/memory";
 import { onceContract } from "../contracts/once.ts";
 import { redisServerOf, useStores } from "../contracts/stores.ts";
 import { runtimeClients } from "../../support/redis/clients.ts";
@@ -34,7 +34,6 @@ import { startRedis } from "../../support/redis/server.ts";
 import { sleep } from "../../support/time/sleep.ts";
 import { test } from "../../support/test.ts";
 import { until } from "../../support/time/until.ts";
-import { withClock } from "../../support/time/with_clock.ts";
 
 const stores = useStores();
 
@@ -183,7 +182,7 @@ test("a refresh whose function in `keep` fails leaves the stale result", async (
 test("once() doesn't run if another run ends between its read and its attempt", async () => {
   const clock = new FakeClock();
   const here = memory({ clock });
-  const there = withClock(here, clock);
+  const there = connectTo(here);
   let runs = 0;
   const read = here.results!.read;
   here.results!.read = async (key) => {
@@ -211,7 +210,7 @@ test("a caller of once() gets the result although a dead waiter delays it by a l
   // This waiter stands in for a dead process, because it never releases the lock.
   const dead = acquireLock(here, "k", { ttl: 30, waitMs: 5_000 });
   await clock.advance(100);
-  const second = once(withClock(here, clock), "k", run, { keep: 0, ttl: 30 });
+  const second = once(connectTo(here), "k", run, { keep: 0, ttl: 30 });
   await clock.advance(40_000);
   assertEquals([await first, await second], [1, 1]);
   await dead;

@@ -11,11 +11,10 @@ import {
   acquireLock,
   type Backend,
   inspectLock,
-  LockBackendError,
   LockError,
   LockLostError,
 } from "@dreamer/utils/lock";
-import { memory } from "@dreamer/utils/lock/memory";
+import { connectTo, memory } from "@dreamer/utils/lock/memory";
 import {
   RedisConnectionError,
   Redlock,
@@ -28,20 +27,14 @@ import { test } from "../../../support/test.ts";
 /** Options for a single attempt. */
 const ONCE = { maxRetryAttempts: 0 };
 
-/** Counts the extensions of `backend`, and makes it fail while `isDown` is set. */
+/** Counts the extensions of `backend`. */
 function watchful(backend: Backend) {
-  const it = { backend, extensions: 0, isDown: false };
+  const it = { backend, extensions: 0 };
   const extend = backend.extend.bind(backend);
-  const release = backend.release.bind(backend);
   backend.extend = (claims) => {
     it.extensions++;
-    if (!it.isDown) return extend(claims);
-    return Promise.reject(new LockBackendError(claims[0].key, "down"));
+    return extend(claims);
   };
-  backend.release = (hold) =>
-    it.isDown
-      ? Promise.reject(new LockBackendError(hold.key, "down"))
-      : release(hold);
   return it;
 }
 
@@ -163,32 +156,32 @@ test("auto-extension renews every key of a lock", async () => {
 
 test("failed renewals abort the signal before the lease expires", async () => {
   const clock = new FakeClock();
-  const it = watchful(memory({ clock }));
-  const lock = await new Redlock([it.backend]).acquire("told", 1_000);
+  const on = connectTo(memory({ clock }));
+  const lock = await new Redlock([on]).acquire("told", 1_000);
   lock!.startAutoExtension();
   let reason: unknown;
   const { signal } = lock!;
   signal.addEventListener("abort", () => reason = signal.reason);
   await clock.advance(3_000);
   assertEquals(reason, undefined);
-  it.isDown = true;
+  on.goOffline();
   await clock.advance(1_000); // No one else can acquire the lock before then.
   assertInstanceOf(reason, LockLostError);
   assertEquals([lock!.isValid, lock!.isExpired], [false, true]);
   await lock!.release();
-  it.isDown = false;
+  on.goOnline();
   assertEquals(clock.pending, 0);
 });
 
 test("a failed release() can be retried", async () => {
-  const it = watchful(memory());
-  const redlock = new Redlock([it.backend], ONCE);
+  const on = connectTo(memory());
+  const redlock = new Redlock([on], ONCE);
   const lock = await redlock.acquire("repeat", 30_000);
-  it.isDown = true;
+  on.goOffline();
   assertEquals(await lock!.release(), false);
   assertEquals([lock!.isReleased, lock!.isValid], [false, false]);
   assertEquals(await lock!.release(), false);
-  it.isDown = false;
+  on.goOnline();
   assertEquals(await lock!.release(), true);
   assertEquals([lock!.isReleased, await lock!.release()], [true, true]);
   const next = await redlock.acquire("repeat", 1_000);
@@ -196,10 +189,10 @@ test("a failed release() can be retried", async () => {
 });
 
 test("a lock that is not held can't be extended", async () => {
-  const it = watchful(memory());
-  const redlock = new Redlock([it.backend], ONCE);
+  const on = connectTo(memory());
+  const redlock = new Redlock([on], ONCE);
   const lock = await redlock.acquire("left", 30_000);
-  it.isDown = true;
+  on.goOffline();
   const releasing = lock!.release();
   const both = async () => {
     const what = "start auto-extension on a released lock";
@@ -215,7 +208,7 @@ test("a lock that is not held can't be extended", async () => {
   assertEquals(await lock!.extend(), false);
   const error = assertThrows(() => lock!.startAutoExtension(), LockError);
   assertEquals(error.code, "LOCK_NOT_HELD");
-  it.isDown = false;
+  on.goOnline();
   assertEquals(await lock!.release(), true);
   await both();
 });
@@ -240,13 +233,13 @@ test("startAutoExtension() throws for a lost lock", async () => {
 });
 
 test("extend() rejects if the server is down", async () => {
-  const it = watchful(memory());
-  const lock = await new Redlock([it.backend]).acquire("extend", 30_000);
-  it.isDown = true;
+  const on = connectTo(memory());
+  const lock = await new Redlock([on]).acquire("extend", 30_000);
+  on.goOffline();
   const error = await assertRejects(() => lock!.extend(), RedisConnectionError);
   assert(error.message.startsWith("Redis operation 'extend' failed: "));
   assert(lock!.isValid);
-  it.isDown = false;
+  on.goOnline();
   assertEquals(await lock!.release(), true);
 });
 

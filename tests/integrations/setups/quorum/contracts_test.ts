@@ -8,7 +8,7 @@ import {
   redlock,
   releaseAll,
 } from "@dreamer/utils/lock";
-import { memory } from "@dreamer/utils/lock/memory";
+import { connectTo, memory } from "@dreamer/utils/lock/memory";
 import { clients, type OpenClient } from "../../../support/redis/clients.ts";
 import { FakeClock, settle } from "../../../support/time/fake_clock.ts";
 import { FlakyServer } from "../../../support/models/flaky.ts";
@@ -115,12 +115,12 @@ for (const name of ["ioredis", "redis"]) {
 
 eventContract("redlock of memory backends", (onEvent) => {
   const clock = new FakeClock();
-  const flaky = Array.from({ length: SIZE }, () => new FlakyServer({ clock }));
+  const clients = memories(clock).map(connectTo);
   return Promise.resolve({
-    on: redlock(flaky.map(({ on }) => on), { onEvent }),
+    on: redlock(clients, { onEvent }),
     pass: (ms: number) => clock.advance(ms),
     async fail(isDown: boolean) {
-      for (const it of flaky) it.state = isDown ? "down" : "well";
+      for (const it of clients) isDown ? it.goOffline() : it.goOnline();
       await settle();
     },
     [Symbol.asyncDispose]: closing(clock),
