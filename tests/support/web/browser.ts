@@ -7,6 +7,7 @@ import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 import process from "node:process";
 
+import { sleep } from "../time/sleep.ts";
 import { until } from "../time/until.ts";
 
 const MANIFEST = new URL(
@@ -31,6 +32,9 @@ const ARGS = [
   ...process.getuid?.() === 0 ? ["--no-sandbox"] : [],
 ];
 
+/** Two clicks that are this far apart don't form a double click. */
+const CLICK_PAUSE_MS = 600;
+
 /** The size and appearance of a tab. */
 export interface TabOptions {
   width?: number;
@@ -47,13 +51,18 @@ export interface Tab {
   read<T = unknown>(expression: string): Promise<T>;
   /** Returns the lines that a screen reader would announce, such as `button Cancel`. */
   readAloud(): Promise<string[]>;
-  /** Clicks the middle of the first matching element with the mouse. */
-  click(selector: string): Promise<void>;
-  /** Touches the middle of the first matching element with a finger. */
-  tap(selector: string): Promise<void>;
   /**
-   * Clicks like `click()`, or like `tap()` on a phone. However busy the machine is, the event's time
-   * stamp is `atMs` after the opening of the tab.
+   * Clicks the middle of the first matching element with the mouse. It first pauses if the click
+   * would otherwise form a double click with the previous one.
+   */
+  click(selector: string): Promise<void>;
+  /** Like `click()`, but with a finger. */
+  tap(selector: string): Promise<void>;
+  /** Like `click()`, but clicks twice. */
+  doubleClick(selector: string): Promise<void>;
+  /**
+   * Clicks with the mouse, or taps on a phone, and waits until the page has got the click. However
+   * busy the machine is, the event's time stamp is `atMs` after the opening of the tab.
    */
   clickAt(selector: string, atMs: number): Promise<void>;
   /** Presses and releases a key. */
@@ -138,13 +147,21 @@ async function openTab(
   ]);
   await page.goto(url);
   const openedAt = Date.now();
+  let lastClickAt = -Infinity;
+  const clickAfterPause = async (click: () => Promise<void>) => {
+    await sleep(Math.max(0, lastClickAt + CLICK_PAUSE_MS - performance.now()));
+    await click();
+    lastClickAt = performance.now();
+  };
   return {
     complaints,
     read: (expression) => page.evaluate(expression),
     readAloud: async () =>
       linesOf(await page.accessibility.snapshot({ interestingOnly: false })),
-    click: (selector) => page.click(selector),
-    tap: (selector) => page.tap(selector),
+    click: (selector) => clickAfterPause(() => page.click(selector)),
+    tap: (selector) => clickAfterPause(() => page.tap(selector)),
+    doubleClick: (selector) =>
+      clickAfterPause(() => page.click(selector, { count: 2 })),
     clickAt: (selector, atMs) => sendClick(page, selector, openedAt + atMs),
     press: (key) => page.keyboard.press(key),
     type: (text) => page.keyboard.sendCharacter(text),
@@ -158,6 +175,10 @@ async function openTab(
 /** Clicks or taps through the DevTools protocol, because Puppeteer can't set an event's time. */
 async function sendClick(page: PuppeteerPage, selector: string, at: number) {
   const point = await (await page.$(selector)).clickablePoint();
+  await page.evaluate(`{
+    window.hasClick = false;
+    addEventListener("click", () => hasClick = true, { capture: true, once: true });
+  }`);
   const timestamp = at / 1_000;
   const session = await page.createCDPSession();
   if (page.viewport().hasTouch) {
@@ -171,6 +192,7 @@ async function sendClick(page: PuppeteerPage, selector: string, at: number) {
       await session.send("Input.dispatchMouseEvent", { ...click, ...point });
     }
   }
+  await until("the page has got the click", () => page.evaluate("hasClick"));
 }
 
 /** An element as the browser describes it to a screen reader. */
