@@ -3,19 +3,29 @@
 import { byId } from "./dom.ts";
 
 /**
- * Remembers the focused button, and returns a function to call after rendering. If that button is
- * gone by then, or acts on another lock or holder, the function moves the focus to the button's row
- * or to the headline.
+ * Remembers the focused element, and returns a function to call after rendering. By then, the
+ * element may have moved, be gone, or act on another lock or holder. The function then moves the
+ * focus to the header's button for the same lock, or else to the element's row or to the headline.
  */
 export function createFocusRestorer(): () => void {
-  const button = document.activeElement;
-  if (!(button instanceof HTMLButtonElement)) return () => {};
-  const { key, id } = button.dataset;
-  const rowButton = button.closest("#rows > li")?.querySelector("button");
+  const focused = document.activeElement;
+  if (!(focused instanceof HTMLElement)) return () => {};
+  const { key, id } = focused.dataset;
+  const rowButton = focused.closest("#rows > li")?.querySelector("button");
   return () => {
-    const isSame = button.dataset.key === key && button.dataset.id === id;
-    if (isSame && button.checkVisibility() && !button.disabled) return;
-    const next = rowButton?.isConnected ? rowButton : byId("head");
+    const isSame = focused.dataset.key === key && focused.dataset.id === id;
+    const isUsable = focused.checkVisibility() && !focused.matches(":disabled");
+    if (isSame && isUsable && focused === document.activeElement) return;
+    const next = findHeaderButton(key) ??
+      (rowButton?.isConnected ? rowButton : byId("head"));
+    // A button in the folded part of the list can have the focus only while that part is open.
+    next.closest("details")?.setAttribute("open", "");
     next.focus({ preventScroll: true });
   };
+}
+
+function findHeaderButton(key: string | undefined): HTMLElement | undefined {
+  const selector = "header [data-key]:not([hidden])";
+  return [...document.querySelectorAll<HTMLElement>(selector)]
+    .find(({ dataset }) => dataset.key === key);
 }
