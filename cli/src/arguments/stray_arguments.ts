@@ -4,7 +4,8 @@
  */
 import { throwUsageError } from "../failure.ts";
 import { tryParseDurationMs } from "../terminal/durations.ts";
-import { formatCommandLine, sanitizeArgument } from "../terminal/passwords.ts";
+import { formatKeys, formatSuggestedLine } from "../terminal/lists.ts";
+import { sanitizeArgument } from "../terminal/passwords.ts";
 import { ALL_OPTIONS, type Subcommand, takesCommand } from "./subcommands.ts";
 
 /**
@@ -85,7 +86,13 @@ export function checkNoStrayArguments(
   const prefix = keys[0].slice(0, keys[0].indexOf(":") + 1);
   const hasPrefix = prefix !== "" && keys.every((it) => it.startsWith(prefix));
   if (hasPrefix && !hasKeysAroundCommandOption(invocation)) return;
-  const quotedKeys = keys.map((key) => `"${sanitizeArgument(key)}"`).join(", ");
+  // The message names only the first few keys, so move the stray ones to the front.
+  const [first, ...others] = keys;
+  const { stray = [], alike = [] } = Object.groupBy(
+    others,
+    (key) => key.startsWith(prefix) ? "alike" : "stray",
+  );
+  const quotedKeys = formatKeys([first, ...stray, ...alike], sanitizeArgument);
   const problem = hasPrefix
     ? "are on both sides of -c"
     : `don't share a prefix such as "lock:"`;
@@ -201,7 +208,7 @@ function formatCorrectedLine(
   { name, afterSeparator }: Invocation,
   args: readonly string[],
 ): string {
-  return `lock-cli ${name} ${formatCommandLine(args)}${
+  return `lock-cli ${name} ${formatSuggestedLine(args)}${
     afterSeparator ? " -- …" : ""
   }`;
 }

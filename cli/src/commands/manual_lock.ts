@@ -11,7 +11,6 @@ import { CliError, EXIT, throwUsageError } from "../failure.ts";
 import {
   connectAndAcquireOrReport,
   extendIfPossiblyExpired,
-  formatKeys,
   type LockRequest,
   releaseAndFindLoss,
   reportLossAndRelease,
@@ -25,6 +24,7 @@ import {
   type Servers,
 } from "../servers/connected.ts";
 import { SignalListener } from "../child/signals.ts";
+import { formatKeys } from "../terminal/lists.ts";
 import { print } from "../terminal/streams.ts";
 import { formatJsonLine } from "../terminal/passwords.ts";
 

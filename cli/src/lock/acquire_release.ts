@@ -41,6 +41,7 @@ import { findUserName } from "../servers/user_name.ts";
 import { InterruptedError, type SignalListener } from "../child/signals.ts";
 import { formatDuration } from "../terminal/durations.ts";
 import { escapeForTerminal } from "../terminal/escaping.ts";
+import { formatKeys } from "../terminal/lists.ts";
 import { waitAtMost } from "../system/timers.ts";
 import { fetchFirstHeldLock, WaitProgress } from "./wait_progress.ts";
 
@@ -467,9 +468,4 @@ export async function reportLossAndRelease(
   );
   // If the lock has several keys and only one was lost, the others still have to be released.
   await releaseAndFindLoss(lock, SHORT_RELEASE_TIMEOUT_MS);
-}
-
-/** Formats keys for a message, for example `"lock:a", "lock:b"`. */
-export function formatKeys(keys: readonly string[]): string {
-  return keys.map((key) => `"${escapeForTerminal(key)}"`).join(", ");
 }

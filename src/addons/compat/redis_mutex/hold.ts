@@ -3,6 +3,7 @@
  * `@trellisorg/distributed-lock` uses.
  */
 
+import { formatKeyList } from "../../../core/common/checks.ts";
 import {
   LockError,
   LockLostError,
@@ -48,8 +49,8 @@ export class LockedError extends LockNotAcquiredError {
   ) {
     // Use the message of `@trellisorg/distributed-lock` even for a single resource, because
     // programs may compare it.
-    const message =
-      `One of ${resources} is currently acquired by another process.`;
+    const list = formatKeyList(resources, ",");
+    const message = `One of ${list} is currently acquired by another process.`;
     super(key, message, retryAfterMs, place, isHeldHere, cause);
     this.name = name;
   }

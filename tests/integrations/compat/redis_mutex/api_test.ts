@@ -310,6 +310,11 @@ both(
     assertEquals(await name(["a", "b"]), "LOCKED");
     const error = await assertRejects(() => lock.checkLock(["a", "b"]));
     assertStringIncludes(String(error), "One of a,b is currently acquired");
+    const many = await check([
+      "a",
+      ...Array.from({ length: 99 }, (_, i) => `r${i}`),
+    ]);
+    assertStringIncludes(many.message, "One of a,r0,r1,r2,r3,… (100 keys) is");
     await one.unlock();
     await other.unlock();
   },

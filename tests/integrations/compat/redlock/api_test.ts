@@ -464,3 +464,21 @@ test("logging the error for a misplaced URL or client reveals no password", () =
     assertEquals(error.value, given);
   }
 });
+
+test("the error for many keys names the first few and their number", async () => {
+  const redlock = new Redlock([memory()], { maxRetryAttempts: 0 });
+  const keys = Array.from({ length: 1_000 }, (_, i) => `k${i}`);
+  const { message } = await redlock.withLock(
+    "k7",
+    30_000,
+    () =>
+      assertRejects(
+        () => redlock.withLock(keys, 30_000, () => Promise.resolve()),
+        LockNotAcquiredError,
+      ),
+  );
+  assertEquals(
+    message,
+    "Failed to acquire lock for resource: [k0, k1, k2, k3, k4, … (1000 keys)]",
+  );
+});
