@@ -72,23 +72,33 @@ export function copyPrograms(folder: string, ...files: string[]): void {
   }
 }
 
-/** Runs the README's program, one that waits for a lock, and one that uses every entry point. */
+/**
+ * Runs the first programs of the README and of docs/testing.md, one that waits for a lock, and one
+ * that uses every entry point.
+ */
 export async function runLocks(
   folder: string,
   [runtime, ...args]: string[],
   urls: { REDIS_URL: string; DATABASE_URL: string },
 ): Promise<void> {
-  const readme = readFileSync(join(ROOT, "README.md"), "utf8");
-  writeFileSync(join(folder, "app.mts"), readme.match(/```ts\n(.*?)```/s)![1]);
+  copyFirstExample("README.md", join(folder, "app.mts"));
+  copyFirstExample("docs/testing.md", join(folder, "testing.mts"));
   copyPrograms(folder, "job.mjs", "entry_points.mjs");
   const text = readFileSync(join(folder, "entry_points.mjs"), "utf8");
   for (const name of Object.keys(ENTRY_POINTS)) {
     if (text.includes(`from "${name}"`)) continue;
     throw new Error(`Use ${name} in tools/release/install/entry_points.mjs`);
   }
-  for (const program of ["app.mts", "job.mjs", "entry_points.mjs"]) {
+  for (
+    const program of ["app.mts", "testing.mts", "job.mjs", "entry_points.mjs"]
+  ) {
     await run(folder, runtime, [...args, program], urls);
   }
+}
+
+function copyFirstExample(page: string, path: string): void {
+  const text = readFileSync(join(ROOT, page), "utf8");
+  writeFileSync(path, text.match(/```ts\n(.*?)```/s)![1]);
 }
 
 /** Packs the package at `path` as npm would publish it, and returns the tarball's path. */
