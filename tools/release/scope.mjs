@@ -15,6 +15,9 @@ import { fileURLToPath } from "node:url";
 import { installDeno } from "../install.mjs";
 import { ROOT } from "../support/programs.mjs";
 
+/** The name of the module that this library replaces. It is in two parts, so that it is never moved. */
+export const ORIGINAL_NAME = "@dreamer" + "/utils";
+
 /** Matches a scope that both JSR and npm accept. */
 const SCOPE = /^@(?=.{2,20}$)[a-z0-9]+(-[a-z0-9]+)*$/;
 
