@@ -1,7 +1,15 @@
-/** Generates what the documentation says about a first wait: its table, and the README's figure. */
-import { NOT_MEASURED, rowsToTable, textOf } from "./harness.ts";
+/** Generates what the documentation says about a first wait: its table, and the README's rows. */
+import { NOT_MEASURED, rowsToTable } from "./harness.ts";
 import type { RuntimeResults } from "./results.ts";
-import { isPeer, nameOf, type Row, rowsOf, setupOf, wrap } from "./rows.ts";
+import {
+  type Comparison,
+  isPeer,
+  nameOf,
+  type Row,
+  rowsOf,
+  setupOf,
+  wrap,
+} from "./rows.ts";
 
 /** Returns the method and the table for docs/benchmarks.md. */
 export function firstWaitBlock(
@@ -34,34 +42,19 @@ export function firstWaitBlock(
   return `${wrap(method)}\n\n${rowsToTable([...lines.values()])}`;
 }
 
-/** Compares this library with the fastest other one for each hold, and says where we lose. */
-export function firstWaitHeadline(deno: RuntimeResults): string {
-  const setup = setupOf(deno, "first_wait");
-  if (setup === undefined) return NOT_MEASURED;
+/** Compares this library with the fastest other one on Redis, for each length of hold. */
+export function compareFirstWaits(deno: RuntimeResults): Comparison[] {
+  const roundTripMs = setupOf(deno, "first_wait")?.roundTripMs;
   const rows = rowsOf(deno, "first_wait")
     .filter(({ server }) => server === "Redis");
-  const holds = [...Map.groupBy(rows, (row) => Number(row["hold ms"]))]
+  return [...Map.groupBy(rows, (row) => row["hold ms"])]
     .map(([holdMs, rows]) => ({
-      holdMs,
+      work:
+        `A process's first wait, behind a hold of ${holdMs} ms, with Redis ${roundTripMs} ms away (Deno)`,
+      unit: "ms",
       ours: waitOf(rows.find((row) => !isPeer(row))!),
       best: Math.min(...rows.filter(isPeer).map(waitOf)),
     }));
-  const list = (figure: keyof typeof holds[number], chosen = holds) =>
-    new Intl.ListFormat("en-GB").format(chosen.map((it) => textOf(it[figure])));
-  const lost = holds.filter(({ ours, best }) => best < ours);
-  const verdict = lost.length === 0
-    ? ""
-    : lost.length === holds.length
-    ? ", so we are slower"
-    : `, so we are slower when the hold lasts ${
-      list("holdMs", lost).replace(" and ", " or ")
-    } ms`;
-  return `Under Deno, with Redis ${setup.roundTripMs} ms away, a process that ` +
-    `rarely waits gets a lock in **${list("ours")} ms** behind holds of ` +
-    `${list("holdMs")} ms. The best of the others for each hold takes ${
-      list("best")
-    } ms` +
-    `${verdict}.`;
 }
 
 /** Returns whole milliseconds, because the proxy's timers are no more exact than that. */

@@ -2,7 +2,6 @@
 import { assertEquals, assertStringIncludes } from "@std/assert";
 
 import type { Acquisition } from "../../../tools/bench/contention.ts";
-import { firstWaitHeadline } from "../../../tools/bench/first_wait_blocks.ts";
 import type { Row } from "../../../tools/bench/rows.ts";
 import { columnsOf } from "../../../tools/bench/runtime_tables.ts";
 import { successionsOf } from "../../../tools/bench/succession.ts";
@@ -55,36 +54,32 @@ test("the caption calls the throughput about the same only if it is", () => {
   assertStringIncludes(captionFor(120), "Throughput is higher");
 });
 
-test("the headline about a first wait says behind which holds another library is faster", () => {
-  const headlineFor = (...ours: number[]): string => {
-    const waits = [
-      ["PostgreSQL", "ours, withLock, waitMs", [2, 2, 2]],
-      ["PostgreSQL", "pg_advisory_lock", [1, 1, 1]],
-      ["Redis", "ours, withLock, waitMs", ours],
-      ["Redis", "one peer", [70, 150, 350]],
-      ["Redis", "another peer", [160, 110, 420]],
-    ] as const;
-    const rows = waits.flatMap(([server, lock, waitsMs]) =>
-      [10, 60, 300].map((holdMs, i) => (
-        { server, lock, "hold ms": holdMs, "wait ms": waitsMs[i] }
-      ))
-    );
-    const setup = { roundTripMs: 30 };
-    const reports = {
-      first_wait: { name: "first_wait", title: "", machine: "", setup, rows },
-    };
-    return firstWaitHeadline({ version: "", packages: {}, reports });
+test("the README's table has the best other library for each hold, and marks who is ahead", () => {
+  const waits = [
+    ["PostgreSQL", "ours, withLock, waitMs", [2, 2, 2]],
+    ["PostgreSQL", "pg_advisory_lock", [1, 1, 1]],
+    ["Redis", "ours, withLock, waitMs", [70.4, 120, 330]],
+    ["Redis", "one peer", [70, 150, 350]],
+    ["Redis", "another peer", [160, 110, 420]],
+  ] as const;
+  const rows = waits.flatMap(([server, lock, waitsMs]) =>
+    [10, 60, 300].map((holdMs, i) => (
+      { server, lock, "hold ms": holdMs, "wait ms": waitsMs[i] }
+    ))
+  );
+  const setup = { roundTripMs: 30 };
+  const reports = {
+    first_wait: { name: "first_wait", title: "", machine: "", setup, rows },
   };
-  assertStringIncludes(
-    headlineFor(70.4, 90, 330),
-    "**70, 90 and 330 ms** behind holds of 10, 60 and 300 ms. " +
-      "The best of the others for each hold takes 70, 110 and 350 ms.",
-  );
-  assertStringIncludes(
-    headlineFor(95, 120, 330),
-    "so we are slower when the hold lasts 10 or 60 ms.",
-  );
-  assertStringIncludes(headlineFor(95, 120, 360), "so we are slower.");
+  const measured = { version: "", packages: {}, reports };
+  const figures = summaryOf(measured, measured).headline.split("\n")
+    .filter((line) => line.includes("first wait"))
+    .map((line) => line.split("|").slice(2, 4).map((cell) => cell.trim()));
+  assertEquals(figures, [
+    ["70 ms", "70 ms"],
+    ["120 ms", "**110 ms**"],
+    ["**330 ms**", "350 ms"],
+  ]);
 });
 
 test("each runtime's column has its own figure for the subject, or a dash", () => {
