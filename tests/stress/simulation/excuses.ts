@@ -124,10 +124,10 @@ export class Excuses {
 
   /** Whether idempotent work may run again after `who` has run it. */
   mayRunAgain(who: Participant, hasReturned: boolean): boolean {
-    // idempotency.md: "Its process died"
+    // idempotency.md: "The process that ran the work died"
     if (who.machine.isDead && !hasReturned) return true;
     // No single fault of the exploration outlasts the lease of this work, but two can.
-    // idempotency.md: "the retry took a lock that was lost, for example in a pause or an outage longer than `ttl`"
+    // idempotency.md: "lost its lock, for example in a pause or an outage longer than `ttl`, and the retry acquired the lock"
     return this.mayNotRecover;
   }
 
