@@ -5,19 +5,18 @@
  */
 
 import { clockOf } from "../../core/backend/backend.ts";
-import type { StoredResult } from "../../core/backend/results.ts";
 import { LockLostError } from "../../core/common/errors.ts";
 import { isLateGrantError } from "../../core/common/retries.ts";
 import type { HeldLock } from "../../core/hold/held_lock.ts";
-import { currentMoment, type Moment } from "../../core/util/clock.ts";
 import { memoizePerObject } from "../../core/util/per_object.ts";
 import type { OnceRun } from "./run.ts";
 
 /**
- * If a timer is later than this, we assume that the process was frozen. The value is low, because
- * a false alarm makes one caller wait, but after a missed freeze, no refresh may ever finish.
+ * If the process was frozen for more than this share of a refresh, we blame the freezes. The value
+ * is low, because a false alarm makes one caller wait, but if we miss the freezes, no refresh may
+ * ever finish.
  */
-const MIN_FREEZE_MS = 250;
+const MAX_HARMLESS_FROZEN_SHARE = 0.25;
 /** The longest pause after a failed refresh. */
 const MAX_PAUSE_MS = 10_000;
 /** The most failed refreshes that we remember for one backend. */
@@ -28,9 +27,10 @@ interface FailedRefresh {
   readonly error: unknown;
   /** The refresh's lock, or `undefined` if acquiring it has failed. */
   readonly heldLock: HeldLock | undefined;
-  /** The result that the refresh should have replaced. */
-  readonly stale: StoredResult;
-  readonly startedAt: Moment;
+  /** When the stale result expires, on the monotonic clock. */
+  readonly expiresAt: number;
+  /** The share of the refresh's time that the process was frozen, from 0 to 1. */
+  readonly frozenShare: number;
 }
 
 /** What we remember about a failed refresh. */
@@ -60,10 +60,11 @@ export function rememberFailure(run: OnceRun, refresh: FailedRefresh): void {
   const wasFrozen = wasCausedByFreeze(refresh);
   // The pause protects the upstream, which we haven't called if we didn't get the lock.
   if (refresh.heldLock === undefined && !wasFrozen) return;
-  const pauseMs = wasFrozen ? 0 : computePauseMs(run, refresh.stale);
+  const now = clockOf(backend).now();
+  const pauseMs = wasFrozen ? 0 : computePauseMs(run, refresh.expiresAt - now);
   const failures = failuresOf(backend);
   if (failures.size >= MAX_FAILURES) failures.clear();
-  failures.set(key, { wasFrozen, retryAt: clockOf(backend).now() + pauseMs });
+  failures.set(key, { wasFrozen, retryAt: now + pauseMs });
 }
 
 /** Forgets the last failure of this key, because a new refresh has its lock. */
@@ -72,29 +73,25 @@ export function forgetFailure({ backend, key }: OnceRun): void {
 }
 
 /**
- * Returns how long this process waits after it has failed to refresh `stale`. That is never longer
- * than a fixed `keep`, the interval of a healthy upstream, and leaves time for another attempt
- * before the result expires.
+ * Returns how long this process waits after a failed refresh. That is never longer than a fixed
+ * `keep`, the interval of a healthy upstream, and leaves time for another attempt before the stale
+ * result expires in `leftMs`.
  */
-function computePauseMs(run: OnceRun, stale: StoredResult): number {
-  return Math.min(MAX_PAUSE_MS, run.freshMs ?? Infinity, stale.keptMs / 2);
+function computePauseMs(run: OnceRun, leftMs: number): number {
+  return Math.min(MAX_PAUSE_MS, run.freshMs ?? Infinity, leftMs / 2);
 }
 
 /**
  * Whether a refresh has failed because this process was frozen. A process that keeps running reads
- * its grant in time, renews its lease, and notices the end of that lease or of `maxHoldMs` on time.
- * So a function that hangs doesn't look like a freeze, and neither does a forced release.
+ * its grant in time, and renews its lease. So a function that hangs doesn't look like a freeze, and
+ * neither does a forced release.
  */
 function wasCausedByFreeze(
-  { error, heldLock, startedAt }: FailedRefresh,
+  { error, heldLock, frozenShare }: FailedRefresh,
 ): boolean {
   if (heldLock === undefined) return isLateGrantError(error);
   if (!(error instanceof LockLostError)) return false;
-  const { backend, settings: { autoExtend, maxHoldMs } } = heldLock;
-  if (autoExtend && heldLock.loss?.reason === "expired") return true;
-  const { now, wall } = currentMoment(clockOf(backend));
-  const lateMs = Math.max(now - heldLock.endsAt, heldLock.heldMs - maxHoldMs);
-  // On some platforms, the monotonic clock stops during a freeze.
-  const sleptMs = (wall - startedAt.wall) - (now - startedAt.now);
-  return Math.max(lateMs, sleptMs) > MIN_FREEZE_MS;
+  const hasMissedRenewals = heldLock.settings.autoExtend &&
+    heldLock.loss?.reason === "expired";
+  return hasMissedRenewals || frozenShare > MAX_HARMLESS_FROZEN_SHARE;
 }
