@@ -357,25 +357,34 @@ for (const how of ["without waiting", "from the queue"]) {
         // Extend the grant to its full lease now, so that the holder sends nothing later.
         await holder.extend();
       }
+      // In real time, a delayed command of an earlier second could arrive while we count.
+      const clock = new FakeClock();
+      const steady = withClock(resolveBackend(on), clock);
+      const passSeconds = async (seconds: number) => {
+        for (let ms = 0; ms < seconds * 1_000; ms += 250) {
+          await clock.advance(250);
+          // This reply follows those of all commands that the waiters have sent.
+          await (on as { get(key: string): Promise<unknown> }).get("held");
+        }
+      };
       const all = Array.from(
         { length: 100 },
         (_, i) =>
-          wait(on, "held", { localTurns: i % 2 ? 16 : 0 })
+          wait(steady, "held", { localTurns: i % 2 ? 16 : 0 })
             .then((lock) => lock.release()),
       );
       // The 50 waiters with localTurns share one position.
       await untilNotifiable(own, "held", 51);
       // Skip the first heartbeat, because waiters may still be joining the queue until then.
-      await new Promise((go) => setTimeout(go, 1_300));
+      await passSeconds(1.5);
       const before = await commands(own);
-      const startedAt = performance.now();
-      await new Promise((go) => setTimeout(go, 4_000));
+      await passSeconds(4);
       const sent = await commands(own) - before;
-      const seconds = (performance.now() - startedAt) / 1_000;
       assert(sent >= 1, "the waiters have stopped polling");
-      assert(sent <= seconds + 1, `${sent} commands in ${seconds} s`);
+      assert(sent <= 4, `${sent} commands in 4 s`);
       await holder.release();
       await Promise.all(all);
+      await passSeconds(2); // The subscription closes.
     },
   );
 }

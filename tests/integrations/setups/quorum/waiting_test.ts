@@ -19,6 +19,8 @@ import { spawnScript } from "../../../support/processes/process.ts";
 import { startProxy } from "../../../support/network/proxy.ts";
 import { type RedisServer, startRedis } from "../../../support/redis/server.ts";
 import { after, before, test, timersEnd } from "../../../support/test.ts";
+import { FakeClock } from "../../../support/time/fake_clock.ts";
+import { withClock } from "../../../support/time/with_clock.ts";
 import { until } from "../../../support/time/until.ts";
 import { seededRandom } from "../../../support/random.ts";
 
@@ -58,10 +60,14 @@ class Processes implements AsyncDisposable {
   async open(
     kind = clients[0],
     options: RedlockOptions = PATIENT,
+    clock?: FakeClock,
   ): Promise<Backend> {
     const opened = await Promise.all(servers.map(({ url }) => kind.open(url)));
     this.#opened.push(...opened);
-    return redlock(opened.map(({ client }) => client), options);
+    const members = opened.map(({ client }) =>
+      clock ? withClock(redis(client as IoredisClient), clock) : client
+    );
+    return redlock(members, options);
   }
 
   async [Symbol.asyncDispose]() {
@@ -241,7 +247,8 @@ test("a killed waiter is skipped, and leaves no key", async () => {
 
 test("an uncontended lock on a quorum costs two commands on each server, and two more for the turn", async () => {
   await using processes = new Processes("k4");
-  const on = await processes.open();
+  // Stop the clock, because one slow reply would move the turn to the next server.
+  const on = await processes.open(clients[0], PATIENT, new FakeClock());
   // Load the scripts into the servers' caches.
   await (await wait(on, "k4")).release();
   await nothingLeft("k4");
