@@ -322,3 +322,18 @@ test("a waiter that is enqueued by a release counts as having polled", async () 
   await server.run(RELEASE_TO_NEXT, server.holder, "", requestOf(), "");
   assertEquals(await server.command("ZCOUNT", "{k}:asked", 2, "+inf"), 1);
 });
+
+test("a waiter's poll time is removed when a release grants it the lock", async () => {
+  for (const isNextOfTheRelease of [false, true]) {
+    await using server = await withDead(1);
+    await server.command("DEL", "{k}:line", "{k}:asked");
+    const request = requestOf();
+    await server.run(ENQUEUE, request, "", "");
+    assertEquals(await server.command("ZCARD", "{k}:asked"), 1);
+    // A poll can overtake the release that enqueues the same request. The reply to that release
+    // grants the lock, so the waiter never polls again.
+    const next = isNextOfTheRelease ? request : "";
+    await server.run(RELEASE_TO_NEXT, server.holder, "", next, "");
+    assertEquals(await server.command("KEYS", "*"), ["k"]);
+  }
+});
