@@ -139,9 +139,6 @@ testEachClient(
   "a waiter can close its client right after an abort",
   async (on, own, kind) => {
     const holder = await acquireLock(on, "left");
-    // Simulate a process that has never left a queue, on a server that already has the script.
-    await own.command("SCRIPT", "LOAD", RELEASE_TO_NEXT.lua);
-    RELEASE_TO_NEXT.sha = undefined;
     await using other = await kind.open(own.url);
     const client = other.client as unknown as {
       quit?(): Promise<unknown>;
@@ -158,6 +155,31 @@ testEachClient(
     await assertRejects(() => waiting, Error, "enough");
     await holder.release();
   },
+);
+
+test(
+  "several waiters can close their client right after an abort, in a process that has never left a queue",
+  async () => {
+    await using own = await startRedis();
+    const keys = ["a", "b", "c"];
+    for (const key of keys) {
+      await own.command("SET", key, "taken", "PX", 60_000);
+    }
+    RELEASE_TO_NEXT.sha = undefined;
+    await using it = await ioredis.open(own.url);
+    const stop = new AbortController();
+    const waits = keys.map((key) =>
+      wait(it.client, key, { signal: stop.signal })
+    );
+    for (const key of keys) await untilNotifiable(own, key);
+    stop.abort(new Error("enough"));
+    await (it.client as Redis).quit();
+    assertEquals(await own.command("KEYS", "*:line"), []);
+    for (const waiting of waits) {
+      await assertRejects(() => waiting, Error, "enough");
+    }
+  },
+  { allowTimers: STAYS_SUBSCRIBED },
 );
 
 testEachClient(
